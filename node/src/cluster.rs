@@ -16,7 +16,7 @@
 //! [`Cluster`](crate::service::cluster::Cluster) holds them.
 //!
 //! Locks that cross parts are taken in this order: `editing`, `adopting`, `paging`, the locks of
-//! paths, the outbox, the replica.
+//! paths, the outbox, `syncing`, the replica.
 
 pub(crate) mod caches;
 mod clock;

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::task::Poll;
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -20,14 +21,27 @@ use crate::segment::Segment;
 /// gap, in front of a checkpoint whose earlier segments were never there.
 ///
 /// **Atomicity**: after a crash, a segment is either complete or absent, and is present only if all
-/// earlier appends *for the same node* are. This node's own segments must be durable when `append`
-/// returns, or it could reuse a number and fork its log. Other nodes' segments may be lost until
-/// [`Log::sync`], and are fetched again.
+/// earlier appends *for the same node* are. A segment that was [staged](Log::stage) must be durable
+/// when `append` returns, or this node could reuse a number and fork its log. All other changes may
+/// be lost until [`Log::sync`], and lost segments are fetched again.
 pub trait Log {
     /// Appends segment `seq` of `node`. `seq` must exceed all stored numbers of that node.
     ///
     /// **Errors**: nothing was stored.
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
+
+    /// Prepares the `append` of a segment that this node has just signed. If it `relies_on_others`,
+    /// all logs become durable first.
+    ///
+    /// Storage that must not block writes the segment in the background, hidden from all other
+    /// methods. It returns `Pending` until the segment is durable, and the caller asks again.
+    fn stage(&mut self, _segment: &Segment, relies_on_others: bool) -> Poll<Result<(), LogError>> {
+        Poll::Ready(if relies_on_others {
+            self.sync()
+        } else {
+            Ok(())
+        })
+    }
 
     /// Makes the segments of all nodes durable. Storage that loses nothing has nothing to do.
     fn sync(&mut self) -> Result<(), LogError> {
@@ -45,6 +59,9 @@ pub trait Log {
     fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
 
     /// Forgets segments of `node` below `seq`. May do so later, in part or never.
+    ///
+    /// They must survive a crash until all logs are durable as they are now: the checkpoint that
+    /// replaces them is of no use without the logs that it depends on.
     ///
     /// **Errors**: some may be left.
     fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError>;

@@ -31,7 +31,7 @@ use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::membership::genesis::Genesis;
 use crate::record::Record;
-use crate::replica::outbox::Outbox;
+use crate::replica::outbox::{Checkpoint, Outbox, Staged};
 use crate::replica::peers::{Lags, Sync};
 use crate::replica::repair_state::Repair;
 use crate::replica::waiting::Waiting;
@@ -62,6 +62,8 @@ pub struct Replica<L> {
     log: L,
     phase: Phase,
     outbox: Outbox,
+    staged: Option<Staged>,
+    checkpoint: Option<Checkpoint>,
     waiting: Waiting,
     sync: Sync,
     lags: Lags,
@@ -144,7 +146,8 @@ pub enum Event {
     PeerDown(NodeId),
     /// Gossip to this peer was dropped.
     Unsent(NodeId),
-    /// The time of the last [`Action::Wake`] has come; any other time does no harm.
+    /// The time of the last [`Action::Wake`] has come, or a pending [`Log::stage`] is over. Any
+    /// other time does no harm.
     Tick,
 }
 
@@ -265,6 +268,8 @@ impl<L: Log> Replica<L> {
             log,
             phase,
             outbox: Outbox::default(),
+            staged: None,
+            checkpoint: None,
             waiting: Waiting::default(),
             sync: Sync::new(setup.seed),
             lags: Lags::default(),
@@ -326,6 +331,11 @@ impl<L: Log> Replica<L> {
         &self.log
     }
 
+    /// The log, to sync it. Its segments must stay as they are.
+    pub fn log_mut(&mut self) -> &mut L {
+        &mut self.log
+    }
+
     /// The log again, for a restart.
     pub fn into_log(self) -> L {
         self.log
@@ -384,7 +394,8 @@ impl<L: Log> Replica<L> {
         if self.phase == Phase::Running {
             self.publish_uncarried(now);
             self.flush(now);
-            self.compact(now);
+        } else {
+            self.abandon_write();
         }
         self.send_receipts();
         self.repair(now);
@@ -393,8 +404,8 @@ impl<L: Log> Replica<L> {
             Phase::Starting { since, damaged, .. } if !damaged => {
                 since.map(|since| since.plus(self.start_timeout()))
             }
-            Phase::Running => self.outbox.due_at(),
-            Phase::Starting { .. } | Phase::Retired => None,
+            Phase::Running if self.staged.is_none() => self.outbox.due_at(),
+            Phase::Starting { .. } | Phase::Running | Phase::Retired => None,
         };
         let repair = self.repair.next_wake(self.sync.has_peers());
         let wakes = [writing, self.sync.next_wake(), repair];
@@ -509,7 +520,12 @@ impl<L: Log> Replica<L> {
 
     fn is_nearly_full(&self) -> bool {
         let waits = self.outbox.bytes as u64;
-        !self.outbox.has_room() || self.log.len_bytes(self.me) + waits >= self.log_len_max / 8 * 7
+        // New records follow the checkpoint, which replaces the rest of the log.
+        let len = match &self.checkpoint {
+            Some(checkpoint) => checkpoint.len_bytes,
+            None => self.log.len_bytes(self.me),
+        };
+        !self.outbox.has_room() || len + waits >= self.log_len_max / 8 * 7
     }
 
     /// Republishes proofs and revocations that no log carries.
@@ -615,11 +631,7 @@ impl<L: Log> Replica<L> {
             self.actions.push(Action::Changed(folded.changes));
         }
         for (node, seq) in folded.obsolete_before {
-            // The checkpoint is of no use without the logs that it depends on.
-            let outcome = self
-                .log
-                .sync()
-                .and_then(|()| self.log.forget_before(node, seq));
+            let outcome = self.log.forget_before(node, seq);
             self.actions.extend(outcome.err().map(Action::LogFailed));
         }
         Ok(())

@@ -305,6 +305,9 @@ impl Cluster {
         self.exchange.shutdown().await;
         self.context.network.shutdown().await;
         self.tasks.shutdown().await;
+        // A sync outlives its task, and must not write to the logs after the stop.
+        let view = self.view.clone();
+        blocking(move || view.sync_due()).await;
     }
 }
 

@@ -2,16 +2,33 @@
 
 use crate::directory::Live;
 use crate::log::Log;
+use crate::replica::outbox::Checkpoint;
 use crate::replica::{Action, EXAMINE_BYTES_MIN, Replica};
 use crate::segment::{PARTS_MAX, Segment};
 use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
-    /// Writes a checkpoint if that halves the log or, near the size limit, saves an eighth.
+    /// Signs the next part of a checkpoint, if one is under way or due.
+    pub(super) fn next_checkpoint_part(&mut self, now: Millis) -> Option<Segment> {
+        if self.checkpoint.is_none() {
+            self.compact();
+        }
+        let Checkpoint { bodies, parts, .. } = self.checkpoint.as_mut()?;
+        let part = (*parts - bodies.len() as u32, *parts);
+        let Some(body) = bodies.pop_front() else {
+            self.checkpoint = None;
+            self.unexamined_bytes = 0;
+            return None;
+        };
+        let segment = Segment::checkpoint(&self.identity, self.next_place(now), part, &body);
+        Some(segment.expect("the body is of records and fits"))
+    }
+
+    /// Begins a checkpoint if that halves the log or, near the size limit, saves an eighth.
     ///
     /// The next scan happens after the log grows by half or nears the limit, and from there after
     /// each eighth. This keeps scanning within a few times the cost of writing.
-    pub(super) fn compact(&mut self, now: Millis) {
+    fn compact(&mut self) {
         if self.unexamined_bytes < self.examine_after {
             return;
         }
@@ -42,7 +59,7 @@ impl<L: Log> Replica<L> {
         self.examine_after = self.growth_to_examine(all);
         if is_worth_it {
             self.examine_after = self.growth_to_examine(kept).max(self.examine_after);
-            self.write_checkpoint(now, &live);
+            self.begin_checkpoint(&live);
         }
     }
 
@@ -60,24 +77,17 @@ impl<L: Log> Replica<L> {
         EXAMINE_BYTES_MIN.max(growth)
     }
 
-    /// Writes a checkpoint. It is not gossiped: it adds nothing for peers that are up to date, and
-    /// the others fetch it.
-    fn write_checkpoint(&mut self, now: Millis, live: &Live) {
+    fn begin_checkpoint(&mut self, live: &Live) {
         let bodies = self.bodies(live);
         let parts = match u32::try_from(bodies.len()) {
             Ok(parts) if parts <= PARTS_MAX => parts,
             Ok(_) | Err(_) => return,
         };
-        for (part, body) in (0..parts).zip(&bodies) {
-            let place = self.next_place(now);
-            let segment = Segment::checkpoint(&self.identity, place, (part, parts), body)
-                .expect("the body is of records and fits");
-            if !self.take_own(now, &segment) {
-                // A partial checkpoint is ignored, and the next checkpoint starts over.
-                return;
-            }
-        }
-        self.unexamined_bytes = 0;
+        self.checkpoint = Some(Checkpoint {
+            len_bytes: bodies.iter().map(|body| body.len() as u64).sum(),
+            bodies: bodies.into(),
+            parts,
+        });
     }
 
     /// The bodies of a checkpoint: the certificate, which peers need to accept it, then its

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::record::Record;
-use crate::segment::BODY_LEN_MAX;
+use crate::segment::{BODY_LEN_MAX, Segment};
 use crate::time::Millis;
 
 /// Records that wait to be written together, in wire form.
@@ -107,6 +107,25 @@ impl Outbox {
         self.first_at = now;
         self.paused_until = Millis(0);
     }
+}
+
+/// This node's next segment. Until it is on disk, neither the directory nor a peer sees it.
+///
+/// There is one at a time: a crash must not leave a later segment without an earlier one.
+pub(super) struct Staged {
+    pub(super) segment: Segment,
+    pub(super) relies_on_others: bool,
+    /// How many records of the outbox it has; none if it is part of a checkpoint.
+    pub(super) records: usize,
+}
+
+/// A checkpoint that is being written. The outbox waits for its end.
+pub(super) struct Checkpoint {
+    /// The bodies of the parts that are not signed yet.
+    pub(super) bodies: VecDeque<Vec<u8>>,
+    pub(super) parts: u32,
+    /// Of all bodies.
+    pub(super) len_bytes: u64,
 }
 
 /// Flush after this long without a new record.

@@ -83,6 +83,7 @@ impl Log for Disk {
     }
 
     fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
+        self.flush();
         self.log.forget_before(node, seq)
     }
 

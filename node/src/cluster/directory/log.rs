@@ -4,53 +4,51 @@
 //!
 //! This node's segments are synced before they are published. Other nodes' segments can be fetched
 //! again, and are synced only when this node relies on them.
+//!
+//! Readers share the lock around the logs, so a change only notes what it leaves to be synced.
+//! [`LogFiles::sync_due`] and [`LogFiles::sync_all`] do that, and release the lock while they wait.
 
+use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::task::Poll;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::{Log, LogError};
-use attic_store::atomic_file::sync_parent;
+use attic_p2p::segment::Segment;
 use bytes::Bytes;
-use parking_lot::Mutex;
 
-use crate::cluster::directory::log::file::LogFile;
+use crate::cluster::directory::log::file::{COPY_EXTENSION, LogFile};
 
 mod file;
+mod sync;
 
-/// All logs. Every call blocks on the disk.
+/// All logs. Calls read and write files, but only `open` and `sync` wait for a sync.
 pub(crate) struct LogFiles {
     dir: PathBuf,
-    /// The node whose segments are synced.
+    /// This node.
     own: NodeId,
     logs: BTreeMap<NodeId, LogFile>,
-    /// The other nodes' logs that may have unsynced segments, each with the number of its last append.
-    unsynced: Mutex<BTreeMap<NodeId, u64>>,
-    appends: u64,
+    /// Numbers the changes of all logs.
+    changes: u64,
+    /// The logs that may have unsynced changes, each with the number of the last.
+    unsynced: BTreeMap<NodeId, u64>,
+    /// The logs whose rewritten copy is not in place yet, each with the number of that change.
+    rewritten: BTreeMap<NodeId, u64>,
+    /// Whether a change should be synced although nobody waits for it.
+    wants_sync: bool,
+    staged: Option<StagedWrite>,
 }
 
-/// Log files that can be synced while the logs are in use.
-pub(crate) struct Unsynced {
-    files: Vec<(NodeId, PathBuf)>,
-    appends: u64,
-}
-
-impl Unsynced {
-    pub(crate) fn sync(&self) -> Result<(), LogError> {
-        for (node, path) in &self.files {
-            File::open(path)
-                .and_then(|file| file.sync_data())
-                .map_err(at(*node, 0))?;
-        }
-        // A file may be new.
-        if let Some((node, path)) = self.files.first() {
-            sync_parent(path).map_err(at(*node, 0))?;
-        }
-        Ok(())
-    }
+/// This node's next segment, on its way to the disk.
+struct StagedWrite {
+    seq: u64,
+    bytes: Bytes,
+    relies_on_others: bool,
+    outcome: Option<Result<(), LogError>>,
 }
 
 impl LogFiles {
@@ -69,36 +67,40 @@ impl LogFiles {
                 .and_then(|name| name.strip_suffix(".log")?.parse().ok());
             if let Some(node) = node {
                 logs.insert(node, LogFile::open(&path, node)?);
+                // A crash may have left a copy, which only takes space.
+                let _ = fs::remove_file(path.with_extension(COPY_EXTENSION));
             }
         }
-        let dir = dir.to_owned();
-        // The last process may have been killed.
-        let unsynced = Mutex::new(logs.keys().map(|node| (*node, 0)).collect());
+        // The last process may have been killed, even before it had synced a segment of its own.
+        if let Some(log) = logs.get(&own) {
+            File::open(&log.path)?.sync_data()?;
+            File::open(dir)?.sync_all()?;
+        }
+        let others = logs.keys().filter(|node| **node != own);
         Ok(LogFiles {
-            dir,
+            dir: dir.to_owned(),
             own,
+            changes: 0,
+            unsynced: others.map(|node| (*node, 0)).collect(),
+            rewritten: BTreeMap::new(),
+            wants_sync: false,
+            staged: None,
             logs,
-            unsynced,
-            appends: 0,
         })
     }
 
-    pub(crate) fn unsynced(&self) -> Unsynced {
-        Unsynced {
-            files: self
-                .unsynced
-                .lock()
-                .keys()
-                .map(|node| (*node, self.path(node)))
-                .collect(),
-            appends: self.appends,
-        }
+    /// Whether [`LogFiles::sync_due`] has work.
+    pub(crate) fn is_sync_due(&self) -> bool {
+        self.wants_sync
+            || self
+                .staged
+                .as_ref()
+                .is_some_and(|staged| staged.outcome.is_none())
     }
 
-    pub(crate) fn note_synced(&self, synced: &Unsynced) {
-        self.unsynced
-            .lock()
-            .retain(|_, append| *append > synced.appends);
+    /// Whether [`LogFiles::sync_all`] has no work.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.unsynced.is_empty()
     }
 
     pub(crate) fn total_len_bytes(&self) -> u64 {
@@ -110,13 +112,11 @@ impl LogFiles {
         self.logs.values().map(|log| log.entries.len() as u64).sum()
     }
 
-    /// Opens or creates the log of `node`. Syncs the directory when creating this node's log.
+    /// Opens or creates the log of `node`.
     fn of(&mut self, node: NodeId) -> io::Result<&mut LogFile> {
         if !self.logs.contains_key(&node) {
             let log = LogFile::open(&self.path(&node), node)?;
-            if node == self.own {
-                File::open(&self.dir)?.sync_all()?;
-            }
+            self.note_change(node);
             self.logs.insert(node, log);
         }
         Ok(self.logs.get_mut(&node).expect("it was just put there"))
@@ -126,9 +126,34 @@ impl LogFiles {
     fn repair_segment(&mut self, node: NodeId, seq: u64, segment: &[u8]) -> io::Result<()> {
         let log = self.logs.get_mut(&node).ok_or(io::ErrorKind::NotFound)?;
         if log.overwrite(seq, segment)? {
-            return Ok(());
+            self.sync_soon(node);
+        } else {
+            log.rewrite(0, Some((seq, segment)))?;
+            self.note_rewrite(node);
         }
-        log.rewrite(0, Some((seq, segment)))
+        Ok(())
+    }
+
+    /// Whether these bytes are written behind the end of this node's log.
+    fn is_ahead(&self, bytes: &Bytes) -> bool {
+        self.logs
+            .get(&self.own)
+            .is_some_and(|log| log.ahead.as_ref() == Some(bytes))
+    }
+
+    fn note_change(&mut self, node: NodeId) {
+        self.changes += 1;
+        self.unsynced.insert(node, self.changes);
+    }
+
+    fn sync_soon(&mut self, node: NodeId) {
+        self.note_change(node);
+        self.wants_sync = true;
+    }
+
+    fn note_rewrite(&mut self, node: NodeId) {
+        self.sync_soon(node);
+        self.rewritten.insert(node, self.changes);
     }
 
     fn path(&self, node: &NodeId) -> PathBuf {
@@ -142,24 +167,41 @@ fn at(node: NodeId, seq: u64) -> impl Fn(io::Error) -> LogError {
 
 impl Log for LogFiles {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        let is_own = node == self.own;
-        let append = |log: &mut LogFile| {
-            log.append(seq, &bytes)?;
-            if is_own { log.sync_last() } else { Ok(()) }
-        };
-        self.of(node).and_then(append).map_err(at(node, seq))?;
-        if !is_own {
-            self.appends += 1;
-            self.unsynced.get_mut().insert(node, self.appends);
+        let was_staged = self.is_ahead(&bytes);
+        self.of(node)
+            .and_then(|log| log.append(seq, &bytes))
+            .map_err(at(node, seq))?;
+        if node != self.own {
+            self.note_change(node);
+        } else if !was_staged {
+            // A peer has returned a segment that the disk had lost.
+            self.sync_soon(node);
         }
         Ok(())
     }
 
+    fn stage(&mut self, segment: &Segment, relies_on_others: bool) -> Poll<Result<(), LogError>> {
+        let bytes = segment.bytes();
+        let staged = self.staged.take().filter(|staged| staged.bytes == *bytes);
+        // A repair may have rewritten the file since, without the segment.
+        if let Some(outcome) = staged.and_then(|staged| staged.outcome)
+            && (outcome.is_err() || self.is_ahead(bytes))
+        {
+            return Poll::Ready(outcome);
+        }
+        self.staged = Some(StagedWrite {
+            seq: segment.head().seq,
+            bytes: bytes.clone(),
+            relies_on_others,
+            outcome: None,
+        });
+        Poll::Pending
+    }
+
+    /// Only for logs that have no readers.
     fn sync(&mut self) -> Result<(), LogError> {
-        let unsynced = self.unsynced();
-        unsynced.sync()?;
-        self.note_synced(&unsynced);
-        Ok(())
+        let logs = RefCell::new(self);
+        LogFiles::sync_all(&|| RefMut::map(logs.borrow_mut(), |logs| &mut **logs))
     }
 
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError> {
@@ -167,7 +209,7 @@ impl Log for LogFiles {
         read.map_err(at(node, seq))
     }
 
-    /// Overwrites in place if the length matches, otherwise rewrites the file. Durable.
+    /// Overwrites in place if the length matches, otherwise rewrites the file.
     fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         self.repair_segment(node, seq, &bytes)
             .map_err(at(node, seq))
@@ -182,12 +224,21 @@ impl Log for LogFiles {
         if kept > log.len / 2 || log.entries.range(..seq).next().is_none() {
             return Ok(());
         }
-        log.rewrite(seq, None).map_err(at(node, seq))
+        // Otherwise a peer's checkpoints could keep a sync from ever ending.
+        if self.rewritten.contains_key(&node) {
+            return Ok(());
+        }
+        log.rewrite(seq, None).map_err(at(node, seq))?;
+        self.note_rewrite(node);
+        Ok(())
     }
 
     fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
-        let cut = self.logs.get_mut(&node).map(|log| log.cut_after(seq));
-        cut.unwrap_or(Ok(())).map_err(at(node, seq))
+        if let Some(log) = self.logs.get_mut(&node) {
+            log.cut_after(seq).map_err(at(node, seq))?;
+            self.sync_soon(node);
+        }
+        Ok(())
     }
 
     fn nodes(&self) -> Vec<NodeId> {

@@ -1,6 +1,7 @@
 //! Queries on the local replica of the cluster's directory.
 //!
-//! Every call may wait for the disk: bodies of records are read back from the logs.
+//! A query may read the bodies of records back from the logs, but it never waits for a sync: nobody
+//! holds the replica's lock during one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Deref;
@@ -21,7 +22,7 @@ use attic_p2p::replica::{Lag, Replica};
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::Object;
 use attic_store::{CacheName, NarHash, StorePathHash};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::api::token::TokenId;
 use crate::cluster::directory::log::LogFiles;
@@ -32,6 +33,8 @@ use crate::sys::log::chain;
 #[derive(Clone)]
 pub(crate) struct DirectoryView {
     replica: Arc<Mutex<Replica<LogFiles>>>,
+    /// Held while the logs are synced.
+    syncing: Arc<Mutex<()>>,
     pub(crate) me: NodeId,
 }
 
@@ -49,7 +52,11 @@ impl Deref for Locked<'_> {
 impl DirectoryView {
     pub(crate) fn new(replica: Replica<LogFiles>, me: NodeId) -> DirectoryView {
         let replica = Arc::new(Mutex::new(replica));
-        DirectoryView { replica, me }
+        DirectoryView {
+            replica,
+            syncing: Arc::default(),
+            me,
+        }
     }
 
     pub(crate) fn replica(&self) -> MutexGuard<'_, Replica<LogFiles>> {
@@ -72,10 +79,23 @@ impl DirectoryView {
 
     /// Puts all that the directory knows on disk, without holding up its readers.
     pub(crate) fn sync_logs(&self) -> Result<(), LogError> {
-        let unsynced = self.replica().log().unsynced();
-        unsynced.sync()?;
-        self.replica().log().note_synced(&unsynced);
-        Ok(())
+        if self.logs().is_synced() {
+            return Ok(());
+        }
+        let _syncing = self.syncing.lock();
+        LogFiles::sync_all(&|| self.logs())
+    }
+
+    /// Does the syncs that the replica has left to be done, after those under way.
+    pub(crate) fn sync_due(&self) {
+        let _syncing = self.syncing.lock();
+        if let Err(error) = LogFiles::sync_due(&|| self.logs()) {
+            tracing::error!(cause = chain(&error), "sync the logs");
+        }
+    }
+
+    fn logs(&self) -> MappedMutexGuard<'_, LogFiles> {
+        MutexGuard::map(self.replica(), Replica::log_mut)
     }
 
     /// Looks up a path by hash part. An unreadable log yields `None`.

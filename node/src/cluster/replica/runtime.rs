@@ -1,7 +1,8 @@
 //! The task that drives the replica: network events in, its actions out.
 //!
-//! The replica is a value behind a lock that queries take as well. Handling an event may wait for
-//! the disk, so it runs on a blocking thread; one event at a time, in the order they came.
+//! The replica is a value behind a lock that queries take as well. Handling an event reads and
+//! writes files, so it runs on a blocking thread; one event at a time, in the order they came.
+//! The logs are synced on another thread, while events go on.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -77,6 +78,8 @@ pub(crate) struct Runtime {
     next_id: u64,
     /// The replica's requests. Each ends with its response.
     requests: JoinSet<Event>,
+    /// The sync of the logs that is under way, if any.
+    syncing: JoinSet<()>,
     wake: Option<Instant>,
     was_starting: bool,
     /// Bytes of records that wait in the replica.
@@ -141,6 +144,7 @@ impl Runtime {
             receipts: BTreeMap::new(),
             next_id: 0,
             requests: JoinSet::new(),
+            syncing: JoinSet::new(),
             wake: None,
             was_starting: true,
             unwritten: 0,
@@ -166,7 +170,7 @@ impl Runtime {
                     Some(event) => self.network_event(event).await,
                     None => return,
                 },
-                batch = records.recv(), if self.unwritten < UNWRITTEN_MAX => match batch {
+                batch = records.recv(), if self.takes_records() => match batch {
                     Some(batch) => self.commit(batch, &mut records).await,
                     None => return,
                 },
@@ -176,6 +180,10 @@ impl Runtime {
                     let _ = folded.send(());
                 }
                 Some(response) = self.requests.join_next() => self.handle(joined(response), None).await,
+                Some(synced) = self.syncing.join_next() => {
+                    joined(synced);
+                    self.handle(Event::Tick, None).await;
+                }
                 room = news.reserve(), if !self.pending.0.is_empty() => match room {
                     Ok(room) => room.send(self.pending.0.pop_front().expect("it is not empty")),
                     // The reactor is gone, so the cluster is stopping.
@@ -187,6 +195,16 @@ impl Runtime {
                 }
             }
         }
+    }
+
+    /// Producers go at the pace of the disk, so that records pile up only while the log fails.
+    fn takes_records(&self) -> bool {
+        let max = if self.syncing.is_empty() {
+            UNWRITTEN_MAX
+        } else {
+            AHEAD_OF_DISK_MAX
+        };
+        self.unwritten < max
     }
 
     /// Hands a batch to the replica, together with those that have queued up behind it.
@@ -269,9 +287,20 @@ impl Runtime {
                 actions.extend(replica.handle(now, event));
             }
             let unwritten = replica.backlog().outbox_bytes;
-            (actions, replica.is_starting(), replica.repairs(), unwritten)
+            let is_sync_due = replica.log().is_sync_due();
+            (
+                actions,
+                replica.is_starting(),
+                replica.repairs(),
+                unwritten,
+                is_sync_due,
+            )
         });
-        let (actions, is_starting, repairs, unwritten) = handled.await;
+        let (actions, is_starting, repairs, unwritten, is_sync_due) = handled.await;
+        if is_sync_due && self.syncing.is_empty() {
+            let view = self.view.clone();
+            self.syncing.spawn(blocking(move || view.sync_due()));
+        }
         self.unwritten = unwritten;
         self.log_repairs(repairs);
         for action in actions {
@@ -380,6 +409,8 @@ impl Runtime {
 const CHANGES_MAX: usize = 1 << 17;
 /// From here on the producers of records wait. The rest of the replica's queue fits any one batch.
 pub(crate) const UNWRITTEN_MAX: usize = Backlog::OUTBOX_BYTES_MAX / 4;
+/// Bytes of records that are taken during a sync: enough to fill the next segments.
+const AHEAD_OF_DISK_MAX: usize = 32 << 10;
 /// Records that have queued up are handed to the replica together, until they are this many.
 const BATCH_LEN: usize = 32;
 /// Queue length at which new requests are dropped.

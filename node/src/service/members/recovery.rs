@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use attic_p2p::ids::{ClusterId, Dot};
 use attic_p2p::journal::{JOURNALS, Restore, read_entry_key};
+use attic_p2p::log::Log;
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::signed::Signer;
 use attic_store::bucket::Bucket;
@@ -57,6 +58,7 @@ pub(crate) async fn rebuild(
         let escrowed = restore.escrowed(&key);
         let mut log = LogFiles::open(&files.log(), me).map_err(Failure::internal)?;
         let restored = restore.write(&mut log).map_err(Failure::internal)?;
+        log.sync().map_err(Failure::internal)?;
         drop(log);
         files.take_over(&escrowed)?;
         files.found(&credentials)?;

@@ -9,11 +9,13 @@
 //!
 //! After a corrupt length field, the next entry must be found by scanning bytes that the author
 //! controls. A match counts only if it is a segment signed by the author.
+//!
+//! Nothing here syncs.
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -25,8 +27,11 @@ use bytes::Bytes;
 
 pub(super) struct LogFile {
     author: NodeId,
+    /// Ends with `.next` from a rewrite until [`LogFile::put_in_place`].
     pub(super) path: PathBuf,
-    pub(super) file: File,
+    file: File,
+    /// A segment that is written behind the last entry, and is no entry yet.
+    pub(super) ahead: Option<Bytes>,
     /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in
     /// a compacted log.
     pub(super) entries: BTreeMap<u64, Entry>,
@@ -66,6 +71,7 @@ impl LogFile {
             path: path.to_owned(),
             entries: BTreeMap::new(),
             len: 0,
+            ahead: None,
             file,
         };
         log.scan()?;
@@ -240,16 +246,17 @@ impl LogFile {
         self.entries.keys().next_back().copied().unwrap_or(0)
     }
 
-    /// Atomically replaces this log with its part from `first` on, optionally replacing or adding
-    /// one segment. Unreadable entries keep their numbers.
+    /// Goes on in a copy of this log from `first` on, optionally replacing or adding one segment.
+    /// Unreadable entries keep their numbers. A crash leaves the original.
     pub(super) fn rewrite(&mut self, first: u64, patch: Option<(u64, &[u8])>) -> io::Result<()> {
-        let next =
-            AtomicFile::create_via(self.path.with_extension("tmp"), &self.path, PRIVATE_MODE)?;
+        let path = self.path.with_extension(COPY_EXTENSION);
+        let next = AtomicFile::create_via(path.with_extension("tmp"), &path, PRIVATE_MODE)?;
         let mut log = LogFile {
             author: self.author,
-            path: self.path.clone(),
+            path,
             entries: BTreeMap::new(),
             len: 0,
+            ahead: None,
             file: next.file().try_clone()?,
         };
         let mut seqs: BTreeSet<_> = self.entries.range(first..).map(|(seq, _)| *seq).collect();
@@ -264,12 +271,20 @@ impl LogFile {
                 None => log.append_with(seq, &[], NO_CHECK)?,
             }
         }
-        next.commit()?;
+        next.commit_unsynced()?;
         *self = log;
         Ok(())
     }
 
-    /// Durably overwrites a segment in place. Returns false if the length differs.
+    /// Replaces the original with the copy of a rewrite, which must be synced.
+    pub(super) fn put_in_place(&mut self) -> io::Result<()> {
+        let path = self.path.with_extension("log");
+        fs::rename(&self.path, &path)?;
+        self.path = path;
+        Ok(())
+    }
+
+    /// Overwrites a segment in place. Returns false if the length differs.
     pub(super) fn overwrite(&self, seq: u64, segment: &[u8]) -> io::Result<bool> {
         let entry = self.entries.get(&seq);
         let Some(entry) = entry.filter(|entry| entry.len as usize == segment.len()) else {
@@ -278,7 +293,6 @@ impl LogFile {
         let bytes = entry_bytes(seq, segment, check(seq, segment));
         self.file
             .write_all_at(&bytes, entry.offset - HEAD_LEN as u64)?;
-        self.file.sync_data()?;
         Ok(true)
     }
 
@@ -293,45 +307,58 @@ impl LogFile {
     }
 
     fn append_with(&mut self, seq: u64, segment: &[u8], check: [u8; 8]) -> io::Result<()> {
+        if self.ahead.take_if(|ahead| **ahead == *segment).is_none() {
+            self.write_at_end(seq, segment, check)?;
+        }
+        let entry = Entry {
+            offset: self.len + HEAD_LEN as u64,
+            len: segment.len() as u32,
+        };
+        self.entries.insert(seq, entry);
+        self.len = entry.end();
+        Ok(())
+    }
+
+    /// Writes a segment that is appended later. Returns the file, to be synced.
+    pub(super) fn write_ahead(&mut self, seq: u64, segment: &Bytes) -> io::Result<File> {
+        self.write_at_end(seq, segment, check(seq, segment))?;
+        self.ahead = Some(segment.clone());
+        self.file.try_clone()
+    }
+
+    pub(super) fn discard_ahead(&mut self) -> io::Result<()> {
+        if self.ahead.is_some() {
+            self.file.set_len(self.len)?;
+            self.ahead = None;
+        }
+        Ok(())
+    }
+
+    fn write_at_end(&mut self, seq: u64, segment: &[u8], check: [u8; 8]) -> io::Result<()> {
         let ascends = self.entries.is_empty() || self.last() < seq;
-        let len = u32::try_from(segment.len())
-            .ok()
-            .filter(|len| ascends && *len <= SEGMENT_LEN_MAX)
-            .ok_or(io::ErrorKind::InvalidInput)?;
+        if !ascends || segment.len() > SEGMENT_LEN_MAX as usize {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        self.discard_ahead()?;
         let bytes = entry_bytes(seq, segment, check);
         if let Err(error) = self.file.write_all_at(&bytes, self.len) {
             // If this fails, the next start truncates the partial entry.
             let _ = self.file.set_len(self.len);
             return Err(error);
         }
-        let offset = self.len + HEAD_LEN as u64;
-        self.entries.insert(seq, Entry { offset, len });
-        self.len = offset + u64::from(len);
         Ok(())
     }
 
-    /// Syncs the file. On failure, rolls back the last segment.
-    pub(super) fn sync_last(&mut self) -> io::Result<()> {
-        let synced = self.file.sync_data();
-        if synced.is_err()
-            && let Some((_, entry)) = self.entries.pop_last()
-        {
-            self.len = entry.offset - HEAD_LEN as u64;
-            let _ = self.file.set_len(self.len);
-        }
-        synced
-    }
-
-    /// Forgets the segments above `seq`, durably.
+    /// Forgets the segments above `seq`.
     pub(super) fn cut_after(&mut self, seq: u64) -> io::Result<()> {
         let Some(from) = seq.checked_add(1) else {
             return Ok(());
         };
         let beyond = self.entries.split_off(&from);
         if let Some(entry) = beyond.values().next() {
+            self.ahead = None;
             self.len = entry.offset - HEAD_LEN as u64;
             self.file.set_len(self.len)?;
-            self.file.sync_data()?;
         }
         Ok(())
     }
@@ -376,6 +403,7 @@ pub(super) fn check(seq: u64, segment: &[u8]) -> [u8; 8] {
     check
 }
 
+pub(super) const COPY_EXTENSION: &str = "next";
 pub(super) const HEAD_LEN: usize = 20;
 /// Far above the real limit, so a larger value means a corrupt length.
 const SEGMENT_LEN_MAX: u32 = 1 << 20;

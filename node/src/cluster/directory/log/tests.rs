@@ -173,6 +173,7 @@ fn bit_rot_costs_one_segment_at_most_and_leaves_its_number() {
         for lost in lost {
             let sound_one = segment(2, lost, texts[lost as usize - 1]);
             log.repair(node(2), lost, sound_one).unwrap();
+            log.sync().unwrap();
         }
         for log in [log, open(dir.path())] {
             assert_eq!([1, 2, 3].map(|seq| get(&log, 2, seq).unwrap()), texts);
@@ -193,12 +194,14 @@ fn unreadable_entries_keep_their_numbers_in_a_rewrite() {
     let mut log = open(dir.path());
     assert_eq!(log.range(node(1)), Some((1, 9)));
     log.forget_before(node(1), 5).unwrap();
+    log.sync().unwrap();
     for seq in [9, 5, 6] {
         let mut again = open(dir.path());
         assert_eq!(again.range(node(1)), Some((5, 9)), "before {seq} is mended");
         assert_eq!(get(&again, 1, seq), None);
         let text = seq.to_string().repeat(40);
         again.repair(node(1), seq, segment(1, seq, text)).unwrap();
+        again.sync().unwrap();
     }
     let log = open(dir.path());
     (5..=9).for_each(|seq| assert!(get(&log, 1, seq).is_some(), "{seq}"));
@@ -213,6 +216,7 @@ fn forgetting_the_beginning_keeps_the_rest() {
     log.forget_before(node(1), 7).unwrap();
     assert!(log.total_len_bytes() < before / 2);
     put(&mut log, 1, 10, "ten");
+    log.sync().unwrap();
     for log in [log, open(dir.path())] {
         assert_eq!(log.range(node(1)), Some((7, 10)));
         assert_eq!(get(&log, 1, 6), None);
@@ -235,4 +239,59 @@ fn a_segment_corrupted_after_opening_is_not_served() {
     let (_dir, log) = filled(1, &["segment"]);
     damage(&log, 1, |bytes| *bytes.last_mut().unwrap() ^= 1);
     assert_eq!(get(&log, 1, 1), None);
+}
+
+#[test]
+fn a_crash_before_a_rewrite_is_synced_leaves_the_whole_log() {
+    let (dir, mut log) = filled(2, &["x"; 9]);
+    log.forget_before(node(2), 7).unwrap();
+    assert_eq!(log.range(node(2)), Some((7, 9)));
+    assert!(log.is_sync_due());
+    assert_eq!(open(dir.path()).range(node(2)), Some((1, 9)));
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+}
+
+/// The log is rewritten at each moment at which the sync does not hold the lock.
+#[test]
+fn a_staged_segment_is_hidden_and_is_ready_only_when_a_restart_finds_it() {
+    let next = Segment::decode(segment(1, 10, "ten")).unwrap();
+    for (moment, relies_on_others) in (0..12).flat_map(|moment| [(moment, false), (moment, true)]) {
+        let (dir, mut log) = filled(1, &["x"; 9]);
+        log.forget_before(node(1), 7).unwrap();
+        let log = RefCell::new(log);
+        let locks = std::cell::Cell::new(0);
+        let lock = || {
+            let mut log = log.borrow_mut();
+            assert_eq!(log.last_seq(node(1)), 9);
+            if locks.replace(locks.get() + 1) == moment {
+                log.repair(node(1), 8, segment(1, 8, "longer")).unwrap();
+            }
+            log
+        };
+        while lock()
+            .stage(&next, relies_on_others)
+            .map(Result::unwrap)
+            .is_pending()
+        {
+            LogFiles::sync_due(&lock).unwrap();
+        }
+        let mut log = log.into_inner();
+        put(&mut log, 1, 10, "ten");
+        for log in [log, open(dir.path())] {
+            assert_eq!(get(&log, 1, 10).unwrap(), "ten", "moment {moment}");
+        }
+    }
+}
+
+#[test]
+fn an_abandoned_segment_gives_way_to_another_with_its_number() {
+    let (dir, mut log) = filled(1, &["one"]);
+    let abandoned = Segment::decode(segment(1, 2, "long".repeat(100))).unwrap();
+    assert!(log.stage(&abandoned, false).is_pending());
+    let log = RefCell::new(log);
+    LogFiles::sync_due(&|| log.borrow_mut()).unwrap();
+    put(&mut log.into_inner(), 1, 2, "two");
+    let log = open(dir.path());
+    assert_eq!(log.range(node(1)), Some((1, 2)));
+    assert_eq!(get(&log, 1, 2).unwrap(), "two");
 }

@@ -1,0 +1,131 @@
+//! Syncs logs that are in use.
+//!
+//! Each function gets the logs from `lock`, and releases them before it waits for the disk. Only one
+//! may run at a time.
+
+use std::fs::File;
+use std::mem::take;
+use std::ops::DerefMut;
+
+use attic_p2p::log::LogError;
+use bytes::Bytes;
+
+use crate::cluster::directory::log::{LogFiles, at};
+
+impl LogFiles {
+    /// Writes the staged segment, and syncs repairs and rewrites.
+    ///
+    /// **Errors**: the next sync tries again. The segment's outcome goes to its next `stage`.
+    pub(crate) fn sync_due<G: DerefMut<Target = LogFiles>>(
+        lock: &impl Fn() -> G,
+    ) -> Result<(), LogError> {
+        write_staged(lock);
+        let wants_sync = take(&mut lock().wants_sync);
+        if wants_sync {
+            LogFiles::sync_all(lock)?;
+        }
+        Ok(())
+    }
+
+    /// Makes all changes so far durable.
+    pub(crate) fn sync_all<G: DerefMut<Target = LogFiles>>(
+        lock: &impl Fn() -> G,
+    ) -> Result<(), LogError> {
+        // Each further round takes the repair of a damaged segment.
+        while !try_sync_all(lock)? {}
+        Ok(())
+    }
+}
+
+fn write_staged<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) {
+    let (seq, bytes, relies_on_others) = match &lock().staged {
+        Some(staged) if staged.outcome.is_none() => {
+            (staged.seq, staged.bytes.clone(), staged.relies_on_others)
+        }
+        Some(_) | None => return,
+    };
+    let others = if relies_on_others {
+        LogFiles::sync_all(lock)
+    } else {
+        Ok(())
+    };
+    let outcome = others.and_then(|()| write_own(lock, seq, &bytes));
+    let logs = &mut *lock();
+    if outcome.is_err()
+        && let Some(log) = logs.logs.get_mut(&logs.own)
+    {
+        // The next write tries again.
+        let _ = log.discard_ahead();
+    }
+    if let Some(staged) = &mut logs.staged
+        && staged.bytes == bytes
+    {
+        staged.outcome = Some(outcome);
+    }
+}
+
+fn write_own<G: DerefMut<Target = LogFiles>>(
+    lock: &impl Fn() -> G,
+    seq: u64,
+    bytes: &Bytes,
+) -> Result<(), LogError> {
+    let mut logs = lock();
+    let own = logs.own;
+    let file = logs.of(own).and_then(|log| log.write_ahead(seq, bytes));
+    // A new or rewritten file needs its name synced too.
+    let has_other_changes = logs.unsynced.contains_key(&own);
+    drop(logs);
+    file.and_then(|file| file.sync_data())
+        .map_err(at(own, seq))?;
+    if has_other_changes {
+        LogFiles::sync_all(lock)?;
+    }
+    Ok(())
+}
+
+/// Returns false if a copy was rewritten meanwhile, so that the synced file is gone.
+fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result<bool, LogError> {
+    let logs = lock();
+    if logs.is_synced() {
+        return Ok(true);
+    }
+    let files: Vec<_> = logs
+        .unsynced
+        .keys()
+        .map(|node| (*node, logs.logs[node].path.clone()))
+        .collect();
+    let rewritten = logs.rewritten.clone();
+    let changes = logs.changes;
+    let own = logs.own;
+    let dir = File::open(&logs.dir).map_err(at(own, 0))?;
+    drop(logs);
+
+    for (node, path) in files {
+        File::open(path)
+            .and_then(|file| file.sync_data())
+            .map_err(at(node, 0))?;
+    }
+    // A file may be new.
+    dir.sync_all().map_err(at(own, 0))?;
+
+    // Only now may the originals go: a checkpoint in a copy depends on the other logs.
+    if !rewritten.is_empty() {
+        let mut logs = lock();
+        if rewritten
+            .iter()
+            .any(|(node, change)| logs.rewritten.get(node) != Some(change))
+        {
+            return Ok(false);
+        }
+        for node in rewritten.into_keys() {
+            logs.of(node)
+                .and_then(|log| log.put_in_place())
+                .map_err(at(node, 0))?;
+            logs.rewritten.remove(&node);
+        }
+        drop(logs);
+        dir.sync_all().map_err(at(own, 0))?;
+    }
+    lock().unsynced.retain(|_, change| *change > changes);
+    Ok(true)
+}
