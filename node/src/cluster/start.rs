@@ -35,7 +35,7 @@ use crate::cluster::paths::outbox::Outbox;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::retention::Retention;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::runtime::{Counters, Runtime, RuntimeEvent};
+use crate::cluster::replica::runtime::{Counters, News, PENDING_MAX, Runtime};
 use crate::cluster::replica::writer::LogWriter;
 use crate::cluster::requests::finder::Finder;
 use crate::cluster::requests::startup_sync::{StartupSync, sync};
@@ -58,7 +58,7 @@ pub(crate) struct Started {
     pub(crate) counters: watch::Receiver<Counters>,
     /// The streams that peers open to request chunks.
     pub(crate) streams: mpsc::Receiver<BulkStream>,
-    pub(crate) news: mpsc::Receiver<RuntimeEvent>,
+    pub(crate) news: News,
 }
 
 /// The parts that write this node's log or follow the directory. Each uses only earlier ones.
@@ -181,9 +181,10 @@ pub(crate) async fn start(
     let upload_limit = RateLimit::new(config.upload_rate_max.and_then(NonZeroU64::new));
     let exchange = Exchange::new(network.clone(), context.me, cluster, upload_limit);
 
-    let (news_sender, news) = mpsc::channel(NEWS_MAX);
+    let (news_sender, in_order) = mpsc::channel(NEWS_MAX);
+    let (read_sender, reads) = mpsc::channel(PENDING_MAX);
     let (counted, counters) = watch::channel(Counters::default());
-    let runtime = Runtime::new(&context, exchange.clone(), topic, counted);
+    let runtime = Runtime::new(&context, exchange.clone(), topic, counted, read_sender);
     tasks.spawn_once("log", runtime.run(events, to_append, to_fold, news_sender));
     let (synced, has_synced) = watch::channel(false);
     tasks.spawn(sync(network, context.view.clone(), synced));
@@ -202,7 +203,7 @@ pub(crate) async fn start(
         exchange,
         counters,
         streams,
-        news,
+        news: News { in_order, reads },
     })
 }
 

@@ -18,7 +18,7 @@ use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::{Names, NodeLabel};
 use crate::cluster::paths::retention::Retention;
-use crate::cluster::replica::runtime::{Counters, RuntimeEvent};
+use crate::cluster::replica::runtime::{Counters, News};
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
 use crate::cluster::requests::finder::Finder;
@@ -99,7 +99,7 @@ impl Cluster {
         checker: &Arc<BucketChecker>,
         credentials: Credentials,
         occasion: Occasion,
-    ) -> Result<(Cluster, mpsc::Receiver<RuntimeEvent>), ClusterError> {
+    ) -> Result<(Cluster, News), ClusterError> {
         let local = &jobs.local;
         let tasks = ClusterTasks::default();
         let id = credentials.genesis.cluster_id();

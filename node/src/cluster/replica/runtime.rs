@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use crate::cluster::clock::Clock;
+use crate::cluster::directory::events::{ClusterEvent, Events};
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
@@ -48,6 +49,14 @@ pub(crate) enum RuntimeEvent {
     Writable,
 }
 
+/// The reactor's two queues.
+pub(crate) struct News {
+    /// Events whose handling may wait for the disk.
+    pub(crate) in_order: mpsc::Receiver<RuntimeEvent>,
+    /// Peers' queries that only read, and so overtake the others.
+    pub(crate) reads: mpsc::Receiver<RuntimeEvent>,
+}
+
 /// Records for this node's log.
 #[derive(Debug)]
 pub(crate) struct Batch {
@@ -71,6 +80,9 @@ pub(crate) struct Runtime {
     exchange: Exchange,
     topic: Topic,
     pending: Pending,
+    reads: mpsc::Sender<RuntimeEvent>,
+    /// Downloads learn of holders from here, as the reactor may be waiting for the disk.
+    events: Events,
     /// Reply channels of requests that the replica has not answered yet.
     responders: BTreeMap<u64, oneshot::Sender<Bytes>>,
     /// Receipts of batches that are not in the log yet.
@@ -133,6 +145,7 @@ impl Runtime {
         exchange: Exchange,
         topic: Topic,
         counters: watch::Sender<Counters>,
+        reads: mpsc::Sender<RuntimeEvent>,
     ) -> Runtime {
         Runtime {
             view: context.view.clone(),
@@ -140,6 +153,8 @@ impl Runtime {
             exchange,
             topic,
             pending: Pending::default(),
+            reads,
+            events: context.events.clone(),
             responders: BTreeMap::new(),
             receipts: BTreeMap::new(),
             next_id: 0,
@@ -229,10 +244,13 @@ impl Runtime {
         match event {
             NetworkEvent::PeerUp { node, .. } => {
                 self.handle(Event::PeerUp(node), None).await;
+                self.events.send(ClusterEvent::HoldersChanged);
+                self.events.send(ClusterEvent::OfferChanged);
                 self.pending.push(RuntimeEvent::PeerUp(node));
             }
             NetworkEvent::PeerDown { node } => {
                 self.handle(Event::PeerDown(node), None).await;
+                self.events.send(ClusterEvent::HoldersChanged);
                 self.pending.push(RuntimeEvent::PeerDown(node));
             }
             NetworkEvent::Reached { node, address } => {
@@ -263,6 +281,12 @@ impl Runtime {
                 let id = self.next_id;
                 self.responders.insert(id, reply);
                 self.handle(Event::Request { from, id, bytes }, None).await;
+            }
+            Some(query) if !follows_changes(&query) => {
+                let asked = RuntimeEvent::Asked { from, query, reply };
+                if self.reads.try_send(asked).is_err() {
+                    tracing::debug!("dropped a request: the queue is full");
+                }
             }
             Some(query) => self
                 .pending
@@ -356,7 +380,15 @@ impl Runtime {
                     let _ = reply.send(Reply::Sync(bytes).encode());
                 }
             }
-            Action::Changed(changes) => self.pending.push(RuntimeEvent::Changed(changes)),
+            Action::Changed(changes) => {
+                if changes
+                    .iter()
+                    .any(|change| matches!(change, Change::Holders(_) | Change::Everything))
+                {
+                    self.events.send(ClusterEvent::HoldersChanged);
+                }
+                self.pending.push(RuntimeEvent::Changed(changes));
+            }
             Action::Misbehaved { node, why } => {
                 self.count(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Records, &why);
@@ -405,6 +437,23 @@ impl Runtime {
     }
 }
 
+/// Whether a query must wait until earlier changes of the directory are applied: it has this node
+/// store, sign or administer something, with caches, keys and rights that may have just arrived.
+fn follows_changes(query: &Query) -> bool {
+    matches!(
+        query,
+        Query::Keep(_)
+            | Query::KeepAttachments(_)
+            | Query::Hold { .. }
+            | Query::Promise { .. }
+            | Query::Sign(_)
+            | Query::Renew { .. }
+            | Query::Redeem(_)
+            | Query::ClusterKey
+            | Query::IsAdmin
+    )
+}
+
 /// Maximum queued changes before they collapse into `Change::Everything`.
 const CHANGES_MAX: usize = 1 << 17;
 /// From here on the producers of records wait. The rest of the replica's queue fits any one batch.
@@ -414,7 +463,7 @@ const AHEAD_OF_DISK_MAX: usize = 32 << 10;
 /// Records that have queued up are handed to the replica together, until they are this many.
 const BATCH_LEN: usize = 32;
 /// Queue length at which new requests are dropped.
-const PENDING_MAX: usize = 1024;
+pub(crate) const PENDING_MAX: usize = 1024;
 /// Tick interval when the replica has requested no wake-up.
 const IDLE: Duration = Duration::from_secs(60);
 

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::replica::runtime::RuntimeEvent;
+use crate::cluster::replica::runtime::{News, RuntimeEvent};
 use crate::cluster::replica::share_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::Writes;
 use crate::cluster::start::Owners;
@@ -18,8 +18,13 @@ use crate::service::cluster::Cluster;
 use crate::service::members::peer_requests::respond;
 use crate::sys::task::spawn;
 
-/// Handles runtime events until the channel closes.
-pub(crate) async fn react(
+/// Handles runtime events until the channels close.
+pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, news: News) {
+    let reads = handle_queue(Arc::clone(&services), Arc::clone(&cluster), news.reads);
+    tokio::join!(reads, handle_queue(services, cluster, news.in_order));
+}
+
+async fn handle_queue(
     services: Arc<Services>,
     cluster: Arc<Cluster>,
     mut news: mpsc::Receiver<RuntimeEvent>,
@@ -37,9 +42,7 @@ pub(crate) async fn react(
             }
             RuntimeEvent::PeerUp(node) => {
                 tracing::debug!(%node, "connected");
-                events.send(ClusterEvent::HoldersChanged);
                 events.send(ClusterEvent::PeerConnected);
-                events.send(ClusterEvent::OfferChanged);
                 events.send(ClusterEvent::PeersChanged);
                 log_failure(
                     cluster
@@ -51,7 +54,6 @@ pub(crate) async fn react(
             }
             RuntimeEvent::PeerDown(node) => {
                 tracing::info!(%node, "a member disconnected");
-                events.send(ClusterEvent::HoldersChanged);
             }
             RuntimeEvent::Reached(node, address) => cluster.addresses.remember(node, address),
             RuntimeEvent::Asked { from, query, reply } => {
@@ -119,13 +121,9 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     let mut everything = is_any(|change| matches!(change, Change::Everything));
     let caches = is_any(|change| matches!(change, Change::Cache(_) | Change::Grant(_)));
     let members = is_any(|change| matches!(change, Change::Member(_)));
-    let holders = is_any(|change| matches!(change, Change::Holders(_)));
     // Local settings follow these, and a member that has left cannot send its log again.
     if caches || members || everything {
         log_failure(cluster.view.sync_logs());
-    }
-    if holders || everything {
-        events.send(ClusterEvent::HoldersChanged);
     }
     if members || everything {
         members_changed(cluster);
