@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use attic_store::{CacheName, PublicKey};
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
@@ -68,7 +68,7 @@ impl EndedKeys {
     }
 
     fn change(&self, change: impl FnOnce(&mut Vec<EndedKey>)) -> Result<(), FileError> {
-        let mut all = self.keys.write();
+        let all = self.keys.upgradable_read();
         let mut next = all.clone();
         change(&mut next);
         if next != *all {
@@ -77,7 +77,7 @@ impl EndedKeys {
                 .map(|ended| format!("{} {}\n", ended.cache, ended.key))
                 .collect();
             replace_file(&self.file, &text, Secrecy::Public)?;
-            *all = next;
+            *RwLockUpgradableReadGuard::upgrade(all) = next;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::network::{Inbox, Network, NetworkOptions, Topic};
 use attic_p2p::private::Keyring;
 use attic_p2p::replica::{Replica, Setup};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::caches::apply::Applier;
@@ -257,7 +257,7 @@ fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox)
         opening_key: OpeningKey::of(identity),
         view: view.clone(),
         members: Arc::clone(&members),
-        keyring: Mutex::new(keyring),
+        keyring: RwLock::new(keyring),
         given: Mutex::default(),
     };
     let outbox = Outbox::open(&files.path("outbox"), view.log_end());

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::api::ErrorKind;
@@ -21,7 +21,7 @@ pub(crate) struct Switch {
     configured: Option<bool>,
     /// `nix-store.share-local-builds`.
     always_builds: bool,
-    saved: Mutex<Saved>,
+    saved: RwLock<Saved>,
     paused_by_hook: AtomicBool,
 }
 
@@ -44,13 +44,13 @@ impl Switch {
             file,
             configured: config.share,
             always_builds: config.share_local_builds,
-            saved: Mutex::new(saved.unwrap_or_default()),
+            saved: RwLock::new(saved.unwrap_or_default()),
             paused_by_hook: AtomicBool::new(false),
         }
     }
 
     pub(crate) fn state(&self) -> ShareState {
-        let saved = *self.saved.lock();
+        let saved = *self.saved.read();
         match self.configured.or(saved.share) {
             None => ShareState::Undecided,
             Some(false) => ShareState::Off,
@@ -66,11 +66,11 @@ impl Switch {
     pub(crate) fn builds(&self) -> Option<bool> {
         self.always_builds
             .then_some(true)
-            .or(self.saved.lock().builds)
+            .or(self.saved.read().builds)
     }
 
     pub(crate) fn change(&self, change: ShareChange) -> Result<(), Failure> {
-        let mut saved = self.saved.lock();
+        let saved = self.saved.upgradable_read();
         let mut next = *saved;
         match change {
             ShareChange::Share(share) if self.configured == Some(!share) => {
@@ -93,7 +93,7 @@ impl Switch {
         }
         let text = serde_json::to_string(&next).map_err(Failure::internal)?;
         replace_file(&self.file, &text, Secrecy::Public).map_err(Failure::internal)?;
-        *saved = next;
+        *RwLockUpgradableReadGuard::upgrade(saved) = next;
         Ok(())
     }
 

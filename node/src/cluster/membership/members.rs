@@ -25,7 +25,7 @@ use attic_p2p::record::Record;
 use attic_p2p::signed::{Signed, Signer};
 use attic_store::CacheName;
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -42,7 +42,7 @@ pub(crate) struct Members {
     pub(crate) clones: Arc<Clones>,
     cluster_key: RwLock<Option<ClusterKey>>,
     view: RwLock<Arc<GateView>>,
-    invites: Mutex<Invites>,
+    invites: RwLock<Invites>,
     /// Records that arose in handshakes and are not logged yet.
     unlogged: Mutex<Vec<Record>>,
     /// Refusals of outgoing dials and the side that refused, newest last.
@@ -68,7 +68,7 @@ impl Members {
         files: ClusterFiles,
         credentials: Credentials,
     ) -> Result<Members, ClusterFileError> {
-        let invites = Mutex::new(files.invites()?);
+        let invites = RwLock::new(files.invites()?);
         let membership = Membership::Member(credentials.certificate);
         let key = credentials.cluster_key;
         let members = Members::new(identity, files, credentials.genesis, membership, key);
@@ -99,7 +99,7 @@ impl Members {
             clones: Arc::new(Clones::new(identity, files.clone())),
             files,
             cluster_key: RwLock::new(cluster_key),
-            invites: Mutex::default(),
+            invites: RwLock::default(),
             unlogged: Mutex::default(),
             refusals: Mutex::default(),
             met: Mutex::default(),
@@ -190,7 +190,7 @@ impl Members {
     pub(crate) fn update_backup(&self) -> Result<(), ClusterFileError> {
         let genesis = self.genesis();
         // Locked until the file is written, so that it cannot outlive the key.
-        match &*self.cluster_key.write() {
+        match &*self.cluster_key.upgradable_read() {
             Some(key) => self.files.write_backup(key.clone(), genesis),
             None => Ok(()),
         }
@@ -198,10 +198,12 @@ impl Members {
 
     /// Deletes the cluster key, unless this node is an administrator again. Blocks on the disk.
     pub(crate) fn release_cluster_key(&self) -> Result<(), ClusterFileError> {
-        let mut key = self.cluster_key.write();
+        let key = self.cluster_key.upgradable_read();
         if !self.issues() {
             self.files.remove_cluster_key()?;
-            *key = None;
+            *RwLockUpgradableReadGuard::upgrade(key) = None;
+            // New rights may have arrived meanwhile.
+            self.change_view(|_| {});
         }
         Ok(())
     }
@@ -349,12 +351,12 @@ impl Members {
         &self,
         change: impl FnOnce(&mut Invites) -> Result<T, E>,
     ) -> Result<Result<T, E>, ClusterFileError> {
-        let mut invites = self.invites.lock();
+        let invites = self.invites.upgradable_read();
         let mut next = invites.clone();
         let outcome = change(&mut next);
         if outcome.is_ok() && next != *invites {
             self.files.write_invites(&next)?;
-            *invites = next;
+            *RwLockUpgradableReadGuard::upgrade(invites) = next;
         }
         Ok(outcome)
     }
@@ -376,7 +378,7 @@ impl Members {
 
     /// The counted tickets that this node has printed.
     pub(crate) fn counted_tickets(&self) -> Vec<Invite> {
-        self.invites.lock().list().cloned().collect()
+        self.invites.read().list().cloned().collect()
     }
 
     /// Returns false unless it is a counted ticket of this node. Blocks on the disk.
@@ -395,7 +397,7 @@ impl Members {
         let cluster_key = &self.admin_key()?;
         let Some(uses) = uses else {
             let ticket = open_ticket(cluster_key, self.genesis(), terms.clone(), addresses)?;
-            let _invites = self.invites.lock();
+            let _invites = self.invites.upgradable_read();
             let mut printed = self.files.open_tickets()?;
             printed.retain(|_, terms| now() <= terms.not_after);
             printed.insert(ticket.key().id(), terms);

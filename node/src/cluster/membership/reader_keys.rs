@@ -20,7 +20,7 @@ use attic_p2p::private::{
 use attic_p2p::record::{CacheGenesis, Grant, Record, Right};
 use attic_p2p::signed::{Signed, Signer};
 use attic_store::CacheName;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use thiserror::Error;
 
 use crate::cluster::directory::view::{DirectoryView, may_know};
@@ -34,7 +34,7 @@ pub(crate) struct PrivateKeys {
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
     /// Locked while keys change. The directory has the same keyring or is about to.
-    pub(crate) keyring: Mutex<Arc<Keyring>>,
+    pub(crate) keyring: RwLock<Arc<Keyring>>,
     /// Recipients of grants since startup, by cache and epoch. The log may not have them yet.
     pub(crate) given: Mutex<BTreeMap<(CacheId, u32), BTreeSet<NodeId>>>,
 }
@@ -42,12 +42,12 @@ pub(crate) struct PrivateKeys {
 impl PrivateKeys {
     /// Whether this node has a key for the private cache.
     pub(crate) fn has(&self, cache: CacheId) -> bool {
-        self.keyring.lock().newest(cache).is_some()
+        self.keyring.read().newest(cache).is_some()
     }
 
     /// The epoch of this node's newest key, or 0 without a key, as for a public cache.
     pub(crate) fn epoch(&self, cache: CacheId) -> u32 {
-        self.keyring.lock().newest(cache).map_or(0, EpochKey::epoch)
+        self.keyring.read().newest(cache).map_or(0, EpochKey::epoch)
     }
 
     /// Seals records for the readers of a private cache.
@@ -58,7 +58,7 @@ impl PrivateKeys {
         cache: CacheId,
         records: &[Record],
     ) -> Result<Vec<Record>, SealRecordError> {
-        let keyring = Arc::clone(&self.keyring.lock());
+        let keyring = Arc::clone(&self.keyring.read());
         let seal = |record| keyring.seal(self.view.me, cache, record, random());
         records.iter().map(seal).collect()
     }
@@ -149,7 +149,7 @@ impl PrivateKeys {
         let cache = genesis.cache_id();
         let granted = self.view.granted(cache, Right::Read);
         let logged = granted.iter().map(|grant| grant.value().epoch);
-        let on_disk = self.keyring.lock().newest(cache).map(EpochKey::epoch);
+        let on_disk = self.keyring.read().newest(cache).map(EpochKey::epoch);
         let epoch = logged.chain(on_disk).max().unwrap_or(1);
         let in_log = granted
             .iter()
@@ -168,12 +168,13 @@ impl PrivateKeys {
 
     /// Stores a key if it is new. Returns whether it unsealed any records.
     fn take(&self, cache: CacheId, key: EpochKey) -> Result<bool, PrivateKeyError> {
-        let mut current = self.keyring.lock();
+        let current = self.keyring.upgradable_read();
         let mut next = Keyring::clone(&current);
         if !next.insert(cache, key.clone()) {
             return Ok(false);
         }
         self.members.files.write_epoch_key(&cache, &key)?;
+        let mut current = RwLockUpgradableReadGuard::upgrade(current);
         *current = Arc::new(next);
         Ok(!self.view.replica().set_keys(current.clone())?.is_empty())
     }

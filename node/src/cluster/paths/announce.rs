@@ -24,14 +24,14 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{BuildTag, NarTag, PathOrigin, PathRecord, Record};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 
 use crate::caches::SharedCache;
 use crate::caches::announce::{Cause, GROUP};
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::{Members, now};
-use crate::cluster::paths::outbox::Outbox;
+use crate::cluster::paths::outbox::{Entries, Outbox};
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::worklist::Worklist;
 use crate::cluster::replica::share_error::ShareError;
@@ -51,7 +51,10 @@ pub(crate) struct PathAnnouncer {
     members: Arc<Members>,
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) promises: Arc<Promises>,
+    /// Held during syncs.
     outbox: Mutex<Outbox>,
+    /// The entries of the outbox, for readers.
+    pending: Arc<RwLock<Entries>>,
     /// Held while a page of a whole cache is announced, or its cursor is reset.
     paging: Mutex<()>,
     /// Wake the jobs in [`jobs::announce`](crate::jobs::member::announce).
@@ -77,6 +80,7 @@ impl PathAnnouncer {
             writer: Arc::clone(&promises.writer),
             members,
             promises,
+            pending: Arc::clone(&outbox.entries),
             outbox: Mutex::new(outbox),
             paging: Mutex::new(()),
             pages_due: Notify::new(),
@@ -154,8 +158,8 @@ impl PathAnnouncer {
             let mut paths = Vec::new();
             for hash in group {
                 let cause = self
-                    .outbox
-                    .lock()
+                    .pending
+                    .read()
                     .cause(cache.id, hash)
                     .map_or(cause, |noted| noted.max(cause));
                 match self.record_to_announce(cache, hash, cause) {
@@ -204,7 +208,7 @@ impl PathAnnouncer {
             Standing::Removed | Standing::Replaced(..) => self.prune_due.notify_one(),
         }
         let outbox = self.outbox.lock();
-        if outbox.cause(cache.id, hash) == Some(Cause::Repeated) {
+        if outbox.read().cause(cache.id, hash) == Some(Cause::Repeated) {
             self.clear_locked(outbox, cache.id, &[*hash]);
         }
         Ok(None)
@@ -291,7 +295,7 @@ impl PathAnnouncer {
     /// The quarantine that a stored path has outlived, or 0.
     fn seen_quarantine(&self, cache: CacheId, row: &PathRow) -> UnixTime {
         let hash = row.info.path.hash();
-        if let Some(seen) = self.outbox.lock().seen_quarantine(cache, hash) {
+        if let Some(seen) = self.pending.read().seen_quarantine(cache, hash) {
             return UnixTime(seen);
         }
         let quarantine = self.view.directory().quarantined_at(cache, *hash);
@@ -310,13 +314,13 @@ impl PathAnnouncer {
 
     /// Number of paths waiting to be announced.
     pub(crate) fn noted(&self) -> usize {
-        let noted = self.outbox.lock().len();
+        let noted = self.pending.read().len();
         noted.saturating_sub(self.oversized.lock().len())
     }
 
     /// The paths that have an entry in the outbox.
     fn noted_paths(&self) -> Vec<PathKey> {
-        self.outbox.lock().paths()
+        self.pending.read().paths()
     }
 
     /// Number of paths found too long to announce so far.
@@ -331,7 +335,7 @@ impl PathAnnouncer {
 
     /// Whether the path is in the outbox, and so possibly unannounced.
     pub(crate) fn is_noted(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        self.outbox.lock().contains(cache, hash)
+        self.pending.read().contains(cache, hash)
     }
 
     /// The paths in the outbox. Returns after pushes under way have committed and announced theirs.
@@ -360,7 +364,7 @@ impl PathAnnouncer {
                 continue;
             }
             self.clear_if_logged(id, &hash);
-            let cause = self.outbox.lock().cause(id, &hash);
+            let cause = self.pending.read().cause(id, &hash);
             if let Some(cause) = cause {
                 self.announce(&cache, &[hash], cause);
             }
@@ -370,7 +374,7 @@ impl PathAnnouncer {
 
     /// Whether the path has its own outbox entry: it was pushed here and may not be logged yet.
     pub(crate) fn is_noted_by_itself(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        self.outbox.lock().noted_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
+        self.pending.read().noted_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
     }
 
     /// Whether this node has a live record for the path.
@@ -381,13 +385,14 @@ impl PathAnnouncer {
 
     /// Clears a path that was logged since it was added to the outbox.
     pub(crate) fn clear_if_logged(&self, cache: CacheId, hash: &StorePathHash) {
-        if self.outbox.lock().noted_at(cache, hash).is_none() {
+        if self.pending.read().noted_at(cache, hash).is_none() {
             return;
         }
         let logged_at = self.view.announced_at(cache, hash);
         // One lock for the test and the change: a push may add the path again at any time.
         let outbox = self.outbox.lock();
         if outbox
+            .read()
             .noted_at(cache, hash)
             .is_some_and(|end| logged_at > Some(end))
         {

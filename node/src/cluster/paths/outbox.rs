@@ -21,9 +21,11 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use crate::caches::announce::Cause;
 use crate::cluster::directory::view::PathKey;
@@ -32,11 +34,18 @@ use crate::cluster::directory::view::PathKey;
 pub(crate) struct Outbox {
     path: PathBuf,
     file: File,
+    /// Never write-locked during a sync, so readers need not lock the outbox.
+    pub(super) entries: Arc<RwLock<Entries>>,
+    /// Lines in the file.
+    lines: usize,
+}
+
+/// The contents of an outbox.
+#[derive(Default)]
+pub(crate) struct Entries {
     paths: BTreeMap<PathKey, Entry>,
     /// Caches whose paths are all pending, or all after the given one.
     caches: BTreeMap<CacheId, Option<StorePathHash>>,
-    /// Lines in the file.
-    lines: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,14 +80,13 @@ impl Outbox {
         let mut outbox = Outbox {
             path: path.to_owned(),
             file,
-            paths: BTreeMap::new(),
-            caches: BTreeMap::new(),
+            entries: Arc::default(),
             lines: 0,
         };
         let whole = text.rfind('\n').map_or(0, |end| end + 1);
         for line in text[..whole].lines() {
             outbox.lines += 1;
-            outbox.apply(line, end);
+            outbox.entries.write().apply(line, end);
         }
         if whole < text.len() {
             outbox.rewrite()?;
@@ -97,7 +105,7 @@ impl Outbox {
         quarantines: &BTreeMap<StorePathHash, u64>,
     ) -> io::Result<Vec<StorePathHash>> {
         let change = |hash: &StorePathHash| {
-            let old = self.paths.get(&(cache, *hash)).copied();
+            let old = self.read().paths.get(&(cache, *hash)).copied();
             let seen = quarantines.get(hash).copied().unwrap_or(0);
             let new = old.map_or(Entry { end, cause, seen }, |old| Entry {
                 end: old.end.max(end),
@@ -114,7 +122,7 @@ impl Outbox {
                 .collect();
             self.write(&lines, changed.len())?;
             self.file.sync_data()?;
-            self.paths.extend(changed.iter().copied());
+            self.entries.write().paths.extend(changed.iter().copied());
         }
         Ok(changed.into_iter().map(|((_, hash), _)| hash).collect())
     }
@@ -123,23 +131,23 @@ impl Outbox {
     pub(crate) fn note_all(&mut self, cache: CacheId) -> io::Result<()> {
         self.write(&format!("*{cache}\n"), 1)?;
         self.file.sync_data()?;
-        self.caches.insert(cache, None);
+        self.entries.write().caches.insert(cache, None);
         Ok(())
     }
 
     /// Narrows a whole-cache entry to the paths after `last`, without syncing.
     pub(crate) fn advance(&mut self, cache: CacheId, last: StorePathHash) -> io::Result<()> {
         self.write(&format!("*{cache} {last}\n"), 1)?;
-        self.caches.insert(cache, Some(last));
+        self.entries.write().caches.insert(cache, Some(last));
         Ok(())
     }
 
     /// Clears paths without syncing. After a crash they may be announced again.
     pub(crate) fn clear(&mut self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
         for hash in hashes {
-            self.paths.remove(&(cache, *hash));
+            self.entries.write().paths.remove(&(cache, *hash));
         }
-        if self.paths.is_empty() && self.caches.is_empty() {
+        if self.read().lines() == 0 {
             self.file.set_len(0)?;
             self.lines = 0;
             return Ok(());
@@ -147,7 +155,7 @@ impl Outbox {
         let line = |hash| format!("-{cache} {hash}\n");
         let lines: String = hashes.iter().map(line).collect();
         self.write(&lines, hashes.len())?;
-        if self.lines > LINES_MIN + 4 * self.paths.len() {
+        if self.lines > LINES_MIN + 4 * self.read().paths.len() {
             self.rewrite()?;
         }
         Ok(())
@@ -155,10 +163,49 @@ impl Outbox {
 
     /// Clears the whole-cache entry.
     pub(crate) fn clear_cache(&mut self, cache: CacheId) -> io::Result<()> {
-        self.caches.remove(&cache);
+        self.entries.write().caches.remove(&cache);
         self.rewrite()
     }
 
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Entries> {
+        self.entries.read()
+    }
+
+    /// Appends lines. Rolls back a partial write, as on a full disk, so that later lines stay
+    /// intact.
+    fn write(&mut self, text: &str, lines: usize) -> io::Result<()> {
+        let len = self.file.metadata()?.len();
+        if let Err(error) = self.file.write_all(text.as_bytes()) {
+            self.file.set_len(len)?;
+            return Err(error);
+        }
+        self.lines += lines;
+        Ok(())
+    }
+
+    fn rewrite(&mut self) -> io::Result<()> {
+        let mut text = String::new();
+        for (cache, last) in &self.read().caches {
+            // Earlier versions know only the first line.
+            let _ = writeln!(text, "*{cache}");
+            text.extend(last.map(|last| format!("*{cache} {last}\n")));
+        }
+        text.extend(
+            self.read()
+                .paths
+                .iter()
+                .map(|(key, entry)| entry.line(*key)),
+        );
+        let mut file = AtomicFile::create(&self.path, PRIVATE_MODE)?;
+        file.write_all(text.as_bytes())?;
+        fcntl_setfl(file.file(), OFlags::APPEND)?;
+        self.file = file.commit()?;
+        self.lines = self.entries.read().lines();
+        Ok(())
+    }
+}
+
+impl Entries {
     /// Whether a path is pending, individually or with its cache.
     pub(crate) fn contains(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.caches
@@ -233,32 +280,8 @@ impl Outbox {
         Some(())
     }
 
-    /// Appends lines. Rolls back a partial write, as on a full disk, so that later lines stay
-    /// intact.
-    fn write(&mut self, text: &str, lines: usize) -> io::Result<()> {
-        let len = self.file.metadata()?.len();
-        if let Err(error) = self.file.write_all(text.as_bytes()) {
-            self.file.set_len(len)?;
-            return Err(error);
-        }
-        self.lines += lines;
-        Ok(())
-    }
-
-    fn rewrite(&mut self) -> io::Result<()> {
-        let mut text = String::new();
-        for (cache, last) in &self.caches {
-            // Earlier versions know only the first line.
-            let _ = writeln!(text, "*{cache}");
-            text.extend(last.map(|last| format!("*{cache} {last}\n")));
-        }
-        text.extend(self.paths.iter().map(|(key, entry)| entry.line(*key)));
-        let mut file = AtomicFile::create(&self.path, PRIVATE_MODE)?;
-        file.write_all(text.as_bytes())?;
-        fcntl_setfl(file.file(), OFlags::APPEND)?;
-        self.file = file.commit()?;
-        self.lines = self.paths.len() + self.caches.len();
-        Ok(())
+    fn lines(&self) -> usize {
+        self.paths.len() + self.caches.len()
     }
 }
 
@@ -308,8 +331,10 @@ mod tests {
         outbox.file.write_all(b"-0707").unwrap();
         for _ in 0..2 {
             let outbox = Outbox::open(&path, END).unwrap();
-            assert_eq!(outbox.paths(), [(CACHE, hash(1)), (CACHE, hash(3))]);
-            assert!(outbox.contains(CACHE, &hash(1)) && !outbox.contains(CACHE, &hash(2)));
+            assert_eq!(outbox.read().paths(), [(CACHE, hash(1)), (CACHE, hash(3))]);
+            assert!(
+                outbox.read().contains(CACHE, &hash(1)) && !outbox.read().contains(CACHE, &hash(2))
+            );
         }
     }
 
@@ -327,7 +352,7 @@ mod tests {
         assert_eq!(note(&[hash(1)], 3), [], "it is noted for later than that");
         drop(outbox);
         let outbox = Outbox::open(&path, END).unwrap();
-        let noted = [1, 2, 3, 4].map(|n| outbox.noted_at(CACHE, &hash(n)));
+        let noted = [1, 2, 3, 4].map(|n| outbox.read().noted_at(CACHE, &hash(n)));
         assert_eq!(noted, [Some(4), Some(3), Some(3), None]);
     }
 
@@ -349,9 +374,9 @@ mod tests {
         );
         for _ in 0..2 {
             outbox = Outbox::open(&path, END).unwrap();
-            let causes = hashes.map(|hash| outbox.cause(CACHE, &hash).unwrap());
+            let causes = hashes.map(|hash| outbox.read().cause(CACHE, &hash).unwrap());
             assert_eq!(causes, [Cause::Pushed, Cause::Pushed, Cause::Repeated]);
-            assert_eq!(outbox.noted_at(CACHE, &hash(1)), Some(4));
+            assert_eq!(outbox.read().noted_at(CACHE, &hash(1)), Some(4));
             outbox.rewrite().unwrap();
         }
     }
@@ -363,7 +388,7 @@ mod tests {
         let two = hash(2);
         std::fs::write(&path, format!("+{CACHE} {one}\n+{CACHE} {two} 4\n")).unwrap();
         let outbox = Outbox::open(&path, END).unwrap();
-        let noted = [one, two].map(|hash| outbox.noted_at(CACHE, &hash));
+        let noted = [one, two].map(|hash| outbox.read().noted_at(CACHE, &hash));
         assert_eq!(noted, [Some(END), Some(4)]);
     }
 
@@ -376,15 +401,23 @@ mod tests {
             .unwrap();
         outbox.clear(CACHE, &[hash(1)]).unwrap();
         let mut outbox = Outbox::open(&path, END).unwrap();
-        assert!(outbox.contains(CACHE, &hash(9)));
+        assert!(outbox.read().contains(CACHE, &hash(9)));
         outbox.advance(CACHE, hash(9)).unwrap();
         for _ in 0..2 {
             outbox = Outbox::open(&path, END).unwrap();
-            assert!(!outbox.contains(CACHE, &hash(9)) && outbox.contains(CACHE, &hash(10)));
+            assert!(
+                !outbox.read().contains(CACHE, &hash(9))
+                    && outbox.read().contains(CACHE, &hash(10))
+            );
             outbox.rewrite().unwrap();
         }
         outbox.clear_cache(CACHE).unwrap();
-        assert!(!Outbox::open(&path, END).unwrap().contains(CACHE, &hash(10)));
+        assert!(
+            !Outbox::open(&path, END)
+                .unwrap()
+                .read()
+                .contains(CACHE, &hash(10))
+        );
     }
 
     #[test]
@@ -404,7 +437,7 @@ mod tests {
         }
         assert!(std::fs::metadata(&path).unwrap().len() < 128 << 10);
         let reopened = Outbox::open(&path, END).unwrap();
-        assert_eq!(reopened.paths(), [(CACHE, hash(0))]);
+        assert_eq!(reopened.read().paths(), [(CACHE, hash(0))]);
         outbox.clear(CACHE, &[hash(0)]).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 0);
     }

@@ -109,7 +109,7 @@ impl PathAnnouncer {
         };
         // Held until the row is deleted: a push writes the outbox first and then looks up the row.
         let outbox = self.outbox.lock();
-        if outbox.contains(cache.id, hash)
+        if outbox.read().contains(cache.id, hash)
             || stored.info.nar_hash != row.info.nar_hash
             || self.standing(cache.id, &stored) != *standing
         {

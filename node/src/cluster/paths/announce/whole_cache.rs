@@ -35,17 +35,17 @@ impl Pages<'_> {
         announce_pins: AnnouncePins<'_>,
     ) -> Result<bool, ShareError> {
         let announcer = self.announcer;
-        let caches = announcer.outbox.lock().caches().clone();
+        let caches = announcer.pending.read().caches().clone();
         let mut is_left = false;
         for (id, after) in caches {
             let Some(cache) = announcer.local.caches.find_shared(&id) else {
                 continue;
             };
-            let waiting = announcer.outbox.lock().len_of(id);
+            let waiting = announcer.pending.read().len_of(id);
             if waiting < PAGE_LEN + announcer.oversized.lock().len() {
                 self.announce_page(&cache, after, announce_pins)?;
             }
-            is_left |= announcer.outbox.lock().caches().contains_key(&id);
+            is_left |= announcer.pending.read().caches().contains_key(&id);
         }
         Ok(is_left)
     }
@@ -85,12 +85,12 @@ impl PathAnnouncer {
 
     /// Whether the pins of a cache are waiting to be announced. They go with the first page.
     pub(crate) fn are_pins_noted(&self, cache: CacheId) -> bool {
-        self.outbox.lock().caches().get(&cache) == Some(&None)
+        self.pending.read().caches().get(&cache) == Some(&None)
     }
 
     /// Estimates the paths that no page has reached yet. Hash parts are evenly distributed.
     pub(crate) fn paths_ahead_of_pages(&self) -> u64 {
-        let caches = self.outbox.lock().caches().clone();
+        let caches = self.pending.read().caches().clone();
         let left = caches.into_iter().filter_map(|(id, after)| {
             let cache = self.local.caches.find_shared(&id)?;
             let paths = self.local.store.totals(&cache.name).ok()?.paths;
