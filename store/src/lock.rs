@@ -28,6 +28,15 @@ impl<T> RwLock<T> {
         self.0.read().expect("no panic under this lock")
     }
 
+    /// `None` if `read` would wait.
+    pub(crate) fn try_read(&self) -> Option<RwLockReadGuard<'_, T>> {
+        match self.0.try_read() {
+            Ok(guard) => Some(guard),
+            Err(sync::TryLockError::Poisoned(_)) => Some(self.read()),
+            Err(sync::TryLockError::WouldBlock) => None,
+        }
+    }
+
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, T> {
         self.0.write().expect("no panic under this lock")
     }

@@ -151,6 +151,15 @@ impl Store {
         nars.into_iter().for_each(|nar| lease.hold(nar));
     }
 
+    /// Like [`Store::hold`], but returns `false` instead of waiting for an eviction and its syncs.
+    pub fn try_hold(&self, lease: &Lease, nar: NarHash) -> bool {
+        let Some(_shared) = self.inner.publishing.try_read() else {
+            return false;
+        };
+        lease.hold(nar);
+        true
+    }
+
     /// Runs one step of background work. Returns `true` if more work is ready.
     ///
     /// Merges locator runs, writes out access times, measures the size.
