@@ -47,6 +47,7 @@ use crate::sys::data_dir::{
     replace_file,
 };
 use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 type Result<T, E = ClusterFileError> = std::result::Result<T, E>;
 
@@ -313,6 +314,16 @@ impl ClusterFiles {
 
     pub(crate) fn write_list(&self, name: &str, text: &str) -> Result<(), FileError> {
         replace_file(&self.path(name), text, Secrecy::Public)
+    }
+
+    /// Like `write_list`, on the blocking pool. It goes on if the future is dropped.
+    pub(crate) async fn save_list(
+        &self,
+        name: &'static str,
+        text: String,
+    ) -> Result<(), FileError> {
+        let files = self.clone();
+        blocking(move || files.write_list(name, &text)).await
     }
 
     /// Reads a small file, if it exists. A text that `parse` refuses is damage.

@@ -114,7 +114,7 @@ impl Journal {
             let bytes = Signed::new(entry, &self.identity).encode();
             shared.remote.put(&key, bytes.into()).await?;
             self.journaled = beyond.journaled;
-            self.save(&configs.members.files, &key);
+            self.save(&configs.members.files, &key).await;
             if beyond.is_all && references.is_empty() {
                 break;
             }
@@ -125,10 +125,10 @@ impl Journal {
     }
 
     /// Saves the log positions. If they are lost, the logs are journaled again.
-    fn save(&self, files: &ClusterFiles, last: &str) {
+    async fn save(&self, files: &ClusterFiles, last: &str) {
         let line = |(node, seq)| format!("{node} {seq}\n");
         let lines: String = self.journaled.iter().map(line).collect();
-        if let Err(error) = files.write_list(JOURNALED, &format!("{last}\n{lines}")) {
+        if let Err(error) = files.save_list(JOURNALED, format!("{last}\n{lines}")).await {
             tracing::warn!(cause = chain(&error), "cannot save the journal position");
         }
     }

@@ -45,7 +45,7 @@ pub(crate) async fn scrub(collector: Arc<BucketCollector>) {
             shared.damage().schedule(due_packs);
             let examined = shared.examine_suspects().await;
             if shared.damage().suspects.is_empty() {
-                sweep.save(files);
+                sweep.save(files).await;
             }
             match (repair(shared, &collector).await, examined) {
                 (true, Examined::All) => sweep.pause(),
@@ -85,9 +85,11 @@ impl Sweep {
     }
 
     /// Records that all due packs have been verified.
-    fn save(&self, files: &ClusterFiles) {
+    async fn save(&self, files: &ClusterFiles) {
         if !self.period.is_zero()
-            && let Err(error) = files.write_list(SCRUBBED, &format!("{}\n", self.done.as_secs()))
+            && let Err(error) = files
+                .save_list(SCRUBBED, format!("{}\n", self.done.as_secs()))
+                .await
         {
             tracing::debug!(
                 cause = chain(&error),

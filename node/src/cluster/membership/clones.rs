@@ -110,8 +110,7 @@ impl Clones {
     }
 
     async fn save(&self, name: &'static str, text: String) {
-        let files = self.files.clone();
-        if let Err(error) = blocking(move || files.write_list(name, &text)).await {
+        if let Err(error) = self.files.save_list(name, text).await {
             tracing::warn!(cause = chain(&error), "save the cluster's file {name}");
         }
     }

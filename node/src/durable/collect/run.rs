@@ -330,7 +330,7 @@ impl Run<'_> {
             }
         }
         if !self.request.dry_run && all != before {
-            write_dead(files, &all)?;
+            block_in_place(|| write_dead(files, &all))?;
         }
         Ok(past_grace)
     }
@@ -440,7 +440,7 @@ impl Run<'_> {
             let is_allowed = true;
             let dead = DeadPack { since, is_allowed };
             noted.extend(without.iter().map(|pack| (*pack, dead)));
-            write_dead(&self.writer.files, &noted)?;
+            block_in_place(|| write_dead(&self.writer.files, &noted))?;
         }
         Ok(written.len() as u64)
     }

@@ -41,8 +41,11 @@ impl Worker for KeyRetirer {
         let caches = jobs.local.caches.snapshot();
         for cache in caches.values() {
             let due = cache.settings.keys_due(now);
+            let store = jobs.local.store.clone();
             // Retiring is irreversible, so do not act on a suspect clock.
-            if due.is_empty() || jobs.local.store.clock_jumped_within(JUMP_DISTRUSTED_FOR) {
+            if due.is_empty()
+                || blocking(move || store.clock_jumped_within(JUMP_DISTRUSTED_FOR)).await
+            {
                 continue;
             }
             match retire(jobs, cache, due, IfUnreachable::Lose).await {

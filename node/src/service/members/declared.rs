@@ -87,7 +87,10 @@ impl Declared {
                 .map_err(|failure| failure.message)?;
             tracing::info!(cluster = joined.name, "joined with mesh.ticket-file");
         }
-        replace_file(&record, &hash, Secrecy::Public).map_err(|error| chain(&error))
+        services
+            .blocking(move |_| replace_file(&record, &hash, Secrecy::Public))
+            .await
+            .map_err(|error| chain(&error))
     }
 }
 
