@@ -13,6 +13,7 @@ mod keys;
 mod names;
 mod partition;
 mod revoke;
+mod slow_disk;
 mod stop;
 mod substitute;
 mod tickets;
