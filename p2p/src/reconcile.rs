@@ -81,6 +81,16 @@ pub struct Range {
     pub to: u64,
 }
 
+impl Range {
+    pub(crate) fn one(node: NodeId, seq: u64) -> Range {
+        Range {
+            node,
+            from: seq,
+            to: seq,
+        }
+    }
+}
+
 /// A response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyncResponse {
@@ -90,6 +100,9 @@ pub enum SyncResponse {
         yours: u64,
         /// A hash of each bucket; `None` if the summaries match.
         buckets: Option<Vec<u64>>,
+        /// Whether the responder has never caught up with its cluster. One more byte at the end,
+        /// which older versions ignore.
+        is_joining: bool,
     },
     /// To [`SyncRequest::Tips`].
     Tips {
@@ -236,7 +249,9 @@ impl SyncResponse {
     pub fn encode(&self) -> Bytes {
         let len = |segment: &Bytes| segment.len() as u16;
         let head = match self {
-            SyncResponse::Hello { yours, buckets } => ResponseHead::Hello(*yours, buckets.clone()),
+            SyncResponse::Hello { yours, buckets, .. } => {
+                ResponseHead::Hello(*yours, buckets.clone())
+            }
             SyncResponse::Tips { tips, left } => ResponseHead::Tips(tips.clone(), *left),
             SyncResponse::Segments(segments) => {
                 ResponseHead::Segments(segments.iter().map(len).collect())
@@ -244,6 +259,12 @@ impl SyncResponse {
             SyncResponse::Shards(digests) => ResponseHead::Shards(digests.clone()),
         };
         let mut out = postcard::to_extend(&head, vec![VERSION]).expect("plain data");
+        if let SyncResponse::Hello {
+            is_joining: true, ..
+        } = self
+        {
+            out.push(JOINING);
+        }
         if let SyncResponse::Segments(segments) = self {
             for segment in segments {
                 out.extend_from_slice(segment);
@@ -263,6 +284,7 @@ impl SyncResponse {
             ResponseHead::Hello(yours, buckets) => SyncResponse::Hello {
                 yours,
                 buckets: exactly(BUCKETS, buckets)?,
+                is_joining: rest.first() == Some(&JOINING),
             },
             ResponseHead::Tips(tips, left) => SyncResponse::Tips { tips, left },
             ResponseHead::Shards(digests) => {
@@ -320,6 +342,7 @@ impl From<postcard::Error> for MessageError {
 }
 
 const VERSION: u8 = 1;
+const JOINING: u8 = 1;
 
 /// 50 bytes each at most, so that they fit a response.
 const TIPS_MAX: usize = 10_000;
@@ -368,10 +391,12 @@ mod tests {
             SyncResponse::Hello {
                 yours: 3,
                 buckets: Some(vec![1; BUCKETS]),
+                is_joining: false,
             },
             SyncResponse::Hello {
                 yours: 3,
                 buckets: None,
+                is_joining: true,
             },
             SyncResponse::Tips {
                 tips: vec![TipHint::from(&tip(1, 2))],
@@ -412,7 +437,11 @@ mod tests {
             sync_back: true,
         };
         let buckets = Some(theirs.buckets.to_vec());
-        let welcome = SyncResponse::Hello { yours: 1, buckets };
+        let welcome = SyncResponse::Hello {
+            yours: 1,
+            buckets,
+            is_joining: false,
+        };
         let buckets = mine.differing(&theirs.buckets);
         let (tips, left) = tips_in(&other, buckets);
         let response = SyncResponse::Tips { tips, left };

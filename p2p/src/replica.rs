@@ -39,12 +39,14 @@ use crate::segment::{ForkProof, Segment, SegmentKind};
 use crate::signed::Signed;
 use crate::time::Millis;
 
-pub use crate::replica::peers::Lag;
+pub use crate::replica::peers::{Lag, SyncProgress};
 
 mod checkpoint;
 mod lag;
 mod outbox;
+mod pace;
 mod peers;
+mod pull;
 mod repair;
 mod repair_state;
 mod sync;
@@ -61,6 +63,8 @@ pub struct Replica<L> {
     directory: Directory,
     log: L,
     phase: Phase,
+    /// Whether this node had never caught up with its cluster when it started.
+    is_newcomer: bool,
     outbox: Outbox,
     staged: Option<Staged>,
     checkpoint: Option<Checkpoint>,
@@ -158,7 +162,8 @@ pub enum Action {
     Publish(Bytes),
     /// Report this verdict on the last [`Event::Gossip`].
     Report(Verdict),
-    /// Send this request.
+    /// Send this request. The replica has no deadline for it: an [`Event::Response`] or an
+    /// [`Event::PeerDown`] must follow.
     Request {
         /// The peer.
         to: NodeId,
@@ -267,6 +272,7 @@ impl<L: Log> Replica<L> {
             directory,
             log,
             phase,
+            is_newcomer: false,
             outbox: Outbox::default(),
             staged: None,
             checkpoint: None,
@@ -288,6 +294,16 @@ impl<L: Log> Replica<L> {
     /// of it.
     pub fn start_first_log(&mut self) {
         self.phase = Phase::Running;
+    }
+
+    /// Declares that this node has never caught up with its cluster. It then goes only by peers that
+    /// have. It does not write before one has answered, since it may have been a member before.
+    pub fn start_as_newcomer(&mut self) {
+        self.is_newcomer = true;
+    }
+
+    fn is_joining(&self) -> bool {
+        self.is_newcomer && !self.sync.has_caught_up
     }
 
     /// Handles an event and returns the actions to run.
@@ -344,7 +360,7 @@ impl<L: Log> Replica<L> {
     /// Whether writes are on hold because peers may have later segments of this node's log.
     ///
     /// Lasts until one peer has responded, or for three seconds without peers. There is no timeout
-    /// if the disk is known to have lost part of the log.
+    /// if the disk is known to have lost part of the log, or while this node is joining.
     pub fn is_starting(&self) -> bool {
         matches!(self.phase, Phase::Starting { .. })
     }
@@ -402,7 +418,7 @@ impl<L: Log> Replica<L> {
         self.start_sessions(now);
         let writing = match self.phase {
             Phase::Starting { since, damaged, .. } if !damaged => {
-                since.map(|since| since.plus(self.start_timeout()))
+                since.and_then(|since| Some(since.plus(self.start_timeout()?)))
             }
             Phase::Running if self.staged.is_none() => self.outbox.due_at(),
             Phase::Starting { .. } | Phase::Running | Phase::Retired => None,
@@ -438,18 +454,30 @@ impl<L: Log> Replica<L> {
         } = &mut self.phase
         {
             let complete = self.directory.seq(self.me) >= *known_end;
-            let waited = now >= since.get_or_insert(now).plus(timeout);
+            let since = *since.get_or_insert(now);
+            let waited = timeout.is_some_and(|timeout| now >= since.plus(timeout));
             if (complete && self.sync.knows_own_tip) || (waited && !*damaged) {
                 self.phase = Phase::Running;
             }
         }
     }
 
-    fn start_timeout(&self) -> Duration {
-        if self.sync.has_peers() {
-            START_AMONG_PEERS
+    fn start_timeout(&self) -> Option<Duration> {
+        if self.is_joining() {
+            None
+        } else if self.sync.has_peers() {
+            Some(START_AMONG_PEERS)
         } else {
-            START_ALONE
+            Some(START_ALONE)
+        }
+    }
+
+    /// Restarts the wait for this node's log when a segment has arrived that it may need.
+    fn prolong_start(&mut self, now: Millis, author: NodeId) {
+        if (author == self.me || self.is_blocked(self.me))
+            && let Phase::Starting { since, .. } = &mut self.phase
+        {
+            *since = Some(now);
         }
     }
 
@@ -662,7 +690,7 @@ const TOO_LONG_PAUSE: Duration = Duration::from_secs(5 * 60);
 /// How long to wait for a first peer.
 const START_ALONE: Duration = Duration::from_secs(3);
 
-/// How long to wait for a first answer when there are peers.
+/// How long to wait for a first answer, or for more of this node's log, when there are peers.
 const START_AMONG_PEERS: Duration = Duration::from_secs(30);
 
 /// Minimum growth between scans.

@@ -6,14 +6,18 @@ use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{TipHint, tips_in};
 use crate::replica::Replica;
-use crate::replica::peers::Lag;
+use crate::replica::peers::{Lag, Step, SyncProgress};
 
 impl<L: Log> Replica<L> {
     /// How far apart this node and a connected peer are; `None` as long as they have not compared.
     pub fn lag(&self, peer: NodeId) -> Option<Lag> {
         let known = self.lags.get(&peer)?;
-        let ends = known.ends.iter();
-        let behind = ends.map(|(author, seq)| seq.saturating_sub(self.directory.seq(*author)));
+        // The parts of a checkpoint count as they arrive, though they are folded only with the last.
+        let behind = known
+            .ends
+            .iter()
+            .filter(|(author, seq)| **seq > self.directory.seq(**author))
+            .map(|(author, seq)| seq.saturating_sub(self.directory.next_wanted(*author)) + 1);
         Some(Lag {
             behind: behind.fold(0, u64::saturating_add),
             lacks: known.lacks,
@@ -33,6 +37,25 @@ impl<L: Log> Replica<L> {
         let mut peers = self.sync.sessions.keys();
         peers.any(|peer| self.lag(*peer).is_none_or(|lag| lag.behind > 0))
             && !self.has_all_of_a_peer()
+    }
+
+    /// How far the fetching of logs has come.
+    pub fn sync_progress(&self) -> SyncProgress {
+        let sessions = self.sync.sessions.values();
+        let is_fetching = sessions.clone().any(|session| {
+            matches!(
+                session.step,
+                Step::Tips { .. } | Step::Pull { .. } | Step::Probe { .. }
+            )
+        });
+        let left = sessions
+            .flat_map(|session| &session.wants)
+            .map(|want| self.missing(want))
+            .fold(0, u64::saturating_add);
+        SyncProgress {
+            fetched: self.sync.fetched,
+            left: is_fetching.then_some(left),
+        }
     }
 
     /// Records that a peer has this segment, or one after it.

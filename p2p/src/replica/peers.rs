@@ -7,12 +7,16 @@ use std::time::Duration;
 use attic_store::split_mix::SplitMix64;
 
 use crate::ids::NodeId;
+use crate::reconcile::Range;
+use crate::replica::pace::Pace;
 use crate::time::Millis;
 
 /// Connected peers and their sync sessions.
 #[derive(Debug, Default)]
 pub(super) struct Sync {
-    pub(super) peers: BTreeSet<NodeId>,
+    pub(super) peers: BTreeMap<NodeId, Pace>,
+    /// Peers that have logs which were left to another session. They are asked when it ends.
+    pub(super) standby: BTreeSet<NodeId>,
     /// Peers to be asked soon, and whether they may ask back.
     pub(super) due: BTreeMap<NodeId, bool>,
     /// Scheduled syncs, after a failed request or when this node has new segments.
@@ -28,6 +32,8 @@ pub(super) struct Sync {
     pub(super) knows_own_tip: bool,
     /// Whether a comparison came to its end.
     pub(super) has_caught_up: bool,
+    /// Segments taken from responses so far.
+    pub(super) fetched: u64,
 }
 
 /// A sync with one peer, from hello to the last segment.
@@ -36,13 +42,13 @@ pub(super) struct Session {
     pub(super) peer: NodeId,
     /// The id of the in-flight request.
     pub(super) id: u64,
-    pub(super) deadline: Millis,
+    pub(super) sent_at: Millis,
     pub(super) step: Step,
     /// The logs to fetch, each with the peer's last segment.
     pub(super) wants: Vec<Want>,
     pub(super) has_received: bool,
-    /// Whether some logs were left to another session.
-    pub(super) left_over: bool,
+    /// Whether this node may lack segments even when the session has come to its end.
+    pub(super) is_partial: bool,
 }
 
 impl Session {
@@ -50,11 +56,11 @@ impl Session {
         Session {
             peer,
             id: 0,
-            deadline: Millis(0),
+            sent_at: Millis(0),
             step: Step::Hello,
             wants: Vec::new(),
             has_received: false,
-            left_over: false,
+            is_partial: false,
         }
     }
 }
@@ -65,10 +71,16 @@ pub(super) enum Step {
     Tips {
         /// The buckets that were asked for.
         buckets: u64,
+        /// Those to ask for afterwards.
+        later: u64,
     },
     Pull {
-        /// The number that must rise for the session to go on with its first want.
-        first_next: u64,
+        /// The range of the first want.
+        first: Range,
+    },
+    /// One segment of the first want, to find its [`LiveStart`].
+    Probe {
+        seq: u64,
     },
     /// Digests of these shards, at this summary of log ends.
     Shards {
@@ -85,6 +97,18 @@ pub(super) struct Want {
     pub(super) to: u64,
     /// Whether the peer has another segment of this number: to be fetched as proof.
     pub(super) contradicts: bool,
+    /// Set while the peer is known to lack the next segment.
+    pub(super) live_start: Option<LiveStart>,
+}
+
+/// Bounds on the first segment that a peer still has of a compacted log.
+///
+/// No response names it, and a range that reaches far beyond it would yield more than a window.
+/// So it is found by bisection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LiveStart {
+    pub(super) after: u64,
+    pub(super) until: u64,
 }
 
 impl Sync {
@@ -96,13 +120,15 @@ impl Sync {
     }
 
     pub(super) fn peer_up(&mut self, node: NodeId) {
-        if self.peers.insert(node) {
+        if let Entry::Vacant(peer) = self.peers.entry(node) {
+            peer.insert(Pace::default());
             self.due.insert(node, true);
         }
     }
 
     pub(super) fn peer_down(&mut self, node: NodeId) {
         self.peers.remove(&node);
+        self.standby.remove(&node);
         self.due.remove(&node);
         self.retries.remove(&node);
         self.unsent.remove(&node);
@@ -112,7 +138,7 @@ impl Sync {
     /// Schedules a retry. The request may have been lost when a duplicate connection closed, and
     /// waiting for the next round could leave this node a minute behind.
     pub(super) fn failed(&mut self, now: Millis, node: NodeId) {
-        if self.peers.contains(&node) {
+        if self.peers.contains_key(&node) {
             self.retries.insert(node, now.plus(RETRY_AFTER));
         }
     }
@@ -121,13 +147,13 @@ impl Sync {
     /// gossip yet.
     pub(super) fn sync_with_all(&mut self, now: Millis) {
         let soon = now.plus(RETRY_AFTER);
-        let peers = self.peers.iter().map(|peer| (*peer, soon));
+        let peers = self.peers.keys().map(|peer| (*peer, soon));
         self.retries.extend(peers);
     }
 
     /// Asks `node` as soon as there is room.
     pub(super) fn sync_soon(&mut self, node: NodeId) {
-        if self.peers.contains(&node) {
+        if self.peers.contains_key(&node) {
             self.due.entry(node).or_insert(true);
         }
     }
@@ -135,7 +161,7 @@ impl Sync {
     /// Syncs with a peer that missed gossip, so that it syncs back: immediately, then every
     /// [`RETRY_AFTER`] while drops continue.
     pub(super) fn unsent(&mut self, now: Millis, node: NodeId) {
-        if !self.peers.contains(&node) {
+        if !self.peers.contains_key(&node) {
             return;
         }
         let at = self.unsent.get(&node).map_or(now, |until| now.max(*until));
@@ -147,7 +173,7 @@ impl Sync {
 
     /// Schedules a sync that the peer will not reciprocate.
     pub(super) fn sync_back(&mut self, node: NodeId) {
-        if self.peers.contains(&node) && !self.sessions.contains_key(&node) {
+        if self.peers.contains_key(&node) && !self.sessions.contains_key(&node) {
             self.due.entry(node).or_insert(false);
         }
     }
@@ -160,7 +186,7 @@ impl Sync {
     pub(super) fn free_peer(&mut self) -> Option<NodeId> {
         let free: Vec<NodeId> = self
             .peers
-            .iter()
+            .keys()
             .filter(|peer| !self.sessions.contains_key(peer))
             .copied()
             .collect();
@@ -169,23 +195,47 @@ impl Sync {
     }
 
     pub(super) fn next_wake(&self) -> Option<Millis> {
-        let deadlines = self.sessions.values().map(|session| session.deadline);
-        let retries = self.retries.values().copied();
-        deadlines.chain(retries).chain(self.next_round).min()
+        self.retries.values().copied().chain(self.next_round).min()
     }
 
-    /// Whether a waiting session fetches the log of `node`.
-    pub(super) fn is_claimed(&self, node: NodeId) -> bool {
-        let mut wants = self.sessions.values().flat_map(|session| &session.wants);
-        wants.any(|want| want.node == node)
+    /// The logs that sessions are fetching.
+    pub(super) fn claimed(&self) -> BTreeSet<NodeId> {
+        let wants = self.sessions.values().flat_map(|session| &session.wants);
+        wants.map(|want| want.node).collect()
     }
 
-    /// Drops sessions without an answer and chooses a peer when it is time.
+    pub(super) fn pace(&self, peer: NodeId) -> Pace {
+        self.peers.get(&peer).copied().unwrap_or_default()
+    }
+
+    /// Has a peer on standby go on in place of `slow`, if it may be twice as fast.
+    pub(super) fn yield_to_faster(&mut self, slow: NodeId) -> bool {
+        let Some(other) = self.fastest_on_standby() else {
+            return false;
+        };
+        if self.pace(other).hoped_rate() / 2 <= self.pace(slow).hoped_rate() {
+            return false;
+        }
+        self.due.remove(&slow);
+        self.standby.insert(slow);
+        self.sync_back(other);
+        true
+    }
+
+    fn fastest_on_standby(&self) -> Option<NodeId> {
+        self.standby
+            .iter()
+            .copied()
+            .max_by_key(|peer| self.pace(*peer).hoped_rate())
+    }
+
+    /// Chooses the peers whose turn has come.
     pub(super) fn tick(&mut self, now: Millis) {
-        let led = self.sessions.len();
-        self.sessions.retain(|_, session| session.deadline > now);
-        if self.sessions.len() < led {
-            self.sync_with_another(now);
+        if self.sessions.is_empty()
+            && self.due.is_empty()
+            && let Some(peer) = self.fastest_on_standby()
+        {
+            self.sync_back(peer);
         }
         for (peer, _) in self.retries.iter().filter(|(_, at)| **at <= now) {
             self.due.entry(*peer).or_insert(true);
@@ -212,7 +262,7 @@ impl Sync {
     pub(super) fn random_peer(&mut self) -> Option<NodeId> {
         let count = self.peers.len() as u64;
         let number = self.random().checked_rem(count)?;
-        self.peers.iter().nth(number as usize).copied()
+        self.peers.keys().nth(number as usize).copied()
     }
 
     pub(super) fn random(&mut self) -> u64 {
@@ -230,6 +280,15 @@ pub struct Lag {
     /// Segments that the peer lacked at the last comparison and has not fetched from this node
     /// since.
     pub lacks: u64,
+}
+
+/// How far the fetching of logs has come, in segments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SyncProgress {
+    /// Those fetched since the start.
+    pub fetched: u64,
+    /// Those still to be asked for; `None` while nothing is being fetched.
+    pub left: Option<u64>,
 }
 
 /// Lag state per peer. It is reset at the start of each comparison.

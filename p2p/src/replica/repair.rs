@@ -136,19 +136,32 @@ impl<L: Log> Replica<L> {
             return;
         };
         self.repair.request_at = now.plus(REQUEST_PAUSE);
-        // Last first, since each segment's id comes from its successor.
-        let ranges = self.repair.damaged.iter().rev().map(|(node, seq)| Range {
-            node: *node,
-            from: *seq,
-            to: *seq,
-        });
-        let ranges = ranges.collect();
+        let ranges = self.damaged_ranges(self.sync.pace(peer).window as usize);
         self.send_request(
             now,
             Session::with(peer),
             Step::Repair,
             SyncRequest::Pull { ranges },
         );
+    }
+
+    /// Up to `count` damaged segments, last first, since each one's id comes from its successor. They
+    /// begin with a random run, so that one which no peer has does not hold up the others.
+    fn damaged_ranges(&mut self, count: usize) -> Vec<Range> {
+        let damaged = &self.repair.damaged;
+        let mut ranges: Vec<_> = damaged
+            .iter()
+            .rev()
+            .map(|(node, seq)| Range::one(*node, *seq))
+            .collect();
+        let runs: Vec<_> = (0..ranges.len())
+            .filter(|at| !damaged.contains(&(ranges[*at].node, ranges[*at].to + 1)))
+            .collect();
+        if ranges.len() > count {
+            ranges.rotate_left(runs[self.sync.random() as usize % runs.len()]);
+            ranges.truncate(count);
+        }
+        ranges
     }
 
     /// Replaces damaged segments with a peer's copies.

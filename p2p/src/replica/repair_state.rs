@@ -125,7 +125,7 @@ impl Repair {
     }
 }
 
-/// Maximum tracked damaged segments: one request's worth. Another verification finds the rest after
+/// Maximum tracked damaged segments. Another verification finds the rest after
 /// these are repaired.
 pub(super) const DAMAGED_MAX: usize = crate::reconcile::RANGES_MAX;
 

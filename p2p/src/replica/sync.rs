@@ -1,16 +1,13 @@
-//! Compares log tips with peers and fetches missing segments.
+//! Compares log tips with peers and answers their requests.
 
 use std::collections::btree_map::Entry;
-use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::ids::NodeId;
 use crate::log::Log;
-use crate::reconcile::{
-    RANGES_MAX, RESPONSE_LEN_MAX, Range, Summary, SyncRequest, SyncResponse, TipHint, tips_in,
-};
-use crate::replica::peers::{PeerTips, SESSIONS_MAX, Session, Step, Want};
+use crate::reconcile::{RESPONSE_LEN_MAX, Range, Summary, SyncRequest, SyncResponse, tips_in};
+use crate::replica::peers::{PeerTips, SESSIONS_MAX, Session, Step};
 use crate::replica::{Action, Replica};
 use crate::time::Millis;
 
@@ -25,6 +22,7 @@ impl<L: Log> Replica<L> {
                 return;
             };
             let sync_back = self.sync.due.remove(&peer).unwrap_or(false);
+            self.sync.standby.remove(&peer);
             let summary = self.summary().all;
             let hello = SyncRequest::Hello { summary, sync_back };
             self.send_request(now, Session::with(peer), Step::Hello, hello);
@@ -47,7 +45,7 @@ impl<L: Log> Replica<L> {
         let id = self.sync.next_id;
         session.id = id;
         session.step = step;
-        session.deadline = now.plus(RESPONSE_TIMEOUT);
+        session.sent_at = now;
         self.sync.sessions.insert(to, session);
         let bytes = request.encode();
         self.actions.push(Action::Request { to, id, bytes });
@@ -90,16 +88,18 @@ impl<L: Log> Replica<L> {
     fn respond_to_hello(&mut self, from: NodeId, summary: u64, sync_back: bool) -> SyncResponse {
         let mine = self.summary();
         let differs = mine.all != summary;
-        if differs && sync_back {
+        if (differs || self.is_joining()) && sync_back {
             self.sync.sync_back(from);
         }
         if !differs {
             self.lags.insert(from, PeerTips::default());
-            self.sync.has_caught_up = true;
+            // The request does not say whether the peer has caught up.
+            self.sync.has_caught_up |= !self.is_joining();
         }
         SyncResponse::Hello {
             yours: self.directory.seq(from),
             buckets: differs.then(|| mine.buckets.to_vec()),
+            is_joining: self.is_joining(),
         }
     }
 
@@ -137,35 +137,65 @@ impl<L: Log> Replica<L> {
         id: u64,
         bytes: Option<Bytes>,
     ) {
-        let mut session = match self.sync.sessions.entry(from) {
+        let session = match self.sync.sessions.entry(from) {
             Entry::Occupied(session) if session.get().id == id => session.remove(),
             Entry::Occupied(_) | Entry::Vacant(_) => return,
         };
         let Some(bytes) = bytes.filter(|bytes| !bytes.is_empty()) else {
+            if session.step != Step::Hello
+                && let Some(pace) = self.sync.peers.get_mut(&from)
+            {
+                pace.failed();
+            }
             self.sync.failed(now, from);
             self.sync.sync_with_another(now);
             return;
         };
-        match (session.step, SyncResponse::decode(&bytes)) {
-            (Step::Hello, Ok(SyncResponse::Hello { yours, buckets })) => {
+        let response = match SyncResponse::decode(&bytes) {
+            Ok(response) => response,
+            Err(error) => return self.blame(from, format!("answer: {error}")),
+        };
+        if let Some(pace) = self.sync.peers.get_mut(&from) {
+            let segments = match &response {
+                SyncResponse::Segments(segments) => segments.len() as u64,
+                _ => 0,
+            };
+            pace.answered(now.since(session.sent_at), segments, bytes.len());
+        }
+        self.continue_session(now, session, response);
+    }
+
+    fn continue_session(&mut self, now: Millis, mut session: Session, response: SyncResponse) {
+        let from = session.peer;
+        match (session.step, response) {
+            (
+                Step::Hello,
+                SyncResponse::Hello {
+                    yours,
+                    buckets,
+                    is_joining,
+                },
+            ) => {
                 self.receive_own_log(now, yours);
-                self.sync.knows_own_tip = true;
+                // Nodes that join together agree with each other long before they know the cluster.
+                session.is_partial = is_joining && self.is_joining();
+                self.sync.knows_own_tip |= !session.is_partial;
                 self.lags.insert(from, PeerTips::default());
                 match buckets.map(|theirs| self.summary().differing(&theirs)) {
                     None => {
-                        self.sync.has_caught_up = true;
+                        self.sync.has_caught_up |= !session.is_partial;
                         self.continue_comparison(now, session);
                     }
                     Some(0) => {}
                     Some(buckets) => self.request_tips(now, session, buckets),
                 }
             }
-            (Step::Tips { buckets }, Ok(SyncResponse::Tips { tips, left })) => {
+            (Step::Tips { buckets, later }, SyncResponse::Tips { tips, left }) => {
                 // Only buckets that were requested and not deferred are complete.
                 let complete = buckets & !left;
-                let deferred = buckets & left;
+                let deferred = (buckets & left) | later;
                 self.note_tips(from, &tips, complete);
-                let wants = tips.iter().filter_map(|tip| self.want(now, tip));
+                let wants = tips.iter().filter_map(|tip| self.want(tip));
                 session.wants.extend(wants);
                 // A peer that defers every bucket would hold the session for ever.
                 if complete != 0 && deferred != 0 && session.wants.len() < WANTS_MAX {
@@ -174,104 +204,35 @@ impl<L: Log> Replica<L> {
                     self.pull(now, session)
                 }
             }
-            (Step::Pull { first_next }, Ok(SyncResponse::Segments(segments))) => {
-                self.receive_pulled(now, session, first_next, segments);
+            (Step::Pull { first }, SyncResponse::Segments(segments)) => {
+                self.receive_pulled(now, session, first, segments);
             }
-            (Step::Shards { summary, first }, Ok(SyncResponse::Shards(theirs))) => {
+            (Step::Probe { seq }, SyncResponse::Segments(segments)) => {
+                self.receive_probe(now, session, seq, &segments);
+            }
+            (Step::Shards { summary, first }, SyncResponse::Shards(theirs)) => {
                 if let Some(theirs) = theirs
                     && self.summary().all == summary
                 {
                     self.receive_shards(now, session, first, theirs);
                 }
             }
-            (Step::Repair, Ok(SyncResponse::Segments(segments))) => {
+            (Step::Repair, SyncResponse::Segments(segments)) => {
                 self.receive_repairs(from, segments)
             }
-            (_, Ok(_)) => self.blame(from, "answer to another question".to_owned()),
-            (_, Err(error)) => self.blame(from, format!("answer: {error}")),
+            _ => self.blame(from, "answer to another question".to_owned()),
         }
     }
 
-    fn request_tips(&mut self, now: Millis, session: Session, buckets: u64) {
-        self.send_request(
-            now,
-            session,
-            Step::Tips { buckets },
-            SyncRequest::Tips { buckets },
-        );
-    }
-
-    /// The segments to fetch, given a peer's tip.
-    fn want(&self, now: Millis, theirs: &TipHint) -> Option<Want> {
-        let node = theirs.node;
-        let is_refused = self.too_long.get(&node).is_some_and(|until| now < *until);
-        if is_refused || self.directory.is_quarantined(node) {
-            return None;
-        }
-        let mine = TipHint::from(&self.directory.tip(node));
-        let contradicts = theirs.seq == mine.seq && theirs.id != mine.id;
-        (theirs.seq > mine.seq || contradicts).then_some(Want {
-            node,
-            to: theirs.seq,
-            contradicts,
-        })
-    }
-
-    /// Asks for the next segments, or ends the session.
-    fn pull(&mut self, now: Millis, mut session: Session) {
-        let wants = &mut session.wants;
-        wants.retain(|want| want.contradicts || self.directory.next_wanted(want.node) <= want.to);
-        // Logs that another session is fetching are rechecked in the next sync.
-        let wanted = wants.len();
-        wants.retain(|want| !self.sync.is_claimed(want.node));
-        session.left_over |= wants.len() < wanted;
-        let Some(first) = wants.first() else {
-            self.sync.has_caught_up |= !session.left_over;
-            if session.has_received {
-                self.sync.sync_back(session.peer);
-            }
-            return;
+    fn request_tips(&mut self, now: Millis, session: Session, all: u64) {
+        let buckets = self.sync.pace(session.peer).some_of(all);
+        let step = Step::Tips {
+            buckets,
+            later: all & !buckets,
         };
-        let first_next = self.directory.next_wanted(first.node);
-        let ranges = session
-            .wants
-            .iter()
-            .take(RANGES_MAX)
-            .map(|want| self.range(want))
-            .collect();
-        let step = Step::Pull { first_next };
-        self.send_request(now, session, step, SyncRequest::Pull { ranges });
-    }
-
-    fn range(&self, want: &Want) -> Range {
-        let next = self.directory.next_wanted(want.node);
-        Range {
-            node: want.node,
-            from: if want.contradicts { want.to } else { next },
-            to: want.to,
-        }
-    }
-
-    /// `next` is the segment of the first want that the request began with.
-    fn receive_pulled(&mut self, now: Millis, mut session: Session, next: u64, all: Vec<Bytes>) {
-        for bytes in all {
-            let outcome = self.receive(now, session.peer, bytes);
-            session.has_received |= outcome.is_ok();
-            if outcome.is_err_and(|refused| refused.is_misbehaviour()) {
-                return;
-            }
-        }
-        // A conflicting segment is requested only once.
-        session.wants.retain(|want| !want.contradicts);
-        let first = session.wants.first();
-        if first.is_some_and(|want| self.directory.next_wanted(want.node) == next) {
-            session.wants.remove(0);
-        }
-        self.pull(now, session);
+        self.send_request(now, session, step, SyncRequest::Tips { buckets });
     }
 }
-
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Maximum logs per session.
 const WANTS_MAX: usize = 1 << 16;

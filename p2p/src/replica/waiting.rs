@@ -30,6 +30,12 @@ impl Waiting {
         self.segments.insert(key, segment);
     }
 
+    /// The lowest number, from `seq` on, of a waiting segment of this log.
+    pub(super) fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+        let ((_, first), _) = self.segments.range((node, seq)..=(node, u64::MAX)).next()?;
+        Some(*first)
+    }
+
     /// Takes the segments that may fit now, at most one per log. Drops obsolete segments.
     pub(super) fn take_fitting(&mut self, directory: &Directory) -> Vec<Segment> {
         let mut fitting = Vec::new();

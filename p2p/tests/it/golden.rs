@@ -580,7 +580,11 @@ fn golden_logs() {
         seq: 300,
         id: [8; 8],
     }];
-    let hello = |buckets| SyncResponse::Hello { yours: 3, buckets };
+    let hello = |buckets| SyncResponse::Hello {
+        yours: 3,
+        buckets,
+        is_joining: false,
+    };
     let segments = vec![segment(1, 1).bytes().clone(), Bytes::from_static(b"abc")];
     let digests = (0..u64::from(SHARDS_PER_REQUEST))
         .map(|shard| u64::MAX >> (8 * shard))

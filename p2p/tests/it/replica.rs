@@ -15,6 +15,8 @@ use bytes::Bytes;
 
 use crate::cluster::{Cluster, del, node, path_hash, tag};
 
+mod slow_lines;
+
 /// Nodes 1 to N, all connected unless cut, with messages in flight.
 struct World {
     cluster: Cluster,
@@ -31,6 +33,11 @@ struct World {
     gossip_loss: u64,
     /// The number of upcoming requests to fail.
     failing: u32,
+    /// Bytes a second at which these nodes' responses pass one shared line.
+    rates: BTreeMap<u8, u64>,
+    line_free_at: Millis,
+    /// Nodes that boot as newcomers.
+    newcomers: BTreeSet<u8>,
     random: u64,
     /// Applies to nodes booted from now on.
     log_len_max: u64,
@@ -53,6 +60,9 @@ impl World {
             cut: BTreeSet::new(),
             gossip_loss,
             failing: 0,
+            rates: BTreeMap::new(),
+            line_free_at: Millis(0),
+            newcomers: BTreeSet::new(),
             random: seed | 1,
             log_len_max: u64::MAX,
             bytes_on_wire: 0,
@@ -79,7 +89,11 @@ impl World {
             seed: u64::from(number),
         });
         self.names.insert(node, number);
-        self.nodes.insert(number, replica.unwrap());
+        let mut replica = replica.unwrap();
+        if self.newcomers.contains(&number) {
+            replica.start_as_newcomer();
+        }
+        self.nodes.insert(number, replica);
         for other in self.others(number) {
             self.connect(number, other);
         }
@@ -188,10 +202,7 @@ impl World {
                 let asker = (id & 0xff) as u8;
                 let id = id >> 8;
                 if !self.cut.contains(&(number, asker)) {
-                    let from = me;
-                    let len = bytes.len();
-                    let bytes = Some(bytes);
-                    self.send(asker, len, Event::Response { from, id, bytes });
+                    self.respond(number, asker, id, bytes);
                 }
             }
             Action::Wake(at) => {
@@ -203,6 +214,27 @@ impl World {
             Action::Report(verdict) => assert_ne!(verdict, Verdict::Reject),
             Action::Changed(_) | Action::Receipt { .. } => {}
         }
+    }
+
+    /// Like an older member, cuts off a response that exceeds a stream's first window and 5 s.
+    fn respond(&mut self, number: u8, asker: u8, id: u64, bytes: Bytes) {
+        let from = node(number);
+        let len = bytes.len();
+        let mut bytes = Some(bytes);
+        let Some(rate) = self.rates.get(&number) else {
+            return self.send(asker, len, Event::Response { from, id, bytes });
+        };
+        let at = Millis(self.line_free_at.max(self.now).0 + len as u64 * 1000 / rate);
+        if len > 256 << 10 && at.0 > self.now.0 + 5_000 {
+            bytes = None;
+        }
+        self.line_free_at = at;
+        self.bytes_on_wire += len;
+        self.sent += 1;
+        self.flying.insert(
+            (at, self.sent),
+            (asker, Event::Response { from, id, bytes }),
+        );
     }
 
     fn send(&mut self, to: u8, len: usize, event: Event) {

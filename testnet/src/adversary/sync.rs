@@ -58,7 +58,12 @@ pub(super) fn lie(mode: Mode, ask: &Bytes, log: &MemoryLog, me: &Identity) -> Op
 
 fn differs() -> Bytes {
     let buckets = Some(vec![0x0bad; BUCKETS]);
-    SyncResponse::Hello { yours: 0, buckets }.encode()
+    SyncResponse::Hello {
+        yours: 0,
+        buckets,
+        is_joining: false,
+    }
+    .encode()
 }
 
 /// Advertises tips beyond the real end of other nodes' logs.

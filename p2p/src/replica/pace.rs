@@ -1,0 +1,84 @@
+//! How much to ask a peer for at a time.
+//!
+//! A response counts only when it is complete, and other answers wait behind it. So each should take
+//! about two seconds. A request can limit only the number of segments, not their bytes.
+
+use std::time::Duration;
+
+use crate::reconcile::{BUCKETS, RANGES_MAX};
+
+/// The measured speed of one peer's responses.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pace {
+    /// Segments per request, at least one.
+    pub(super) window: u64,
+    /// In bytes a second; `None` until a response was long enough to tell.
+    pub(super) rate: Option<u64>,
+    /// The quickest response so far.
+    round_trip: Duration,
+}
+
+impl Default for Pace {
+    fn default() -> Pace {
+        Pace {
+            window: WINDOW_FIRST,
+            rate: None,
+            round_trip: Duration::MAX,
+        }
+    }
+}
+
+impl Pace {
+    /// Notes a response of `len` bytes, which may have no segments.
+    pub(super) fn answered(&mut self, took: Duration, segments: u64, len: usize) {
+        self.round_trip = self.round_trip.min(took);
+        let transfer = took - self.round_trip;
+        let is_telling = segments >= self.window || len >= TELLING_LEN || transfer >= TARGET;
+        if segments == 0 || !is_telling {
+            return;
+        }
+        let millis = (transfer.as_millis() as u64).max(1);
+        let rate = len as u64 * 1000 / millis;
+        let max = if rate < FAST_RATE {
+            SLOW_WINDOW_MAX
+        } else {
+            RANGES_MAX as u64
+        };
+        let fitting = segments * TARGET.as_millis() as u64 / millis;
+        // A short response is late because the peer is busy, and more requests would add to that.
+        let short = segments * TELLING_LEN as u64 / len as u64;
+        self.window = fitting.max(short).clamp(1, max.min(2 * self.window));
+        self.rate = Some(rate);
+    }
+
+    /// The response may have been too long.
+    pub(super) fn failed(&mut self) {
+        self.window = (self.window / 2).clamp(WINDOW_FIRST / 2, WINDOW_FIRST);
+    }
+
+    /// Those of `buckets` whose tips to ask for in one request.
+    pub(super) fn some_of(&self, buckets: u64) -> u64 {
+        (0..BUCKETS)
+            .map(|number| buckets & 1 << number)
+            .filter(|bit| *bit != 0)
+            .take(self.window as usize * BUCKETS / WINDOW_FIRST as usize)
+            .sum()
+    }
+
+    /// A peer that was never measured is worth a try.
+    pub(super) fn hoped_rate(&self) -> u64 {
+        self.rate.unwrap_or(u64::MAX)
+    }
+}
+
+/// How long a response should take, beyond the round trip.
+pub(super) const TARGET: Duration = Duration::from_secs(2);
+const WINDOW_FIRST: u64 = 8;
+const TELLING_LEN: usize = 32 << 10;
+
+/// An older member cuts off a response that it has not written within 5 s. At this rate even the
+/// longest is in time.
+const FAST_RATE: u64 = 100 << 10;
+/// Long segments may follow short ones. This many fit a stream's first window of 256 KiB, which a
+/// member fills without waiting.
+const SLOW_WINDOW_MAX: u64 = 16;
