@@ -80,6 +80,9 @@ pub enum DialError {
     /// No compatible node answered.
     #[error("{0}")]
     Unreachable(String),
+    /// The connection was accepted, then dropped or ignored during the handshake, as by a busy node.
+    #[error("{0}")]
+    TurnedAway(String),
     /// The address is of a kind that cannot be dialed.
     #[error("{0} is not an address of a node")]
     Address(Multiaddr),

@@ -180,7 +180,7 @@ impl Node {
     /// Dials an address at which no node answers. Returns the reason.
     pub(crate) async fn fails_to_reach(&self, address: Multiaddr) -> String {
         match self.network.dial(address).await {
-            Err(DialError::Unreachable(reason)) => reason,
+            Err(DialError::Unreachable(reason) | DialError::TurnedAway(reason)) => reason,
             dialed => panic!("{dialed:?}"),
         }
     }

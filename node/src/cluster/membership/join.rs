@@ -15,10 +15,11 @@ use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::ticket::{Ticket, TicketError};
 use attic_p2p::network::{DialError, Network, NetworkOptions, StartError};
+use attic_store::Backoff;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use thiserror::Error;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::members::{Admission, Members, now};
@@ -122,22 +123,41 @@ async fn dial_all(
     }
 }
 
+/// Dials again for a while if the member is too busy for the handshake.
 async fn dial(network: &Network, address: Address) -> (Address, Result<NodeId, DialError>) {
-    let unreachable = |why: &str| Err(DialError::Unreachable(why.to_owned()));
-    let outcome = match dialable(&address) {
-        Some(target) => timeout(DIAL_TIMEOUT, network.dial(target)).await,
-        None => Ok(unreachable("not an address of a node")),
-    };
-    (
-        address,
-        outcome.unwrap_or_else(|_| unreachable("timed out")),
-    )
+    let deadline = Instant::now() + RETRY_FOR;
+    let mut failures = 0;
+    loop {
+        let outcome = dial_once(network, &address).await;
+        if !matches!(outcome, Err(DialError::TurnedAway(_))) || Instant::now() >= deadline {
+            return (address, outcome);
+        }
+        // Those that were turned away together must not come back together.
+        let [jitter] = random();
+        sleep(
+            BACKOFF
+                .pause(failures)
+                .mul_f64(0.5 + f64::from(jitter) / 256.0),
+        )
+        .await;
+        failures += 1;
+    }
+}
+
+async fn dial_once(network: &Network, address: &Address) -> Result<NodeId, DialError> {
+    let unreachable = |why: &str| DialError::Unreachable(why.to_owned());
+    let target = dialable(address).ok_or_else(|| unreachable("not an address of a node"))?;
+    timeout(DIAL_TIMEOUT, network.dial(target))
+        .await
+        .map_err(|_| unreachable("timed out"))?
 }
 
 /// Why a dial failed, without the address.
 fn cause(error: &DialError) -> String {
     match error {
-        DialError::Unreachable(text) => text.rsplit(": ").next().unwrap_or(text).to_owned(),
+        DialError::Unreachable(text) | DialError::TurnedAway(text) => {
+            text.rsplit(": ").next().unwrap_or(text).to_owned()
+        }
         DialError::Refused(_) => "another node answers there".to_owned(),
         other => other.to_string(),
     }
@@ -150,8 +170,15 @@ fn dialable(address: &Address) -> Option<Multiaddr> {
 /// Delay before the next address is dialed as well.
 const HEAD_START: Duration = Duration::from_secs(1);
 
-/// Timeout per address.
+/// Timeout per attempt.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How long a busy member is dialed again.
+const RETRY_FOR: Duration = Duration::from_secs(30);
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(500),
+    max: Duration::from_secs(4),
+};
 
 /// Most addresses that are tried for one ticket.
 const ADDRESSES_MAX: usize = 12;

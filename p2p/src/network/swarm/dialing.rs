@@ -4,9 +4,9 @@ use std::error::Error;
 use std::io;
 use std::time::Instant;
 
-use libp2p::Multiaddr;
 use libp2p::swarm::DialError as Failure;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
+use libp2p::{Multiaddr, noise};
 
 use crate::dialer::{Target, is_circuit, is_dialable, split};
 use crate::ids::NodeId;
@@ -118,13 +118,19 @@ impl Task<'_> {
         let error = dial_error(failure);
         tracing::debug!(target = ?attempt.target, %error, "dial");
         // Private addresses are not unique, so the dial may have reached another node or this node.
-        if let DialError::Unreachable(_) | DialError::Other(_) | DialError::Myself = &error
+        if let DialError::Unreachable(_)
+        | DialError::TurnedAway(_)
+        | DialError::Other(_)
+        | DialError::Myself = &error
             && !attempt.fallbacks.is_empty()
         {
             let fallbacks = std::mem::take(&mut attempt.fallbacks);
             return self.dial(attempt, fallbacks);
         }
-        let wanted = matches!(error, DialError::Unreachable(_) | DialError::Denied);
+        let wanted = matches!(
+            error,
+            DialError::Unreachable(_) | DialError::TurnedAway(_) | DialError::Denied
+        );
         match (&attempt.target, wanted) {
             (Some(target), true) => self.state.dialer.failed(now, target),
             (Some(target), false) => self.state.dialer.refused(now, target),
@@ -163,8 +169,28 @@ fn dial_error(failure: &Failure) -> DialError {
                     return DialError::Refused(refusal.clone());
                 }
             }
+            if errors
+                .iter()
+                .flat_map(|(_, error)| causes(error))
+                .any(is_turned_away)
+            {
+                return DialError::TurnedAway(unreachable_text(errors));
+            }
             DialError::Unreachable(unreachable_text(errors))
         }
+    }
+}
+
+fn is_turned_away(cause: &(dyn Error + 'static)) -> bool {
+    match cause.downcast_ref() {
+        Some(UpgradeError::Deadline) => true,
+        Some(UpgradeError::Io(error) | UpgradeError::Noise(noise::Error::Io(error))) => matches!(
+            error.kind(),
+            io::ErrorKind::ConnectionReset
+                | io::ErrorKind::BrokenPipe
+                | io::ErrorKind::UnexpectedEof
+        ),
+        _ => false,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Joining and leaving.
 
+use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
@@ -223,4 +224,24 @@ fn a_founder_that_was_restarted_at_once_gives_its_cache_to_the_first_member() {
     cluster[0].start_again();
     cluster.join(1, &ticket).succeeds();
     assert_eq!(cluster[1].public_key("main"), cluster[0].public_key("main"));
+}
+
+#[test]
+fn a_joiner_that_is_turned_away_tries_again() {
+    let mut cluster = Cluster::on_loopback(2, "");
+    let ticket = cluster.invite(0, &[]);
+    let address = cluster[0].view().addresses.remove(0);
+    let parts: Vec<_> = address.split('/').collect();
+    // A member with too many handshakes closes the connection.
+    cluster[0].stop();
+    let busy = TcpListener::bind(format!("{}:{}", parts[2], parts[4])).unwrap();
+    busy.set_nonblocking(true).unwrap();
+    let join = cluster[1].cli().start(&["join", &ticket]);
+    drop(soon("the first attempt", || busy.accept().ok()));
+    let second = soon("the second attempt", || busy.accept().ok());
+    cluster[1].freeze();
+    drop((second, busy));
+    cluster[0].start_again();
+    cluster[1].thaw();
+    join.wait().succeeds();
 }
