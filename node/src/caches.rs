@@ -269,23 +269,39 @@ impl Caches {
         joined: ClusterId,
         store: &Store,
     ) -> Result<CacheName, CacheError> {
-        let (writer, old, settings) = self.begin(name)?;
-        let elsewhere = old.settings.left.filter(|left| left.cluster != joined);
+        let left = self
+            .find(name.as_str())
+            .and_then(|cache| cache.settings.left);
+        let elsewhere = left.filter(|left| left.cluster != joined);
         let to = self.free_name(name, elsewhere.map(|left| left.cache))?;
+        self.rename_to(name, &to, store)?;
+        Ok(to)
+    }
+
+    /// Like [`Caches::rename`], to a given name that must be free.
+    pub(crate) fn rename_to(
+        &self,
+        name: &CacheName,
+        to: &CacheName,
+        store: &Store,
+    ) -> Result<(), CacheError> {
+        let (writer, old, settings) = self.begin(name)?;
+        if self.find(to.as_str()).is_some() {
+            return Err(CacheError::Exists(to.clone()));
+        }
         old.lifecycle.end();
         if let Some(secret) = &old.secret {
-            self.write_key(&to, secret)?;
+            self.write_key(to, secret)?;
         }
-        self.write_settings(&to, &old.settings)?;
-        store.rename_cache(name, &to)?;
-        self.ended_keys.rename(name, &to)?;
+        self.write_settings(to, &old.settings)?;
+        store.rename_cache(name, to)?;
+        self.ended_keys.rename(name, to)?;
         let secrets = (old.secret.clone(), old.old_secrets.clone());
-        let renamed = self.new_cache(&to, settings, secrets);
+        let renamed = self.new_cache(to, settings, secrets);
         self.write_old_secrets(&[], &renamed)?;
         self.insert(renamed);
         drop(writer);
-        self.destroy(name, store)?;
-        Ok(to)
+        self.destroy(name, store).map(drop)
     }
 
     fn free_name(&self, name: &CacheName, left: Option<CacheId>) -> Result<CacheName, CacheError> {

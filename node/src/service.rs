@@ -79,7 +79,7 @@ pub(crate) struct Services {
     /// Individually uploaded paths, and their references, recently announced to the cluster.
     pub(crate) recently_announced: Mutex<Recent<(u32, StorePathHash), ()>>,
     /// Held while the node enters or leaves a cluster.
-    pub(crate) membership: tokio::sync::Mutex<()>,
+    pub(crate) membership: Arc<tokio::sync::Mutex<()>>,
     /// Why parts of the configuration are not applied yet.
     unapplied: Mutex<Vec<String>>,
     pub(crate) started_at: u64,
@@ -137,7 +137,7 @@ impl Services {
                 len_max: ANNOUNCED_MAX,
                 weight_max: ANNOUNCED_MAX,
             })),
-            membership: tokio::sync::Mutex::new(()),
+            membership: Arc::default(),
             unapplied: Mutex::default(),
             started_at: unix_now(),
             addresses: OnceLock::new(),

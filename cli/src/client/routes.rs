@@ -65,7 +65,7 @@ impl Client {
         self.call(call).await?.json()
     }
 
-    /// The progress of a verification or rebuild; `None` if the node does not report it.
+    /// The progress of a verification, join or rebuild; `None` if the node does not report it.
     pub(crate) async fn progress(&self) -> Option<Progress> {
         self.get("progress").await.ok()?.json().ok()
     }
@@ -323,7 +323,7 @@ impl Client {
     }
 
     pub(crate) async fn join(&self, request: &JoinRequest) -> Result<JoinReply> {
-        let call = Call::post("cluster/join", request).once();
+        let call = Call::post("cluster/join", request).once().without_timeout();
         self.call(call).await?.json()
     }
 
@@ -343,7 +343,7 @@ impl Client {
     }
 
     pub(crate) async fn add_admin(&self, node: &NodeId) -> Result<RightsReply> {
-        self.call(Call::new(Method::PUT, &format!("peers/{node}/admin")))
+        self.call(Call::new(Method::PUT, &format!("peers/{node}/admin")).without_timeout())
             .await?
             .json()
     }
@@ -359,13 +359,19 @@ impl Client {
         node: &NodeId,
         change: &RightsChange,
     ) -> Result<RightsReply> {
-        self.call(Call::new(Method::PATCH, &format!("peers/{node}/rights")).json(change))
-            .await?
-            .json()
+        self.call(
+            Call::new(Method::PATCH, &format!("peers/{node}/rights"))
+                .json(change)
+                .without_timeout(),
+        )
+        .await?
+        .json()
     }
 
     pub(crate) async fn redeem(&self, request: &JoinRequest) -> Result<RedeemReply> {
-        self.post("cluster/redeem", request).await?.json()
+        self.call(Call::post("cluster/redeem", request).without_timeout())
+            .await?
+            .json()
     }
 
     pub(crate) async fn backup(&self) -> Result<BackupText> {

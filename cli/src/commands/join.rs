@@ -30,7 +30,7 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
         return sharing::preview(context, args.share);
     }
     let client = context.client()?;
-    match join(&client, &request).await {
+    match join(&context.ui, &client, &request).await {
         Err(CliError::Client(ClientError::NotRunning(_))) if !context.names_endpoint() => {
             start_and_join(context, &request, args).await
         }
@@ -48,7 +48,7 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     up.print_addresses(ui);
     let client = context.client()?;
     let joined = tokio::select! {
-        joined = join(&client, request) => joined,
+        joined = join(ui, &client, request) => joined,
         () = up.signalled() => Err(CliError::Interrupted),
     };
     let shown = match joined {
@@ -91,9 +91,11 @@ async fn conclude(
             "cluster": cluster.cluster.to_string(), "name": cluster.name, "caches": caches,
             "renamed": [], "dropped": [], "ticket": redeemed,
         }))?,
-        _ => {
-            show_progress(ui, client, joined).await?;
-        }
+        _ => {}
+    }
+    joined.check_complete()?;
+    if !args.json.json {
+        show_progress(ui, client, joined).await?;
     }
     let refreshed = refresh(ui, client, renamed).await;
     if !args.json.json {
@@ -107,14 +109,7 @@ async fn conclude(
 async fn show_progress(ui: &Ui, client: &Client, joined: &Joined) -> Result<()> {
     show_joined(ui, joined);
     show_port(ui, client).await;
-    watch_peers(ui, client).await?;
-    if matches!(joined, Joined::Now(reply) if reply.incomplete) {
-        ui.warn(
-            "still syncing with the cluster; run `attic-node cache list` later to see its \
-             caches, and `attic-node use CACHE --print` for a cache's keys",
-        );
-    }
-    Ok(())
+    watch_peers(ui, client).await
 }
 
 async fn show_caches(ui: &Ui, client: &Client, caches: Vec<JoinedCache>) -> Result<()> {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::admins::RedeemReply;
+use attic_node_core::api::cluster::JOIN_INCOMPLETE;
 use attic_node_core::api::{
     ClusterView, ErrorKind, JoinReply, JoinRequest, PeerState, PeerView, ticket_cluster,
 };
@@ -19,7 +20,41 @@ pub(crate) enum Joined {
     Before(Box<ClusterView>, RedeemReply),
 }
 
-pub(crate) async fn join(client: &Client, request: &JoinRequest) -> Result<Joined> {
+impl Joined {
+    /// Fails if the node does not have the cluster's caches yet.
+    pub(crate) fn check_complete(&self) -> Result<()> {
+        if matches!(self, Joined::Now(reply) if reply.incomplete) {
+            return Err(CliError::Incomplete(JOIN_INCOMPLETE.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+/// Waits for as long as the cluster's logs keep arriving.
+pub(crate) async fn join(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<Joined> {
+    let joining = ui
+        .wait("Joining")
+        .follow(join_or_redeem(client, request), || client.progress());
+    // The log of a CI job shows no bar.
+    let print_lines = async {
+        loop {
+            sleep(LINE_EVERY).await;
+            match client.progress().await.filter(|at| at.total > 0) {
+                Some(at) => ui.note(format_args!(
+                    "{}: {} of {} segments",
+                    at.step, at.done, at.total
+                )),
+                None => ui.note("Waiting for a member of the cluster"),
+            }
+        }
+    };
+    tokio::select! {
+        joined = joining => joined,
+        never = print_lines, if !ui.is_terminal() => never,
+    }
+}
+
+async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<Joined> {
     match client.join(request).await {
         Err(error) if error.is(ErrorKind::InCluster) => {
             let cluster = client.cluster().await?;
@@ -45,7 +80,8 @@ pub(crate) async fn join(client: &Client, request: &JoinRequest) -> Result<Joine
 
 /// Joins for `install`, which sets Nix up itself. Returns false if the node was a member already.
 pub(crate) async fn for_install(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<bool> {
-    let joined = join(client, request).await?;
+    let joined = join(ui, client, request).await?;
+    joined.check_complete()?;
     show_joined(ui, &joined);
     watch_peers(ui, client).await?;
     Ok(matches!(joined, Joined::Now(_)))
@@ -69,6 +105,13 @@ pub(crate) fn show_joined(ui: &Ui, joined: &Joined) {
         ));
     }
     for cache in &reply.renamed {
+        if reply.caches.iter().any(|shared| shared.name == cache.to) {
+            ui.note(format_args!(
+                "The cluster's cache \"{}\" is \"{}\" now",
+                cache.from, cache.to
+            ));
+            continue;
+        }
         ui.warn(format_args!(
             "your cache \"{}\" is \"{}\" now; the cluster has one of its name",
             cache.from, cache.to
@@ -151,3 +194,4 @@ const WATCH_MAX: Duration = Duration::from_secs(5);
 const QUIET: Duration = Duration::from_millis(500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const LINE_EVERY: Duration = Duration::from_secs(5);

@@ -141,18 +141,23 @@ pub struct JoinReply {
     pub admitted_by: NodeId,
     /// Its caches that this node may read, ordered by name.
     pub caches: Vec<JoinedCache>,
-    /// Non-empty local caches renamed because a cluster cache has their name. Excludes caches that
-    /// were that same cluster cache before this node left.
+    /// Non-empty local caches renamed because a cluster cache has their name. Also caches of the
+    /// cluster that get back the name which a local cache had before this node left.
     pub renamed: Vec<RenamedCache>,
     /// Empty local caches that a cluster cache replaced.
     pub dropped: Vec<CacheName>,
     /// Whether the node has a new id because its old id was permanently revoked.
     #[serde(default, skip_serializing_if = "is_default")]
     pub new_identity: bool,
-    /// Whether the initial sync timed out, so caches and keys may be missing.
+    /// Whether the first sync has stalled. The node goes on with it, and has none of the cluster's
+    /// caches until then.
     #[serde(default, skip_serializing_if = "is_default")]
     pub incomplete: bool,
 }
+
+/// What [`JoinReply::incomplete`] means to a user.
+pub const JOIN_INCOMPLETE: &str = "this node was admitted, but no member sends the rest of the cluster's logs, so it lacks \
+    the cluster's caches: check the network, and run this command again";
 
 /// A cache of the cluster, and the settings that Nix needs to use it from here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

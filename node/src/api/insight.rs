@@ -7,7 +7,7 @@
 //! GET  caches/{name}/paths/{hash}     -> PathReport    needs the right to pull
 //! GET  pushes                         -> [RecentPush]  of the caches that the token may pull
 //! GET  gc/next                        -> GcReply       a dry run on this node's disk
-//! GET  progress                       -> Progress      of `verify` or `cluster/rebuild`
+//! GET  progress                       -> Progress      of `verify`, `cluster/join` or `cluster/rebuild`
 //! ```
 
 use attic_store::{CacheName, StorePath, StorePathHash};

@@ -11,6 +11,7 @@
 //! cluster/peers          addresses under which others were reached
 //! cluster/own-addresses  addresses that this node has had, where its original may run
 //! cluster/cloned         exists once a copy of this node has run
+//! cluster/joining        the ticket's addresses; exists until the first sync is complete
 //! cluster/names          the names of other nodes
 //! cluster/outbox         paths that are not announced yet
 //! cluster/promised       paths that this node promised to keep, in the form of the outbox
@@ -104,6 +105,32 @@ impl ClusterFiles {
     /// Makes this node a member.
     pub(crate) fn found(&self, credentials: &Credentials) -> Result<()> {
         make_dir(&self.dir)?;
+        // A crash may have ended a join before it wrote the certificate.
+        self.finish_joining()?;
+        self.write_credentials(credentials)
+    }
+
+    /// Makes this node a member that has yet to fetch the logs from those at `addresses`.
+    pub(crate) fn join(&self, credentials: &Credentials, addresses: &[Multiaddr]) -> Result<()> {
+        make_dir(&self.dir)?;
+        let text: String = addresses
+            .iter()
+            .map(|address| format!("{address}\n"))
+            .collect();
+        self.write_list(JOINING, &text)?;
+        self.write_credentials(credentials)
+    }
+
+    /// The addresses that were given to [`join`](Self::join), until that is finished.
+    pub(crate) fn joining(&self) -> Option<Vec<Multiaddr>> {
+        self.path(JOINING).exists().then(|| self.addresses(JOINING))
+    }
+
+    pub(crate) fn finish_joining(&self) -> Result<()> {
+        Ok(remove_file(&self.path(JOINING))?)
+    }
+
+    fn write_credentials(&self, credentials: &Credentials) -> Result<()> {
         for dir in [self.path(OWNERS), self.path(READERS), self.log()] {
             make_dir(&dir)?;
         }
@@ -286,7 +313,11 @@ impl ClusterFiles {
 
     /// Saved peer addresses. They are only hints, so invalid lines are skipped.
     pub(crate) fn peers(&self) -> Vec<Multiaddr> {
-        let text = self.list(PEERS);
+        self.addresses(PEERS)
+    }
+
+    fn addresses(&self, name: &str) -> Vec<Multiaddr> {
+        let text = self.list(name);
         text.lines().filter_map(|line| line.parse().ok()).collect()
     }
 
@@ -418,6 +449,7 @@ impl From<FileError> for ClusterFileError {
 }
 
 const CERTIFICATE: &str = "certificate";
+const JOINING: &str = "joining";
 const TEMPORARY: &str = "temporary";
 const GENESIS: &str = "genesis";
 const CLUSTER_KEY: &str = "cluster.key";

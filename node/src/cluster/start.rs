@@ -122,9 +122,11 @@ impl Owners {
 pub(crate) enum Occasion {
     /// It has just founded the cluster.
     Founded,
-    /// It has just joined, and knows these addresses of members. Caches whose name is taken locally
-    /// wait for [`Applier::settle`].
-    Joined(Vec<Multiaddr>),
+    /// It has never caught up, and knows these addresses of members. The cluster's caches wait for
+    /// [`Applier::settle`].
+    Joining(Vec<Multiaddr>),
+    /// It has restored all logs from the bucket. The caches wait likewise.
+    Rebuilt,
     /// It was a member before the process began.
     Resumed,
 }
@@ -146,15 +148,18 @@ pub(crate) async fn start(
         Ok::<_, ClusterError>((keys.members.files.peers(), keys, outbox))
     });
     let (remembered, keys, outbox) = loaded.await?;
-    let is_newcomer = matches!(occasion, Occasion::Joined(_));
+    let is_newcomer = matches!(occasion, Occasion::Joining(_) | Occasion::Rebuilt);
 
     let config = &local.config.cluster;
     let topic = Topic::new(format!("attic-node/{cluster}/log"));
     let mut options = network_options(config, &topic);
     match occasion {
         Occasion::Founded => keys.view.replica().start_first_log(),
-        Occasion::Joined(members) => options.peers.extend(members),
-        Occasion::Resumed => {}
+        Occasion::Joining(members) => {
+            keys.view.replica().start_as_newcomer();
+            options.peers.extend(members);
+        }
+        Occasion::Rebuilt | Occasion::Resumed => {}
     }
     let addresses = Arc::new(AddressBook::new(&remembered));
     options.remembered = remembered;

@@ -47,6 +47,7 @@ use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::NixStoreProvider;
 use crate::provider::upstream::UpstreamProvider;
 use crate::resolve::{ClusterSources, Resolver};
+use crate::service::state::join_state::{JoinState, NameChanges};
 use crate::source::bucket::BucketSource;
 use crate::source::chunks::ChunkFetcher;
 use crate::source::chunks::holders::ClusterHolders;
@@ -80,6 +81,7 @@ pub(crate) struct Cluster {
     /// With a bucket.
     pub(crate) collector: Option<Arc<BucketCollector>>,
     pub(crate) tasks: ClusterTasks,
+    pub(crate) join_state: watch::Sender<JoinState>,
     counters: watch::Receiver<Counters>,
 }
 
@@ -106,6 +108,12 @@ impl Cluster {
         let name = credentials.genesis.name.to_string();
         let opening = Arc::clone(local);
         let (bucket, names) = blocking(move || open_files(&opening, id)).await?;
+        let join_state = match occasion {
+            Occasion::Joining(_) => JoinState::Syncing,
+            Occasion::Founded | Occasion::Rebuilt | Occasion::Resumed => {
+                JoinState::Complete(NameChanges::default())
+            }
+        };
         let started = start(local, credentials, occasion, &tasks).await?;
         let (sources, progress) = sources(&started, bucket.clone(), resolver, &tasks);
         let Started {
@@ -173,6 +181,7 @@ impl Cluster {
             addresses: started.addresses,
             pulls: Arc::new(PullClient::new(context.network.clone(), exchange.clone())),
             counters: started.counters,
+            join_state: watch::Sender::new(join_state),
             id,
             name,
             names,
@@ -221,6 +230,10 @@ impl Cluster {
         if let Some(collector) = &self.collector {
             durable::start(tasks, collector);
         }
+    }
+
+    pub(crate) fn is_joining(&self) -> bool {
+        !self.join_state.borrow().is_complete()
     }
 
     pub(crate) fn name_of(&self, node: NodeId) -> String {

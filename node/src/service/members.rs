@@ -2,7 +2,9 @@
 
 pub(crate) mod admins;
 pub(crate) mod backup;
+pub(crate) mod cache_names;
 pub(crate) mod declared;
+pub(crate) mod first_sync;
 pub(crate) mod joining;
 pub(crate) mod membership;
 pub(crate) mod peer_requests;

@@ -1,5 +1,6 @@
 //! The state that operations keep in memory between requests.
 
+pub(crate) mod join_state;
 pub(crate) mod log_waits;
 pub(crate) mod next_collection;
 pub(crate) mod probes;

@@ -32,6 +32,7 @@ mod long {
     mod retention;
     mod sites;
     mod sleep;
+    mod slow_join;
     mod slow_line;
     mod substitute;
 }

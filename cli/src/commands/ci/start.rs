@@ -16,6 +16,7 @@ use crate::machine::conf::sudo_user;
 use crate::nix::LocalStore;
 use crate::sending::check_cache;
 use crate::signals::interruptible;
+use crate::steps::joining::{self, Joined};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::{Job, JobDir};
 use crate::unattended::run::Run;
@@ -211,11 +212,14 @@ async fn join(ui: &Ui, job: &Job, ticket: String, may_only_read: bool) -> Result
         ticket,
         temporary: true,
     };
-    let joined = job.start_node(ui).await?.join(&request).await?;
-    ui.note(format_args!(
-        "✅ Joined cluster \"{}\", admitted by {}",
-        joined.name, joined.admitted_by
-    ));
+    let joined = joining::join(ui, &job.start_node(ui).await?, &request).await?;
+    joined.check_complete()?;
+    if let Joined::Now(reply) = joined {
+        ui.note(format_args!(
+            "✅ Joined cluster \"{}\", admitted by {}",
+            reply.name, reply.admitted_by
+        ));
+    }
     Ok(may_push)
 }
 

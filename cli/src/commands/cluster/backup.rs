@@ -62,8 +62,9 @@ pub(super) async fn restore(context: &Context, backup: &BackupText, args: JsonAr
     let ui = &context.ui;
     let client = context.client()?;
     let waiting = ui.wait("Restoring");
-    let reply = client.restore(backup).await?;
-    drop(waiting);
+    let reply = waiting
+        .follow(client.restore(backup), || client.progress())
+        .await?;
     if args.json {
         ui.json(&reply)?;
     } else {

@@ -37,8 +37,8 @@ pub(crate) struct Applier {
     /// Serializes updates of local caches from the directory, so that a stale update cannot undo a
     /// newer one.
     adopting: Mutex<()>,
-    /// Whether cluster caches whose name is taken locally get another name. Until then, the local
-    /// cache may still free the name.
+    /// Whether the cluster's caches are adopted. Their names here are permanent, so a newcomer must
+    /// first know all of them, and free the names that its own caches have.
     is_settled: AtomicBool,
     /// Caches in which a path changed before the log had their configuration. This happens to a
     /// node's own caches after a crash.

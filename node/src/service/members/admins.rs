@@ -200,7 +200,8 @@ pub(crate) async fn announce(
     Ok(commit.await.logged().await?)
 }
 
-/// Waits a few seconds at most for other members to act. Returns whether they have.
+/// Waits a few seconds for other members to act, and longer while their logs are arriving.
+/// Returns whether they have.
 pub(crate) async fn until<F: Future<Output = bool>>(
     cluster: &Cluster,
     holds: impl Fn() -> F,
@@ -211,7 +212,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(
         .subscribe(ClusterEvent::DirectoryApplied);
     let deadline = Instant::now() + WAIT_MAX;
     while !holds().await {
-        if Instant::now() >= deadline {
+        if Instant::now() >= deadline && cluster.view.replica().sync_progress().left.is_none() {
             return false;
         }
         let _ = timeout(WAIT_MAX / 20, changes.next()).await;

@@ -9,16 +9,17 @@ use attic_p2p::membership::invite::Terms;
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::ticket::Ticket;
 
+use crate::api::ErrorKind;
 use crate::api::admins::{BackupText, RestoreReply};
 use crate::api::failure::Failure;
-use crate::api::{ErrorKind, JoinReply};
 use crate::cluster::membership::members::{now, open_ticket};
 use crate::cluster::network::addresses::addresses_of_all;
 use crate::cluster::replica::writer::Writes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins::{all, announce, require_admin, until};
-use crate::service::members::joining::join_with;
+use crate::service::members::first_sync;
+use crate::service::members::joining::enter;
 use crate::service::status::overview::is_shut_out;
 
 pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
@@ -62,14 +63,18 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     let backup: Backup = text.parse().map_err(|error| {
         Failure::bad_request(format!("this is no backup of a cluster: {error}"))
     })?;
-    let joined = match services.cluster.started().await {
-        Some(_) => None,
-        None => Some(join(services, &backup).await?),
-    };
+    let is_new = services.cluster.started().await.is_none();
+    if is_new {
+        join(services, &backup).await?;
+    }
     let cluster = services.require_cluster()?;
     if is_shut_out(&cluster) {
         let message = "the cluster no longer accepts this node: run `attic-node leave`, and restore again under the new id that it then gets";
         return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    let mut renamed = Vec::new();
+    if is_new || cluster.is_joining() {
+        renamed = first_sync::require(services, &cluster).await?.renamed;
     }
     cluster
         .owners
@@ -92,12 +97,12 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     until(&cluster, has_keys).await;
     Ok(RestoreReply {
         name: cluster.name.clone(),
-        renamed: joined.map(|joined| joined.renamed).unwrap_or_default(),
+        renamed,
     })
 }
 
 /// Joins with tickets that the backup's key signs, each for some of its addresses.
-async fn join(services: &Arc<Services>, backup: &Backup) -> Result<JoinReply, Failure> {
+async fn join(services: &Arc<Services>, backup: &Backup) -> Result<(), Failure> {
     let nobody = "the file names no member of the cluster".to_owned();
     let mut failures = Vec::new();
     if let Some(genesis) = &backup.genesis {
@@ -109,11 +114,11 @@ async fn join(services: &Arc<Services>, backup: &Backup) -> Result<JoinReply, Fa
                 not_after: now().plus(TICKET_LIFETIME),
             };
             let ticket = open_ticket(&backup.key, genesis.clone(), terms, addresses.to_vec());
-            match join_with(services, ticket.map_err(Failure::internal)?, false).await {
+            match enter(services, ticket.map_err(Failure::internal)?, false).await {
                 Err(failure) if failure.kind == ErrorKind::NobodyReached => {
                     failures.push(failure.message)
                 }
-                joined => return joined,
+                entered => return entered.map(drop),
             }
         }
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use attic_store::SecretKey;
 
-use crate::api::JoinRequest;
 use crate::api::{CachePatch, RetentionPeriod, ticket_cluster};
 use crate::caches::CacheError;
 use crate::config::CacheConfig;
@@ -15,7 +14,9 @@ use crate::local::Local;
 use crate::pasted;
 use crate::service::Services;
 use crate::service::caches::manage::{create_cache, patch_cache, replace_key};
-use crate::service::members::joining::join;
+use crate::service::errors::ticket_failure;
+use crate::service::members::joining::enter;
+use crate::service::state::join_state::JoinState;
 use crate::sys::data_dir::{Secrecy, read_file, read_secret, replace_file};
 use crate::sys::log::chain;
 use crate::sys::worker::Worker;
@@ -37,6 +38,17 @@ impl Worker for Declared {
             RETRY_INTERVAL
         })
     }
+
+    async fn woken(&self) {
+        let Some(cluster) = self.0.cluster.get().filter(|cluster| cluster.is_joining()) else {
+            return std::future::pending().await;
+        };
+        let _ = cluster
+            .join_state
+            .subscribe()
+            .wait_for(JoinState::is_complete)
+            .await;
+    }
 }
 
 impl Declared {
@@ -51,6 +63,16 @@ impl Declared {
         let faults = match self.join_once().await {
             // Caches made now would take the names of the cluster's.
             Err(cause) => vec![format!("mesh.ticket-file: {cause}")],
+            Ok(())
+                if self
+                    .0
+                    .cluster
+                    .get()
+                    .is_some_and(|cluster| cluster.is_joining()) =>
+            {
+                self.0.unapplied.lock().clear();
+                return false;
+            }
             Ok(()) => self.0.blocking(|services| apply_caches(services)).await,
         };
         let mut known = self.0.unapplied.lock();
@@ -78,14 +100,16 @@ impl Declared {
             return Ok(());
         }
         if !is_member {
-            let request = JoinRequest {
-                ticket: ticket.to_string(),
-                temporary: false,
-            };
-            let joined = join(services, &request)
+            let ticket = ticket
+                .parse()
+                .map_err(|error| ticket_failure(error).message)?;
+            let entered = enter(services, ticket, false)
                 .await
                 .map_err(|failure| failure.message)?;
-            tracing::info!(cluster = joined.name, "joined with mesh.ticket-file");
+            tracing::info!(
+                cluster = entered.cluster.name,
+                "joined with mesh.ticket-file"
+            );
         }
         services
             .blocking(move |_| replace_file(&record, &hash, Secrecy::Public))

@@ -1,26 +1,24 @@
-//! Joins a cluster, and fits the local caches to the cluster's.
+//! Joins a cluster with a ticket.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use attic_p2p::identity::Identity;
+use attic_p2p::ids::NodeId;
 use attic_p2p::membership::hello::Refusal;
-use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::membership::ticket::Ticket;
-use attic_store::CacheName;
-use tokio::time::timeout;
 
 use crate::api::ErrorKind;
-use crate::api::cluster::{JoinReply, JoinRequest, JoinedCache, RenamedCache};
+use crate::api::cluster::{JoinReply, JoinRequest, JoinedCache};
 use crate::api::failure::Failure;
-use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::membership::join::{JoinError, request_admission};
+use crate::cluster::membership::join::{Admitted, JoinError, request_admission};
 use crate::cluster::start::Occasion;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
+use crate::service::members::first_sync;
 use crate::service::members::membership::start;
+use crate::service::state::join_state::NameChanges;
 use crate::sys::task::{joined, spawn};
 
 /// Joins the ticket's cluster, and waits for its caches.
@@ -29,15 +27,39 @@ pub(crate) async fn join(
     request: &JoinRequest,
 ) -> Result<JoinReply, Failure> {
     let ticket = request.ticket.trim().parse().map_err(ticket_failure)?;
-    join_with(services, ticket, request.temporary).await
+    let Entered {
+        cluster,
+        admitted_by,
+        new_identity,
+    } = enter(services, ticket, request.temporary).await?;
+    let changes = first_sync::wait(services, &cluster).await?;
+    let incomplete = changes.is_none();
+    let NameChanges { renamed, dropped } = changes.unwrap_or_default();
+    Ok(JoinReply {
+        cluster: cluster.id,
+        name: cluster.name.clone(),
+        admitted_by,
+        caches: joined_caches(services, &cluster),
+        renamed,
+        dropped,
+        new_identity,
+        incomplete,
+    })
 }
 
-pub(crate) async fn join_with(
+pub(crate) struct Entered {
+    pub(crate) cluster: Arc<Cluster>,
+    admitted_by: NodeId,
+    new_identity: bool,
+}
+
+/// Makes this node a member. Its [`first_sync`] goes on in the background.
+pub(crate) async fn enter(
     services: &Arc<Services>,
     ticket: Ticket,
     is_temporary: bool,
-) -> Result<JoinReply, Failure> {
-    let _membership = services.membership.lock().await;
+) -> Result<Entered, Failure> {
+    let membership = Arc::clone(&services.membership).lock_owned().await;
     if let Some(cluster) = services.cluster.get() {
         let message = if cluster.id == ticket.genesis().cluster_id() {
             "this node is in this cluster already"
@@ -56,149 +78,35 @@ pub(crate) async fn join_with(
         admitted = request_admission(&identity, &files, &ticket).await;
     }
     let admitted = admitted.map_err(join_failure)?;
-    let credentials = admitted.credentials.clone();
-    let stored = services.blocking(move |services| -> Result<_, Failure> {
-        if is_revoked {
-            let replaced = services.local.replace_identity(identity);
-            replaced.map_err(Failure::internal)?;
-        }
-        files.found(&credentials)?;
-        if is_temporary {
-            files.mark_temporary()?;
-        }
-        Ok(files.take_back_owned(credentials.genesis.cluster_id())?)
-    });
-    stored.await?;
-    let before = local_caches(services);
-    let occasion = Occasion::Joined(admitted.addresses);
-    let cluster = start(services, admitted.credentials, occasion).await?;
+    let Admitted {
+        credentials,
+        by,
+        addresses,
+    } = admitted;
     let services = Arc::clone(services);
     // Spawned, so it finishes even if the client disconnects.
-    let settling = spawn(async move {
-        let caught_up = catch_up(&cluster).await;
-        let (renamed, dropped) = settle(&services, &cluster, before).await?;
-        Ok(JoinReply {
-            cluster: cluster.id,
-            name: cluster.name.clone(),
-            admitted_by: admitted.by,
-            caches: joined_caches(&services, &cluster),
-            renamed,
-            dropped,
-            new_identity: is_revoked,
-            incomplete: !caught_up,
-        })
+    let starting = spawn(async move {
+        let _membership = membership;
+        let stored = services.blocking(move |services| -> Result<_, Failure> {
+            if is_revoked {
+                let replaced = services.local.replace_identity(identity);
+                replaced.map_err(Failure::internal)?;
+            }
+            files.join(&credentials, &addresses)?;
+            if is_temporary {
+                files.mark_temporary()?;
+            }
+            files.take_back_owned(credentials.genesis.cluster_id())?;
+            Ok((credentials, Occasion::Joining(addresses)))
+        });
+        let (credentials, occasion) = stored.await?;
+        start(&services, credentials, occasion).await
     });
-    joined(settling.await)
-}
-
-pub(crate) fn local_caches(services: &Services) -> Vec<CacheName> {
-    let snapshot = services.local.caches.snapshot();
-    let local = snapshot
-        .values()
-        .filter(|cache| cache.settings.shared_as.is_none());
-    local.map(|cache| cache.name.clone()).collect()
-}
-
-/// Waits until this node has synced with a member, including the latest cache settings and any
-/// private cache keys due to it ([`has_all_keys`]). False if the sync is incomplete. Missing keys
-/// are tolerated, as their holder may be offline.
-async fn catch_up(cluster: &Cluster) -> bool {
-    let started = Instant::now();
-    let mut changes = cluster
-        .context
-        .events
-        .subscribe(ClusterEvent::DirectoryApplied);
-    loop {
-        let has_all = has_all_of_a_member(cluster);
-        let time_limit = if has_all { KEYS_WAIT_MAX } else { CATCH_UP_MAX };
-        if (has_all && has_all_keys(cluster)) || started.elapsed() >= time_limit {
-            return has_all;
-        }
-        let _ = timeout(CATCH_UP_PAUSE, changes.next()).await;
-    }
-}
-
-/// Whether this node has caught up with a connected member.
-fn has_all_of_a_member(cluster: &Cluster) -> bool {
-    // The log of a cluster that an older version has just founded is briefly empty.
-    let mut members = cluster.view.members().into_iter();
-    let knows_another = members.any(|member| member.node != cluster.context.me);
-    knows_another && cluster.view.has_caught_up() && cluster.view.has_all_of_a_peer()
-}
-
-/// Adopts the cluster's known caches, freeing their names if local caches use them.
-pub(crate) async fn settle(
-    services: &Arc<Services>,
-    cluster: &Arc<Cluster>,
-    local: Vec<CacheName>,
-) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
-    let cluster = Arc::clone(cluster);
-    let settled = services.blocking(move |services| {
-        let made = make_room(services, &cluster, &local);
-        // From now on caches of this node keep their names.
-        cluster.owners.applier.settle();
-        let adopted = cluster
-            .owners
-            .applier
-            .adopt_caches()
-            .and_then(|()| cluster.owners.applier.finish_rejoining())
-            .and_then(|()| cluster.owners.applier.take_keys());
-        let made = made?;
-        adopted.map_err(Failure::internal)?;
-        Ok(made)
-    });
-    settled.await
-}
-
-/// Whether no private cache in this node's scopes can still be awaiting its key. A private cache's
-/// name is unknown until the key arrives.
-fn has_all_keys(cluster: &Cluster) -> bool {
-    let Some(certificate) = cluster.members.in_force() else {
-        return true;
-    };
-    let known = cluster.view.caches();
-    let is_open = |pattern: &Pattern| match pattern.as_str().parse::<CacheName>() {
-        Ok(name) => known.iter().all(|(.., config)| config.genesis.name != name),
-        // A wildcard may match any unopened cache.
-        Err(_) => true,
-    };
-    let scopes = &certificate.scopes;
-    let mut patterns = scopes.read().iter().chain(scopes.write());
-    !(patterns.any(is_open) && cluster.view.unopened_caches() > 0)
-}
-
-/// Frees the names of cluster caches: conflicting `local` caches are dropped if empty, else
-/// renamed. A cache left over from this cluster does not conflict.
-fn make_room(
-    services: &Services,
-    cluster: &Cluster,
-    local: &[CacheName],
-) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
-    let caches = &services.local.caches;
-    let store = &services.local.store;
-    let mut renamed = Vec::new();
-    let mut dropped = Vec::new();
-    for (id, name, config) in cluster.owners.applier.readable_caches() {
-        let returns = cluster.owners.applier.left_behind(id, &config);
-        let is_here =
-            caches.find_shared(&id).is_some() || returns.map_err(Failure::internal)?.is_some();
-        if is_here || !local.contains(&name) {
-            continue;
-        }
-        let Some(cache) = caches.find(name.as_str()) else {
-            continue;
-        };
-        // Preserve the key of a cache this node owns in another cluster.
-        let is_owned = cache.settings.left.is_some() && cache.secret.is_some();
-        if store.paths(&cache.name, None, 1)?.is_empty() && !is_owned {
-            caches.destroy(&cache.name, store)?;
-            dropped.push(name);
-        } else {
-            let to = caches.rename(&cache.name, cluster.id, store)?;
-            renamed.push(RenamedCache { from: name, to });
-        }
-    }
-    Ok((renamed, dropped))
+    Ok(Entered {
+        cluster: joined(starting.await)?,
+        admitted_by: by,
+        new_identity: is_revoked,
+    })
 }
 
 fn joined_caches(services: &Services, cluster: &Cluster) -> Vec<JoinedCache> {
@@ -239,9 +147,3 @@ fn join_failure(error: JoinError) -> Failure {
         JoinError::Network(_) => Failure::internal(error),
     }
 }
-
-/// How long joining waits for the initial sync.
-const CATCH_UP_MAX: Duration = Duration::from_secs(15);
-/// How long joining waits for private cache keys, which may not be meant for this node.
-const KEYS_WAIT_MAX: Duration = Duration::from_secs(10);
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);

@@ -29,7 +29,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::members::reactor::react;
-use crate::service::members::{admins, withdrawals};
+use crate::service::members::{admins, first_sync, withdrawals};
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -54,6 +54,11 @@ pub(crate) async fn leave(
 ) -> Result<LeaveReply, Failure> {
     let _membership = services.membership.lock().await;
     let cluster = services.require_cluster()?;
+    // No path has reached the cluster, and the handover would wait for a log that takes no records.
+    if cluster.is_joining() && !cluster.view.is_writable() {
+        detach(services, cluster).await?;
+        return Ok(LeaveReply::default());
+    }
     if cluster.members.cluster_key().is_some() {
         if !request.delete_cluster_key && !has_other_holder(&cluster.context).await {
             let message = "no other administrator that holds the cluster key is connected: without \
@@ -216,8 +221,10 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
 /// **Errors**: [`ClusterError`]; the node should then not run, as it would act as a standalone node.
 pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError> {
     let files = ClusterFiles::new(&services.local.data);
-    let cluster = match blocking(move || files.load()).await? {
-        Some(credentials) => Some(launch(services, credentials, Occasion::Resumed).await?),
+    let (credentials, joining) = blocking(move || (files.load(), files.joining())).await;
+    let occasion = joining.map_or(Occasion::Resumed, Occasion::Joining);
+    let cluster = match credentials? {
+        Some(credentials) => Some(launch(services, credentials, occasion).await?),
         None => None,
     };
     services.set_cluster(cluster);
@@ -309,5 +316,9 @@ async fn launch(
         "reactor",
         react(Arc::clone(services), Arc::clone(&cluster), news),
     );
+    if cluster.is_joining() {
+        let work = first_sync::run(Arc::clone(services), Arc::clone(&cluster));
+        cluster.tasks.spawn_once("first sync", work);
+    }
     Ok(cluster)
 }

@@ -108,7 +108,7 @@ fn write_due_records(services: &Services, owners: &Owners) -> Result<(), ShareEr
 
 /// Applies directory changes locally. Caches and pins come first because they determine which paths
 /// are needed. A failed step is logged and the rest still run.
-fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
+pub(super) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     let Owners {
         announcer,
         retention,

@@ -24,8 +24,9 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
-use crate::service::members::joining::{local_caches, settle};
+use crate::service::members::cache_names::settle;
 use crate::service::members::membership::{check_alone, start};
+use crate::service::state::join_state::NameChanges;
 use crate::service::state::progress::Step;
 
 /// Makes this node the first member of the cluster that the bucket's journals describe.
@@ -66,10 +67,9 @@ pub(crate) async fn rebuild(
         Ok((restored, credentials))
     });
     let (restored, credentials) = restored.await?;
-    let before = local_caches(services);
-    let cluster = start(services, credentials, Occasion::Joined(Vec::new())).await?;
+    let cluster = start(services, credentials, Occasion::Rebuilt).await?;
     // Local caches yield their names, as on joining. The logs are already complete.
-    let (renamed, dropped) = settle(services, &cluster, before).await?;
+    let NameChanges { renamed, dropped } = settle(services, &cluster).await?;
     if let Some(shared) = cluster.bucket() {
         shared
             .index_all()

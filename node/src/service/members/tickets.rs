@@ -24,6 +24,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
 use crate::service::members::admins::{parse_scopes, require_admin, until};
+use crate::service::members::first_sync;
 use crate::service::members::membership::found;
 use crate::sys::task::blocking;
 
@@ -86,6 +87,7 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
             "this node is in another cluster",
         ));
     }
+    first_sync::require(services, &cluster).await?;
     let terms = ticket.terms();
     let mut reply = RedeemReply::default();
     let is_in_force = || {

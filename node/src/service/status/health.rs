@@ -3,7 +3,7 @@
 use attic_store::clock_offset::ClockOffset;
 
 use crate::api::bucket::BucketView;
-use crate::api::cluster::CopiesLack;
+use crate::api::cluster::{CopiesLack, RenamedCache};
 use crate::api::insight::Problem;
 use crate::api::insight::Severity::{Error, Notice, Warning};
 use crate::api::sharing::{OfferStatus, ShareState};
@@ -11,6 +11,7 @@ use crate::api::{
     ClusterStatus, GcStatus, PeerState, PeerView, Status, StoreUsage, UpstreamStatus,
 };
 use crate::config::ConfigError;
+use crate::service::state::join_state::JoinState;
 
 pub(crate) fn problems(
     status: &Status,
@@ -117,6 +118,38 @@ fn membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
         ),
         None => return None,
     })
+}
+
+pub(crate) fn joining(state: &JoinState) -> Option<Problem> {
+    let title = "This node is still joining, and lacks the cluster's caches";
+    Some(match state {
+        JoinState::Syncing => Warning.of(
+            title,
+            "",
+            "Leave it running and connected to a member. Until then, pushes stay on this node.",
+        ),
+        JoinState::Failing(cause) => Error.of(
+            title,
+            cause,
+            "Check the node's disk. The node keeps trying.",
+        ),
+        JoinState::Complete(_) => return None,
+    })
+}
+
+/// A local cache has the name of one of the cluster's.
+pub(crate) fn shadowed(RenamedCache { from, to }: &RenamedCache) -> Problem {
+    // Every node starts with a `main`. Other local caches were made on purpose.
+    let severity = if from.as_str() == "main" {
+        Warning
+    } else {
+        Notice
+    };
+    severity.of(
+        "A local cache has the name of the cluster's, so pushes to it reach no member",
+        format!("\"{from}\" is local, and the cluster's is \"{to}\" here"),
+        "Get a new ticket, run `attic-node leave`, and then `attic-node join TICKET`. The cluster's cache gets its name, and the local one keeps its paths as NAME-local.",
+    )
 }
 
 fn lapsing(cluster: &ClusterStatus) -> Option<Problem> {

@@ -76,6 +76,12 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     let mut failures = services.worker_failures.list();
     if let Some(cluster) = services.cluster.get() {
         failures.extend(cluster.tasks.failures.list());
+        status
+            .problems
+            .extend(health::joining(&cluster.join_state.borrow()));
+        status
+            .problems
+            .extend(shadowed(services).iter().map(health::shadowed));
         let ahead = services
             .probes
             .clock_ahead(&cluster.context, freshness)
@@ -253,6 +259,16 @@ fn renamed(services: &Services) -> Vec<RenamedCache> {
         Some(RenamedCache { from, to })
     });
     renamed.collect()
+}
+
+/// Those of [`renamed`] whose name a local cache has.
+fn shadowed(services: &Services) -> Vec<RenamedCache> {
+    let mut caches = renamed(services);
+    caches.retain(|cache| {
+        let namesake = services.local.caches.find(cache.from.as_str());
+        namesake.is_some_and(|namesake| namesake.settings.shared_as.is_none())
+    });
+    caches
 }
 
 /// Evidence of this node's revocation. Claims by non-members are ignored.

@@ -175,3 +175,38 @@ fn the_founder_counts_as_a_member_at_once() {
     let status = cluster[0].cli().json(&["status"]);
     assert_eq!(status["cluster"]["members"], 1, "{status}");
 }
+
+#[test]
+fn a_main_that_hides_the_clusters_is_reported_and_gives_way_on_rejoining() {
+    let cluster = Cluster::new(2);
+    cluster[0].run_ok(&["cache", "destroy", "main", "--no-confirm"]);
+    cluster.admit(1, &["--write", "*"]);
+    cluster[0].run_ok(&["cache", "create", "main"]);
+    let (key, displaced) = soon("the cluster's main", || {
+        caches_named(&cluster, 1, "main").pop_first()
+    });
+    cluster.wait_writable(1, &displaced);
+    let [local, shared] = ["hiding-local", "hiding-shared"].map(|name| random_path(name, 1000));
+    cluster[1].push(&[&local]).succeeds();
+    cluster[1].run_ok(&["push", &displaced, &shared]);
+    cluster[1].run(&["status"]).prints("reach no member");
+
+    cluster[1].run_ok(&["leave", "--no-confirm"]);
+    cluster.admit(1, &["--write", "*"]);
+    assert_eq!(cluster[1].public_key("main"), key);
+    assert!(
+        !cluster[1]
+            .run(&["status"])
+            .stdout
+            .contains("reach no member")
+    );
+    cluster[1].run_ok(&["ls", "main", &shared]);
+    cluster[1].run_ok(&[
+        "push",
+        "main",
+        "--store",
+        &cluster[1].url("main-local"),
+        &local,
+    ]);
+    all_answer(&cluster, &[0, 1], &local, 200);
+}

@@ -70,7 +70,7 @@ impl Applier {
             let known = self.local.caches.find_shared(&id);
             let is_left_alone = match &known {
                 Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
-                None => !self.knows_names(),
+                None => !self.is_settled.load(Ordering::Relaxed),
             };
             if is_left_alone {
                 continue;
@@ -123,13 +123,7 @@ impl Applier {
         caches
     }
 
-    /// Whether cache names are reliable enough to persist. A newcomer that has seen only one of
-    /// several caches with the same name would give it that name.
-    fn knows_names(&self) -> bool {
-        self.is_settled.load(Ordering::Relaxed) || self.view.has_caught_up()
-    }
-
-    /// From now on a cache of the cluster whose name is taken here is adopted under another one.
+    /// From now on the cluster's caches are adopted, under another name if theirs is taken here.
     pub(crate) fn settle(&self) {
         self.is_settled.store(true, Ordering::Relaxed);
     }
@@ -143,8 +137,7 @@ impl Applier {
     ) -> Result<Option<Arc<Cache>>, ShareError> {
         let is_new = self.local.caches.find_shared(&id).is_none();
         let founded = &config.genesis.name;
-        let is_settled = self.is_settled.load(Ordering::Relaxed);
-        let others = fallback_names(founded, id).take_while(|_| is_settled);
+        let others = fallback_names(founded, id);
         let is_own_change = !is_new
             && self
                 .view

@@ -1,0 +1,94 @@
+//! Gives the cluster's caches their names on a node that enters it.
+
+use std::sync::Arc;
+
+use attic_p2p::directory::{Change, fallback_names};
+
+use crate::api::cluster::RenamedCache;
+use crate::api::failure::Failure;
+use crate::caches::Cache;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::members::reactor::apply_changes;
+use crate::service::state::join_state::NameChanges;
+
+/// Adopts the cluster's known caches, freeing their names if local caches use them. This ends a
+/// join. After an error a second attempt finishes the work.
+pub(crate) async fn settle(
+    services: &Arc<Services>,
+    cluster: &Arc<Cluster>,
+) -> Result<NameChanges, Failure> {
+    let cluster = Arc::clone(cluster);
+    let settled = services.blocking(move |services| {
+        let applier = &cluster.owners.applier;
+        cluster.view.sync_logs().map_err(Failure::internal)?;
+        let changes = make_room(services, &cluster)?;
+        applier.settle();
+        applier.adopt_caches()?;
+        applier.finish_rejoining()?;
+        applier.take_keys()?;
+        cluster.members.files.finish_joining()?;
+        // The reactor has passed over the records of caches that were not adopted yet.
+        apply_changes(&cluster, vec![Change::Everything]);
+        cluster.owners.promises.request_review();
+        Ok(changes)
+    });
+    settled.await
+}
+
+/// Frees the names of the cluster's caches. A cache left over from this cluster does not conflict.
+fn make_room(services: &Services, cluster: &Cluster) -> Result<NameChanges, Failure> {
+    let caches = &services.local.caches;
+    let applier = &cluster.owners.applier;
+    let mut changes = NameChanges::default();
+    for (id, name, config) in applier.readable_caches() {
+        let namesake = caches.find(name.as_str());
+        let is_taken_for_good = namesake
+            .as_ref()
+            .is_some_and(|cache| cache.settings.shared_as.is_some());
+        if is_taken_for_good || caches.find_shared(&id).is_some() {
+            continue;
+        }
+        let returning = applier.left_behind(id, &config)?;
+        if let Some(returning) = &returning {
+            // It gets its name back only if a cache that never was the cluster's had taken it.
+            let was_displaced = fallback_names(&name, id).any(|other| other == returning.name);
+            let left = namesake.as_ref().and_then(|cache| cache.settings.left);
+            if !was_displaced || left.is_some_and(|left| left.cluster == cluster.id) {
+                continue;
+            }
+        }
+        if let Some(namesake) = namesake {
+            give_way(services, cluster, &namesake, &mut changes)?;
+        }
+        if let Some(returning) = returning {
+            let from = returning.name.clone();
+            caches.rename_to(&from, &name, &services.local.store)?;
+            changes.renamed.push(RenamedCache { from, to: name });
+        }
+    }
+    Ok(changes)
+}
+
+/// Drops a local cache if it is empty, and renames it otherwise.
+fn give_way(
+    services: &Services,
+    cluster: &Cluster,
+    cache: &Cache,
+    changes: &mut NameChanges,
+) -> Result<(), Failure> {
+    let caches = &services.local.caches;
+    let store = &services.local.store;
+    let from = cache.name.clone();
+    // Preserve the key of a cache this node owns in another cluster.
+    let is_owned = cache.settings.left.is_some() && cache.secret.is_some();
+    if store.paths(&from, None, 1)?.is_empty() && !is_owned {
+        caches.destroy(&from, store)?;
+        changes.dropped.push(from);
+    } else {
+        let to = caches.rename(&from, cluster.id, store)?;
+        tracing::warn!(%from, %to, "renamed a local cache: the cluster has one of its name");
+        changes.renamed.push(RenamedCache { from, to });
+    }
+    Ok(())
+}

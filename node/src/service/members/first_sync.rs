@@ -1,0 +1,149 @@
+//! The second half of a join: fetches the logs, and then adopts the cluster's caches.
+//!
+//! Any log may found a cache or grant a key, anywhere among its paths, so all logs are needed. The
+//! work has no deadline, does not depend on the client that asked for it, and resumes after a restart.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::membership::scopes::Pattern;
+use attic_p2p::replica::SyncProgress;
+use attic_store::CacheName;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::ErrorKind;
+use crate::api::cluster::JOIN_INCOMPLETE;
+use crate::api::failure::Failure;
+use crate::cluster::current::no_cluster;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::members::cache_names::settle;
+use crate::service::state::join_state::{JoinState, NameChanges};
+use crate::sys::task::blocking;
+
+pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
+    poll(&cluster, has_logs).await;
+    let has_rest = |cluster: &Cluster| cluster.view.has_all_of_a_peer() && has_all_keys(cluster);
+    let _ = timeout(KEYS_WAIT_MAX, poll(&cluster, has_rest)).await;
+    loop {
+        // `leave` must not meet caches that are half adopted.
+        let membership = services.membership.lock().await;
+        let state = match settle(&services, &cluster).await {
+            Ok(changes) => JoinState::Complete(changes),
+            Err(failure) => JoinState::Failing(failure.into_message()),
+        };
+        drop(membership);
+        cluster.join_state.send_replace(state);
+        if !cluster.is_joining() {
+            return;
+        }
+        sleep(RETRY_AFTER).await;
+    }
+}
+
+/// Waits for the end of the join, and shows its progress. `None` if that has stopped. Cancel safe.
+pub(crate) async fn wait(
+    services: &Services,
+    cluster: &Cluster,
+) -> Result<Option<NameChanges>, Failure> {
+    let step = services.progress.begin("Fetching the cluster's logs");
+    let mut states = cluster.join_state.subscribe();
+    let mut fetched_before = 0;
+    let mut progressed_at = Instant::now();
+    loop {
+        match &*states.borrow_and_update() {
+            JoinState::Complete(changes) => return Ok(Some(changes.clone())),
+            JoinState::Failing(cause) => {
+                let message = format!("adopt the cluster's caches: {cause}; the node keeps trying");
+                return Err(Failure::new(ErrorKind::Internal, message));
+            }
+            JoinState::Syncing => {}
+        }
+        if services.cluster.get().is_none() {
+            return Err(no_cluster());
+        }
+        let view = cluster.view.clone();
+        let SyncProgress { fetched, left } = blocking(move || view.replica().sync_progress()).await;
+        step.reached(fetched, left.map_or(0, |left| fetched.saturating_add(left)));
+        // The network ends a request that makes no progress. The lock is held while caches are renamed.
+        if fetched > fetched_before || services.membership.try_lock().is_err() {
+            fetched_before = fetched;
+            progressed_at = Instant::now();
+        } else if left.is_none() && progressed_at.elapsed() >= patience(cluster) {
+            return Ok(None);
+        }
+        let _ = timeout(SHOW_EVERY, states.changed()).await;
+    }
+}
+
+/// Like [`wait`], for an operation that needs the cluster's caches.
+pub(crate) async fn require(
+    services: &Services,
+    cluster: &Cluster,
+) -> Result<NameChanges, Failure> {
+    let changes = wait(services, cluster).await?;
+    changes.ok_or_else(|| Failure::new(ErrorKind::Conflict, JOIN_INCOMPLETE))
+}
+
+fn patience(cluster: &Cluster) -> Duration {
+    if cluster.context.network.peers().is_empty() {
+        ALONE_MAX
+    } else {
+        BUSY_MAX
+    }
+}
+
+/// A comparison that finds nothing new causes no event.
+async fn poll(cluster: &Arc<Cluster>, holds: fn(&Cluster) -> bool) {
+    let started = Instant::now();
+    loop {
+        let asked = Arc::clone(cluster);
+        if blocking(move || holds(&asked)).await {
+            return;
+        }
+        sleep((started.elapsed() / 10).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX)).await;
+        cluster
+            .context
+            .network
+            .until(|status| !status.peers.is_empty())
+            .await;
+    }
+}
+
+fn has_logs(cluster: &Cluster) -> bool {
+    let view = &cluster.view;
+    if !view.has_caught_up() || view.replica().is_catching_up() {
+        return false;
+    }
+    // The log of a cluster that an older version has just founded is briefly empty.
+    view.members().iter().any(|member| member.node != view.me)
+}
+
+/// Whether no private cache in this node's scopes can still be awaiting its key. A private cache's
+/// name is unknown until the key arrives.
+fn has_all_keys(cluster: &Cluster) -> bool {
+    let Some(certificate) = cluster.members.in_force() else {
+        return true;
+    };
+    let known = cluster.view.caches();
+    let is_open = |pattern: &Pattern| match pattern.as_str().parse::<CacheName>() {
+        Ok(name) => known.iter().all(|(.., config)| config.genesis.name != name),
+        // A wildcard may match any unopened cache.
+        Err(_) => true,
+    };
+    let scopes = &certificate.scopes;
+    let mut patterns = scopes.read().iter().chain(scopes.write());
+    !(patterns.any(is_open) && cluster.view.unopened_caches() > 0)
+}
+
+/// How long to wait for keys once the logs are here. They may not be meant for this node, or their
+/// holder may be offline.
+const KEYS_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Long enough to notice a lost connection and to dial again.
+const ALONE_MAX: Duration = Duration::from_secs(30);
+/// A member that stays connected may be busy with many that join at once.
+const BUSY_MAX: Duration = Duration::from_secs(180);
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(20);
+const SHOW_EVERY: Duration = Duration::from_millis(300);

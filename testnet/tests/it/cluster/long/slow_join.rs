@@ -1,0 +1,42 @@
+//! Joining over 256 kbit/s.
+
+use testnet::cluster::Cluster;
+use testnet::program::until;
+use testnet::seed::Seed;
+use testnet::upload::Upload;
+
+/// Node 1 has lost its line while joining, and has restarted. Also returns the ticket.
+fn interrupted_join() -> (Cluster, String) {
+    let mut cluster = Cluster::with_config(2, "[mesh]\nreplicas = 1\nmdns = false\n");
+    for upload in Upload::many(&mut Seed::for_test("slow join"), "slow-join", 1_500, 20) {
+        cluster[0].publish("main", &upload);
+    }
+    let ticket = cluster.invite(0, &[]);
+    until("all paths to be announced", || {
+        cluster[0].view().paths == 1_500
+    });
+    cluster.network().limit(1, Some(32_000));
+    let join = cluster[1].cli().start(&["join", &ticket]);
+    join.wait_for_stderr("Fetching the cluster's logs: ");
+    cluster.network().cut(1);
+    join.kill();
+    cluster[1].crash_and_restart();
+    cluster[1].run(&["status"]).prints("still joining");
+    (cluster, ticket)
+}
+
+#[test]
+fn a_node_can_leave_in_the_middle_of_a_join() {
+    let (cluster, _) = interrupted_join();
+    cluster[1].run_ok(&["leave", "--no-confirm"]);
+    assert!(cluster[1].status().cluster.is_none());
+}
+
+#[test]
+fn a_join_that_is_interrupted_ends_with_the_clusters_main() {
+    let (mut cluster, ticket) = interrupted_join();
+    cluster.network().heal(1);
+    cluster.join(1, &ticket).succeeds();
+    assert_eq!(cluster[1].public_key("main"), cluster[0].public_key("main"));
+    assert_eq!(cluster[1].view().paths, 1_500);
+}
