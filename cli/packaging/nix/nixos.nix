@@ -9,6 +9,7 @@ let
   besideNode = {
     after = [ "attic-node.service" ];
     partOf = [ "attic-node.service" ];
+    startLimitIntervalSec = 0;
     wantedBy = [ "attic-node.service" ];
     path = [ "/run/current-system/sw" ];
   };

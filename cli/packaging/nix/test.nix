@@ -58,7 +58,7 @@ lib.runTests {
     }))
     (removeAttrs (settingsOf ../attic-node.service) [ "Wants" ]);
   testFollowerEqualsDebians = is
-    (texts (follower.serviceConfig // { Description = follower.description; After = follower.after; PartOf = follower.partOf; }))
+    (texts (follower.serviceConfig // { Description = follower.description; After = follower.after; PartOf = follower.partOf; StartLimitIntervalSec = follower.startLimitIntervalSec; }))
     (settingsOf ../attic-node-follow.service // { ExecStart = "/usr/bin/attic-node follow --file ${followed} '--cache=main'"; });
   testPrivateCachesAreFollowed = let config = nixos { privateCaches = [ "team" ]; }; in is
     [ config.systemd.services.attic-node-follow.serviceConfig.ExecStart config.nix.extraOptions ]
@@ -69,7 +69,7 @@ lib.runTests {
     (lib.replicate 2 { copies = "all"; replicas = 3; });
   testDataInAHome = is (refusals (nixos { settings.data-dir = "/home/me/cache"; })) 1;
   testPusherEqualsThatOfInstall = is
-    (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; WantedBy = pusher.wantedBy; }))
+    (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; StartLimitIntervalSec = pusher.startLimitIntervalSec; WantedBy = pusher.wantedBy; }))
     (lib.mapAttrs (_: lib.replaceStrings [ "@PROGRAM@" "@CACHE@" ] [ "/usr/bin/attic-node" "main" ]) (settingsOf ../attic-node-push.service.in));
   testPushSetsTheHook = is (map (push: (darwin { inherit push; }).nix.settings or { } ? post-build-hook) [ null "main" ]) [ false true ];
   testDaemonAdmitsTheServices = is

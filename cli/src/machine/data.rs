@@ -20,6 +20,8 @@ pub(super) struct DataFacts {
     pub(super) queue: PathBuf,
     /// Where the data really is, if a setting or a link leads out of [`DATA_DIR`].
     pub(super) moved_to: Option<PathBuf>,
+    /// A directory above it that belongs to another user. The hook would write the queue as that user.
+    pub(super) foreign_parent: Option<PathBuf>,
     /// Whether that directory is missing or empty.
     pub(super) is_empty: bool,
     /// Whether [`DATA_DIR`] is a link.
@@ -33,6 +35,7 @@ impl Default for DataFacts {
         DataFacts {
             queue: DataDir::new(DATA_DIR).queue(),
             moved_to: None,
+            foreign_parent: None,
             is_empty: false,
             is_link: false,
             named_files: Vec::new(),
@@ -48,6 +51,7 @@ impl DataFacts {
             queue: service::queue(),
             is_link: Path::new(DATA_DIR).is_symlink(),
             is_empty: moved_to.as_deref().is_some_and(is_empty),
+            foreign_parent: moved_to.as_deref().and_then(foreign_parent),
             moved_to,
             named_files: config_text::strings(&config)
                 .iter()
@@ -115,6 +119,18 @@ fn moved_to() -> Option<PathBuf> {
         );
     }
     Some(fs::canonicalize(&dir).unwrap_or(dir))
+}
+
+fn foreign_parent(dir: &Path) -> Option<PathBuf> {
+    let trusted = [Some(0), account_id("-u")];
+    dir.ancestors()
+        .skip(1)
+        .find(|parent| {
+            parent
+                .metadata()
+                .is_ok_and(|parent| !trusted.contains(&Some(parent.uid())))
+        })
+        .map(Path::to_owned)
 }
 
 fn is_empty(dir: &Path) -> bool {

@@ -46,6 +46,9 @@ pub(super) fn set_up(observed: &Observed, present: &Setup, wanted: &Setup) -> Ve
         steps.extend(written);
         if wanted.service != Some(Service::Updated) {
             steps.extend(units.start(&PUSHER, is_changed));
+            if let Some(parent) = &data.foreign_parent {
+                steps.push(Step::LeaveToOwner(format!("builds cannot be queued below {}, which belongs to another user: give it to root or move the data, and run this command again", parent.display())));
+            }
         }
     }
     steps

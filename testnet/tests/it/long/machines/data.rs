@@ -10,7 +10,7 @@ fn install_follows_the_data_to_another_place() {
     let first = build(&machine, "first");
     await_path(&machine, &first);
     let mut old = "/var/lib/attic-node";
-    for (name, new) in [("disk", "/srv/100% big"), ("home", "/home/alice/cache")] {
+    for (name, new) in [("disk", "/srv/100% big"), ("home", "/home/cache")] {
         machine.root_ok(&format!(
 r#"systemctl stop attic-node; mv '{old}' '{new}'; sed -i 's|^data-dir.*|data-dir = "{new}"|' {CONFIG}"#
 ));
@@ -31,18 +31,18 @@ r#"systemctl stop attic-node; mv '{old}' '{new}'; sed -i 's|^data-dir.*|data-dir
         .fails()
         .prints("Read-only");
     assert_eq!(
-        printed(machine.root(&format!("{inside} ls -A /home/alice"))),
+        printed(machine.root(&format!("{inside} ls -A /home"))),
         "cache"
     );
 
     machine
         .root("attic-node uninstall --purge --no-confirm")
         .exits_with(1)
-        .prints("stay in /home/alice/cache");
+        .prints("stay in /home/cache");
     machine.root_ok(
         "ls /var/backups/attic-node-*; test ! -e /etc/systemd/system/attic-node.service.d",
     );
-    machine.root_ok("rm -r /home/alice/cache; attic-node install");
+    machine.root_ok("rm -r /home/cache; attic-node install");
 }
 
 #[test]
@@ -53,6 +53,10 @@ fn the_data_directory_may_be_a_link() {
         "mkdir /srv/big; ln -s /srv/big /var/lib/attic-node; attic-node install --push main",
     );
     await_path(&machine, &build(&machine, "linked"));
+    machine
+        .root("chown alice /srv; attic-node install")
+        .exits_with(1)
+        .prints("cannot be queued below /srv");
 }
 
 #[test]
