@@ -18,7 +18,7 @@ use futures::{AsyncReadExt, AsyncWriteExt};
 use libp2p::Stream;
 use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::ids::NodeId;
 use crate::link::Link;
@@ -68,6 +68,7 @@ impl BulkStream {
                 reader,
                 part: Part::Length([0; 4]),
                 filled: 0,
+                begun_at: None,
                 link,
                 _slot: slot,
             },
@@ -155,6 +156,8 @@ pub struct BulkReceiver {
     part: Part,
     /// Bytes of `part` that have arrived.
     filled: usize,
+    /// When the first byte of the present frame arrived.
+    begun_at: Option<Instant>,
     /// Set if this node opened the stream, so that its bytes are answers.
     link: Option<Link>,
     _slot: Arc<OwnedSemaphorePermit>,
@@ -195,6 +198,7 @@ impl BulkReceiver {
             self.filled += count;
             if let Some(link) = &self.link {
                 link.answered(count);
+                link.moved(*self.begun_at.get_or_insert_with(Instant::now));
             }
         }
     }
@@ -215,6 +219,7 @@ impl BulkReceiver {
             && self.filled == bytes.len()
         {
             let frame = bytes.split().freeze();
+            self.begun_at = None;
             self.part = Part::Length([0; 4]);
             self.filled = 0;
             return Ok(Some(frame));

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use libp2p::StreamProtocol;
 use libp2p::request_response::{self, ProtocolSupport};
+use tokio::time::Instant;
 
 use crate::link::Link;
 use crate::progress::RATE_MIN;
@@ -110,12 +111,14 @@ async fn read(
     }
     // Allocate as bytes arrive instead of trusting the length prefix.
     let mut body = Vec::new();
+    let begun_at = Instant::now();
     while body.len() < len as usize {
         let filled = body.len();
         body.resize((filled + PART_LEN).min(len as usize), 0);
         io.read_exact(&mut body[filled..]).await?;
         if let Some(link) = link {
             link.answered(body.len() - filled);
+            link.moved(begun_at);
         }
     }
     Ok(body.into())

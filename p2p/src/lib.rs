@@ -49,6 +49,7 @@ pub mod journal;
 pub mod link;
 pub mod log;
 pub mod membership;
+mod meter;
 mod muxer;
 pub mod network;
 pub mod peer_stats;

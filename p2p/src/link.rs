@@ -73,6 +73,15 @@ impl Links {
         self.epoch.elapsed()
     }
 
+    /// Whether any link [is congested](Progress::is_congested).
+    pub fn is_congested(&self) -> bool {
+        self.by_node
+            .lock()
+            .values()
+            .filter_map(Weak::upgrade)
+            .any(|link| link.progress.lock().is_congested(self.now()))
+    }
+
     /// Like [`Link::wait`], for an answer that any of `nodes` may give.
     pub async fn wait<T>(
         &self,
@@ -137,6 +146,13 @@ impl Link {
             .progress
             .lock()
             .received(self.links.now(), bytes as u64);
+    }
+
+    pub(crate) fn moved(&self, since: Instant) {
+        self.state
+            .progress
+            .lock()
+            .moved(self.links.now(), since.elapsed());
     }
 
     pub(crate) fn pinged(&self, round_trip: Duration) {

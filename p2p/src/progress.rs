@@ -22,6 +22,8 @@ pub struct Progress {
     round_trip: Duration,
     /// When another far link last met its quota.
     line_busy_at: Option<Duration>,
+    /// When a transfer, in either direction, last filled a slow line.
+    congested_at: Option<Duration>,
 }
 
 impl Progress {
@@ -30,6 +32,9 @@ impl Progress {
         self.heard_at = now;
         self.bytes_since_quota += bytes;
         if self.bytes_since_quota >= QUOTA {
+            if self.is_fast(now) {
+                self.congested_at = None;
+            }
             self.bytes_since_quota = 0;
             self.quota_met_at = Some(now);
         }
@@ -43,6 +48,26 @@ impl Progress {
         }
     }
 
+    /// A transfer has moved on. It has `waited` for the line: a message since its first byte arrived,
+    /// or a write since the socket was full.
+    pub fn moved(&mut self, now: Duration, waited: Duration) {
+        if waited >= SLOW_AFTER && !self.is_fast(now) {
+            self.heard_at = now;
+            self.congested_at = Some(now);
+        }
+    }
+
+    /// Whether this node's own traffic fills a slow line. Its queue then drops packets, and TCP
+    /// delivers nothing for seconds.
+    pub fn is_congested(&self, now: Duration) -> bool {
+        self.congested_at.is_some_and(|at| now < at + CONGESTED_FOR)
+    }
+
+    fn is_fast(&self, now: Duration) -> bool {
+        self.quota_met_at
+            .is_some_and(|at| now < at + 2 * SLOW_AFTER)
+    }
+
     /// A ping has returned, which is no progress.
     pub fn pinged(&mut self, round_trip: Duration) {
         self.round_trip = round_trip;
@@ -53,6 +78,7 @@ impl Progress {
     pub fn beside(&mut self, other: &Progress) {
         if self.is_far() && other.is_far() {
             self.line_busy_at = self.line_busy_at.max(other.quota_met_at);
+            self.congested_at = self.congested_at.max(other.congested_at);
         }
     }
 
@@ -64,7 +90,9 @@ impl Progress {
     /// The silence that round trips, queues and lost packets explain.
     pub fn delay(&self, now: Duration) -> Duration {
         let is_line_busy = self.line_busy_at.is_some_and(|at| now < at + DELAY_MAX);
-        if is_line_busy {
+        if self.is_congested(now) {
+            CONGESTED_DELAY
+        } else if is_line_busy {
             DELAY_MAX
         } else {
             (self.round_trip * ROUND_TRIPS).min(DELAY_MAX)
@@ -93,6 +121,9 @@ pub const FAR_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// A request, and TCP's time-out after a lost packet.
 const ROUND_TRIPS: u32 = 4;
 const DELAY_MAX: Duration = Duration::from_secs(4);
+const SLOW_AFTER: Duration = Duration::from_millis(100);
+const CONGESTED_DELAY: Duration = Duration::from_secs(10);
+const CONGESTED_FOR: Duration = Duration::from_secs(20);
 const PACKET_LEN_MIN: u64 = 512;
 
 #[cfg(test)]
@@ -124,6 +155,19 @@ mod tests {
     fn pings_and_gossip_keep_no_request_alive() {
         assert_eq!(stall(|link, now| link.received(now, 62)), Some(5));
         assert_eq!(stall(|link, now| link.received(now, 60_000)), Some(30));
+    }
+
+    #[test]
+    fn a_pause_is_excused_only_in_a_slow_transfer() {
+        for (bytes, second) in [(1_000, 16), (QUOTA, 6)] {
+            let stalled = stall(|link, now| {
+                if now == SECOND {
+                    link.answered(now, bytes);
+                    link.moved(now, SECOND);
+                }
+            });
+            assert_eq!(stalled, Some(second));
+        }
     }
 
     #[test]

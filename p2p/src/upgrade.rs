@@ -15,7 +15,7 @@
 //! ```
 
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, iter};
 
@@ -37,7 +37,8 @@ use tokio::time::timeout;
 use crate::gate::{GATE_MESSAGE_LEN_MAX, Gate, Refusal};
 use crate::identity::Identity;
 use crate::ids::NodeId;
-use crate::link::{Link, Links};
+use crate::link::Links;
+use crate::meter::Meter;
 use crate::muxer::Yamux;
 use crate::send_queue::SocketLimit;
 use crate::tap::{Hook, Tap};
@@ -116,18 +117,6 @@ struct Secured {
     links: Links,
 }
 
-/// Reports encrypted bytes to the peer's link, once the peer is admitted.
-#[derive(Clone, Default)]
-struct Meter(Arc<OnceLock<Link>>);
-
-impl<T: AsyncWrite + Unpin> Hook<T> for Meter {
-    fn on_read(&mut self, len: usize) {
-        if let Some(link) = self.0.get() {
-            link.received(len);
-        }
-    }
-}
-
 impl UpgradeInfo for Secured {
     type Info = &'static str;
     type InfoIter = iter::Once<&'static str>;
@@ -161,7 +150,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
             if verdict != [ACCEPTED] {
                 return Err(UpgradeError::NotAccepted);
             }
-            meter.0.get_or_init(|| self.links.to(remote));
+            meter.report_to(self.links.to(remote));
             Ok((peer, channel))
         })
     }
@@ -184,7 +173,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgra
             accepted.map_err(UpgradeError::Refused)?;
             channel.write_all(&[ACCEPTED]).await?;
             channel.flush().await?;
-            meter.0.get_or_init(|| self.links.to(remote));
+            meter.report_to(self.links.to(remote));
             Ok((peer, channel))
         })
     }

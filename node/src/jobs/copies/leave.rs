@@ -76,7 +76,7 @@ pub(crate) async fn hand_over_all(
                     if search.successor().is_some() {
                         outcome.handed_off += u64::from(duty.is_sole);
                         patience.renew();
-                    } else if search.has(Answer::Working) || patience.is_fresh() {
+                    } else if search.has(Answer::Working) || patience.asks_again() {
                         waiting.push(duty);
                     } else {
                         outcome.left += 1;
@@ -200,14 +200,15 @@ impl Patience<'_> {
         self.advanced_at = Instant::now();
     }
 
-    /// Whether a refusal may be a member that is starting, or handing the same path over.
-    fn is_fresh(&self) -> bool {
-        self.begun.elapsed() < ASK_AGAIN_FOR
+    /// Whether a refusal may be a member that is starting, is handing the same path over, or waits
+    /// for records that are still on the line.
+    fn asks_again(&self) -> bool {
+        self.begun.elapsed() < ASK_AGAIN_FOR || self.exchange.links().is_congested()
     }
 
     fn is_left(&mut self) -> bool {
         let sent = self.exchange.traffic().all().sent;
-        if sent >= self.sent + QUOTA {
+        if sent >= self.sent + QUOTA || self.exchange.links().is_congested() {
             self.sent = sent;
             self.renew();
         }

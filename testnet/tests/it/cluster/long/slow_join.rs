@@ -1,4 +1,4 @@
-//! Joining over 256 kbit/s.
+//! Joining and leaving over 256 kbit/s.
 
 use testnet::cluster::Cluster;
 use testnet::program::until;
@@ -39,4 +39,16 @@ fn a_join_that_is_interrupted_ends_with_the_clusters_main() {
     cluster.join(1, &ticket).succeeds();
     assert_eq!(cluster[1].public_key("main"), cluster[0].public_key("main"));
     assert_eq!(cluster[1].view().paths, 1_500);
+}
+
+#[test]
+fn leave_hands_everything_over_while_its_uploads_fill_the_line() {
+    let mut cluster = Cluster::joined_with_config(2, "");
+    cluster.network().limit(1, Some(32_000));
+    for upload in Upload::many(&mut Seed::for_test("slow leave"), "slow-leave", 2, 500_000) {
+        cluster[1].publish("main", &upload);
+    }
+    cluster[1]
+        .run_ok(&["leave", "--no-confirm"])
+        .prints("2 NARs handed over");
 }
