@@ -3,26 +3,24 @@
 use std::io::{IsTerminal, stdout};
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::CopiesLack;
 use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::insight::{Problem, Severity};
-use attic_node_core::api::{ClusterStatus, GcReply, Status, UpstreamStatus};
+use attic_node_core::api::{ClusterStatus, CopiesLack, GcReply, Status, UpstreamStatus};
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use crate::args::StatusArgs;
 use crate::client::RetryPolicy;
 use crate::context::Context;
-use crate::doctor;
 use crate::doctor::describe;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, elapsed, suffix};
 use crate::machine::build_hook;
-use crate::show;
 use crate::show::storage::{bucket_line, print_store};
 use crate::signals::Signals;
 use crate::steps::sharing;
 use crate::ui::{Ui, certificate_status, unix_now};
+use crate::{doctor, show};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
     if args.watch {
@@ -261,7 +259,9 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
         let paths = count(cluster.paths_lacking_copies, "path");
         let because = match cluster.copies_lack_because {
             Some(CopiesLack::NoRoom) => "no other member has room",
-            Some(CopiesLack::NoMember) => "no member is connected that could take them",
+            Some(CopiesLack::NoMember) => {
+                "no member is connected that could take them, by its rights and its `mesh.copies`"
+            }
             None => "copies are being made",
         };
         let single = cluster.paths_with_one_copy;

@@ -372,7 +372,7 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
             found.push(Error.of(
                 format!("The cache had {what}, but it has expired or was removed"),
                 "",
-                "Push it again. A pin keeps it.",
+                "Push it again, unless it was removed for a reason. A pin keeps it.",
             ));
         }
         found.retain(|problem| !problems.contains(problem));
