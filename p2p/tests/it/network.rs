@@ -3,7 +3,9 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::bulk::{BulkStream, FRAME_LEN_MAX, OpenError, STREAMS_OUT_MAX};
+use attic_p2p::bulk::{
+    BulkReceiver, BulkSender, BulkStream, FRAME_LEN_MAX, OpenError, STREAMS_OUT_MAX,
+};
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
@@ -228,6 +230,15 @@ async fn pair() -> (Node, Node) {
     let mut b = Node::start(2).await;
     a.meet(&mut b).await;
     (a, b)
+}
+
+/// Both ends of a new stream, which the peer sees with its first frame.
+async fn bulk_ends(from: &Node, to: &mut Node) -> [(BulkSender, BulkReceiver); 2] {
+    let mut near = from.network.open_bulk(to.id).await.unwrap().split();
+    near.0.send(b"hello", b"").await.unwrap();
+    let mut far = to.bulk().await.split();
+    assert_eq!(far.1.receive().await.unwrap().unwrap(), "hello");
+    [near, far]
 }
 
 /// Long messages that fit into the window of a stream, so that they are sent without a pause.
@@ -676,8 +687,7 @@ async fn on_a_slow_line_a_long_answer_arrives_and_short_ones_overtake_it() {
 #[tokio::test]
 async fn bulk_streams_carry_frames_whole_and_in_order() {
     let (a, mut b) = pair().await;
-    let (mut there, _back) = a.network.open_bulk(b.id).await.unwrap().split();
-    let (_back, mut here) = b.bulk().await.split();
+    let [(mut there, _from_b), (_to_a, mut here)] = bulk_ends(&a, &mut b).await;
     // 64 MiB in frames of all lengths, checked by their contents.
     let lengths = [0, 1, 4, 16_380, 16_384, 65_537, 500_000, FRAME_LEN_MAX];
     let mut total = 0;
@@ -719,7 +729,7 @@ async fn bulk_streams_to_one_peer_are_bounded_and_given_back() {
     a.meet(&mut b).await;
     let mut held = Vec::new();
     for _ in 0..STREAMS_OUT_MAX {
-        held.push((a.network.open_bulk(b.id).await.unwrap(), b.bulk().await));
+        held.push(bulk_ends(&a, &mut b).await);
     }
     let more = a.network.open_bulk(b.id).await;
     assert_eq!(more.unwrap_err(), OpenError::TooMany);
@@ -730,8 +740,7 @@ async fn bulk_streams_to_one_peer_are_bounded_and_given_back() {
 #[tokio::test]
 async fn a_bulk_stream_ends_with_its_peer() {
     let (mut a, mut b) = pair().await;
-    let (mut sender, mut receiver) = a.network.open_bulk(b.id).await.unwrap().split();
-    let _theirs = b.bulk().await;
+    let [(mut sender, mut receiver), _theirs] = bulk_ends(&a, &mut b).await;
     b.network.shutdown().await;
     let ended = timeout(TIMEOUT, receiver.receive()).await.unwrap();
     assert!(!matches!(ended, Ok(Some(_))), "{ended:?}");

@@ -33,6 +33,7 @@ async fn renew(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<Dot>> {
         records.push(Record::Path(renewal.unwrap().unwrap()));
     }
     keeper.member.append(records).await;
+    keeper.member.cluster().owners.writer.written().await;
     before
 }
 
@@ -75,8 +76,9 @@ async fn nothing_is_deleted_while_paths_are_signed_again() {
     let collected = collect(&keeper).await;
     assert_eq!(collected["going"]["count"], 0, "{collected}");
     until_signed_again(&keeper, &paths, &before).await;
-    // This collection or the next merges the packs, and the following collection deletes them.
-    for _ in 0..2 {
+    // A merge may miss the paths that are signed again meanwhile, and be repeated. The collection
+    // after the last one deletes the packs.
+    for _ in 0..3 {
         for path in &paths {
             keeper.until_durable(*path).await;
         }
