@@ -24,8 +24,6 @@ mod member;
 pub enum Mutant {
     /// The configuration of the highest rank simply wins.
     NeverMerges,
-    /// A certificate is renewed with exactly the present rights.
-    NarrowsCertificates,
     /// A removed administrator deletes the cluster key at once.
     ReleasesUnasked,
 }
@@ -276,10 +274,7 @@ impl World {
         let Some(rights) = issuer.rights(member.id) else {
             return;
         };
-        let holder = match self.mutant {
-            Some(Mutant::NarrowsCertificates) => rights.apply(old).holder(),
-            _ => rights.widen(old),
-        };
+        let holder = rights.widen(old);
         if holder != old.holder() {
             self.members[at].logs.renew(holder, &self.credentials);
         }

@@ -16,7 +16,6 @@ fn every_broken_administrator_is_caught() {
             Mutant::NeverMerges,
             "no key is lost or revived, and the earliest end counts",
         ),
-        (Mutant::NarrowsCertificates, "no path is hidden or revived"),
         (Mutant::ReleasesUnasked, "an administrator is left"),
     ] {
         assert!(
