@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::copies::{Answer, Goal};
 use attic_p2p::ids::CacheId;
 use attic_p2p::progress::{QUOTA, RATE_SPAN};
@@ -72,7 +73,10 @@ pub(crate) async fn hand_over_all(
                     .partition(|duty| announcer.is_noted(*id, &duty.build.hash));
                 waiting.extend(unannounced);
                 let builds: Vec<Build> = announced.iter().map(|duty| duty.build).collect();
-                for (duty, search) in announced.into_iter().zip(asker.search(&builds).await) {
+                let asked_at = Instant::now();
+                let searches = asker.search(&builds).await;
+                patience.has_timed_out |= asked_at.elapsed() >= REQUEST_DEADLINE;
+                for (duty, search) in announced.into_iter().zip(searches) {
                     if search.successor().is_some() {
                         outcome.handed_off += u64::from(duty.is_sole);
                         patience.renew();
@@ -184,6 +188,8 @@ struct Patience<'a> {
     begun: Instant,
     advanced_at: Instant,
     sent: u64,
+    /// Whether a request may have failed behind this node's own uploads, which looks like a refusal.
+    has_timed_out: bool,
 }
 
 impl Patience<'_> {
@@ -193,6 +199,7 @@ impl Patience<'_> {
             begun: Instant::now(),
             advanced_at: Instant::now(),
             sent: exchange.traffic().all().sent,
+            has_timed_out: false,
         }
     }
 
@@ -203,7 +210,9 @@ impl Patience<'_> {
     /// Whether a refusal may be a member that is starting, is handing the same path over, or waits
     /// for records that are still on the line.
     fn asks_again(&self) -> bool {
-        self.begun.elapsed() < ASK_AGAIN_FOR || self.exchange.links().is_congested()
+        self.begun.elapsed() < ASK_AGAIN_FOR
+            || self.has_timed_out
+            || self.exchange.links().is_congested()
     }
 
     fn is_left(&mut self) -> bool {
