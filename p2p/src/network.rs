@@ -162,7 +162,8 @@ impl Network {
         &self.links
     }
 
-    /// Opens a bulk stream to a node that is connected without a relay.
+    /// Opens a bulk stream to a node that is connected without a relay. The node sees it with the
+    /// first frame.
     pub async fn open_bulk(&self, node: NodeId) -> Result<BulkStream, OpenError> {
         let opened = self.call(|reply| Command::OpenBulk(node, reply));
         opened.await.unwrap_or(Err(OpenError::Unavailable))

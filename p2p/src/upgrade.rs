@@ -28,9 +28,8 @@ use libp2p::core::upgrade::{
 };
 use libp2p::{PeerId, noise, relay, tcp};
 #[cfg(target_os = "linux")]
-use rustix::net::sockopt::{
-    set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl, set_tcp_user_timeout,
-};
+use rustix::net::sockopt::set_tcp_user_timeout;
+use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
 use thiserror::Error;
 use tokio::time::timeout;
 
