@@ -15,6 +15,9 @@ use crate::api::ErrorKind;
 use crate::api::cluster::JOIN_INCOMPLETE;
 use crate::api::failure::Failure;
 use crate::cluster::current::no_cluster;
+use crate::cluster::paths::flush::flush;
+use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::replica::writer::Writes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::cache_names::settle;
@@ -23,8 +26,8 @@ use crate::sys::task::blocking;
 
 pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     poll(&cluster, has_logs).await;
-    let has_rest = |cluster: &Cluster| cluster.view.has_all_of_a_peer() && has_all_keys(cluster);
     let _ = timeout(KEYS_WAIT_MAX, poll(&cluster, has_rest)).await;
+    introduce(&cluster).await;
     loop {
         // `leave` must not meet caches that are half adopted.
         let membership = services.membership.lock().await;
@@ -117,6 +120,17 @@ fn has_logs(cluster: &Cluster) -> bool {
     }
     // The log of a cluster that an older version has just founded is briefly empty.
     view.members().iter().any(|member| member.node != view.me)
+}
+
+fn has_rest(cluster: &Cluster) -> bool {
+    cluster.view.is_writable() && cluster.view.has_all_of_a_peer() && has_all_keys(cluster)
+}
+
+/// Members serve nothing to this node until they have the start of its log.
+async fn introduce(cluster: &Cluster) {
+    let records = &cluster.owners.member_records;
+    records.blocking(MemberRecords::introduce).await;
+    flush(&records.writer, &cluster.context).await;
 }
 
 /// Whether no private cache in this node's scopes can still be awaiting its key. A private cache's

@@ -1,6 +1,9 @@
-//! Joining and leaving over 256 kbit/s.
+//! Joining and leaving over slow lines.
+
+use std::time::Duration;
 
 use testnet::cluster::Cluster;
+use testnet::link::{Line, Link};
 use testnet::program::until;
 use testnet::seed::Seed;
 use testnet::upload::Upload;
@@ -51,4 +54,17 @@ fn leave_hands_everything_over_while_its_uploads_fill_the_line() {
     cluster[1]
         .run_ok(&["leave", "--no-confirm"])
         .prints("2 NARs handed over");
+}
+
+/// A member serves nothing to a node whose certificate is not in its directory.
+#[test]
+fn the_member_knows_the_newcomer_when_join_returns() {
+    let link = Link::behind(Line {
+        mbit: 1.0,
+        round_trip: Duration::from_millis(100),
+        loss_percent: 0,
+    });
+    let member = link.member("");
+    let _newcomer = link.joined_receiver(&member, "");
+    assert_eq!(member.view().members, 2);
 }
