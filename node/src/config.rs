@@ -249,7 +249,7 @@ impl Layers {
         let top = &self.top;
         let cluster = &config.cluster;
         let client = "mesh.relay-client";
-        if !cluster.relays.is_empty() && !cluster.relay_client && top.set.contains_key(client) {
+        if !cluster.relays.is_empty() && !cluster.relay_client {
             return Err(top.bad_value(client, "false", "true where mesh.relays names some"));
         }
         top.check_pair("s3.access-key-id-file", "s3.secret-access-key-file")?;

@@ -1,7 +1,7 @@
 //! Schedules dials. Uses no clock, sockets or randomness.
 //!
 //! Addresses come from the configuration, tickets, mDNS and peers (their own and other nodes'). The
-//! dialer dials every known node that is not connected: immediately, then with backoff, and
+//! dialer dials every known node without a direct connection: immediately, then with backoff, and
 //! immediately again when the network changes or a lost peer returns. Recently connected peers are
 //! retried every few seconds. Time is an argument and jitter is derived from a seed.
 
@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use attic_store::Backoff;
 use libp2p::Multiaddr;
-use libp2p::multiaddr::Protocol;
 
 use crate::ids::NodeId;
+use crate::multiaddr::{first_hop, is_dialable, is_public, join, split};
 
 /// Maximum known targets. When full, the least reachable target that is not configured is evicted.
 pub(crate) const TARGETS_MAX: usize = 512;
@@ -20,10 +20,8 @@ pub(crate) const TARGETS_MAX: usize = 512;
 /// Maximum addresses per node. When full, the oldest is evicted.
 pub(crate) const ADDRESSES_MAX: usize = 8;
 
-/// Longest address, in bytes of its binary form.
-pub const ADDRESS_LEN_MAX: usize = 128;
-
-/// Attempts in progress at a time.
+/// Attempts in progress at a time, to public and to private addresses each. Away from the office, its
+/// addresses time out, and would keep a relay waiting.
 const DIALS_MAX: usize = 16;
 
 /// The initial backoff. Doubles with each further failure.
@@ -40,6 +38,11 @@ pub const BACKOFF_LOST_MAX: Duration = Duration::from_secs(6);
 /// The backoff cap is at least this much per lost peer, to leave room for other dials.
 const BACKOFF_PER_LOST_PEER: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(5 * 60);
+/// Maximum backoff for a peer that is connected through a relay.
+const BACKOFF_RELAYED_MAX: Duration = Duration::from_secs(60);
+/// Maximum backoff for a configured public address that has never answered. A machine there may be
+/// waiting for this dial in order to join.
+const BACKOFF_AWAITED_MAX: Duration = Duration::from_secs(30);
 /// The backoff after a refusal, which only an operator can resolve.
 const BACKOFF_REFUSED: Duration = Duration::from_secs(60);
 /// A peer that returns after this many failures suggests that a partition healed.
@@ -115,6 +118,7 @@ struct Entry {
     lost: Option<Instant>,
     /// Whether an attempt has ended, or the node connected by itself.
     tried: bool,
+    is_relayed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,19 +141,15 @@ impl Dialer {
         }
     }
 
-    /// Adds an address. A trailing `/p2p` identifies its node.
+    /// Adds an address. A trailing `/p2p` identifies its node. Of a circuit, the relay is added.
     ///
     /// Ignores this node's own addresses, overlong addresses and undialable addresses (no TCP port,
     /// unspecified IP).
     pub(crate) fn add(&mut self, now: Instant, address: &Multiaddr, origin: Origin) {
-        let Some((node, address)) = split(address) else {
+        let Some((node, address)) = split(&first_hop(address)) else {
             return;
         };
         if node == Some(self.me) || !is_dialable(&address) {
-            return;
-        }
-        // A relay needs the id of the destination.
-        if node.is_none() && is_circuit(&address) {
             return;
         }
         let target = node.map_or_else(|| Target::Address(address.clone()), Target::Node);
@@ -179,6 +179,7 @@ impl Dialer {
             refused: false,
             lost: None,
             tried: false,
+            is_relayed: false,
         });
         entry.configured |= origin == Origin::Configured;
         if entry.addresses.len() == ADDRESSES_MAX {
@@ -189,7 +190,7 @@ impl Dialer {
         entry.advance(first);
     }
 
-    /// Records a connection to `node`. `target` is set if this node dialed.
+    /// Records a direct connection to `node`. `target` is set if this node dialed.
     ///
     /// If `node` was unreachable for a while, a partition may have healed, so all other unreachable
     /// targets are retried immediately.
@@ -211,7 +212,28 @@ impl Dialer {
         }
     }
 
-    /// The last connection to `node` is gone.
+    /// Records whether `node` is connected through a relay alone. It is then still dialed.
+    pub(crate) fn set_relayed(&mut self, node: NodeId, is_relayed: bool) {
+        if let Some(entry) = self.targets.get_mut(&Target::Node(node)) {
+            entry.is_relayed = is_relayed;
+            entry.tried |= is_relayed;
+        }
+    }
+
+    /// Ends the backoff for a node that is known to be on. Returns when it is dialed.
+    pub(crate) fn hasten(&mut self, now: Instant, node: NodeId) -> Instant {
+        let target = Target::Node(node);
+        let soon = now + jitter(self.seed, &target, 0, JITTER_MAX);
+        let Some(entry) = self.targets.get_mut(&target).filter(|entry| !entry.refused) else {
+            return now;
+        };
+        if entry.failures > 0 {
+            entry.advance(soon);
+        }
+        entry.next_dial().unwrap_or(now).max(now)
+    }
+
+    /// The last direct connection to `node` is gone.
     pub(crate) fn disconnected(&mut self, now: Instant, node: NodeId) {
         let delay =
             BACKOFF_FIRST.mul_f64(0.5) + jitter(self.seed, &Target::Node(node), 0, JITTER_MAX);
@@ -246,15 +268,22 @@ impl Dialer {
 
     /// Returns up to `room` due dials and marks them as in flight.
     pub(crate) fn due(&mut self, now: Instant, room: usize) -> Vec<Dial> {
-        let busy = (self.targets.values())
-            .filter(|entry| entry.state == State::Dialing)
-            .count();
-        let room = room.min(DIALS_MAX.saturating_sub(busy));
-        let mut due: Vec<_> = (self.targets.iter_mut())
-            .filter(|(_, entry)| entry.next_dial().is_some_and(|at| at <= now))
+        let mut dials = self.due_among(now, room, Entry::is_public);
+        dials.extend(self.due_among(now, room - dials.len(), |entry| !entry.is_public()));
+        dials
+    }
+
+    fn due_among(&mut self, now: Instant, room: usize, is_among: fn(&Entry) -> bool) -> Vec<Dial> {
+        let is_busy = |entry: &&Entry| entry.state == State::Dialing && is_among(entry);
+        let busy = self.targets.values().filter(is_busy).count();
+        let mut due: Vec<_> = self
+            .targets
+            .iter_mut()
+            .filter(|(_, entry)| entry.next_dial().is_some_and(|at| at <= now) && is_among(entry))
             .collect();
-        due.sort_by_key(|(_, entry)| entry.next_dial());
-        (due.into_iter().take(room))
+        due.sort_by_key(|(_, entry)| (entry.is_relayed, entry.next_dial()));
+        due.into_iter()
+            .take(room.min(DIALS_MAX.saturating_sub(busy)))
             .map(|(target, entry)| {
                 entry.state = State::Dialing;
                 Dial {
@@ -266,8 +295,18 @@ impl Dialer {
     }
 
     /// When [`Dialer::due`] next returns a dial, absent other events.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
+    #[cfg(test)]
+    fn next_wake(&self) -> Option<Instant> {
         self.targets.values().filter_map(Entry::next_dial).min()
+    }
+
+    /// When the next dial becomes due, apart from those that are waiting for room.
+    pub(crate) fn next_due_after(&self, now: Instant) -> Option<Instant> {
+        self.targets
+            .values()
+            .filter_map(Entry::next_dial)
+            .filter(|at| *at > now)
+            .min()
     }
 
     /// Whether every target has connected or finished one dial attempt.
@@ -306,6 +345,10 @@ impl Dialer {
         let of_lost = |ago| BACKOFF_CAPS.iter().find(|(within, _)| ago < *within);
         let (first, max) = match ago.and_then(of_lost) {
             _ if refused => (BACKOFF_REFUSED, BACKOFF_MAX),
+            _ if entry.is_relayed => (BACKOFF_FIRST, BACKOFF_RELAYED_MAX),
+            None if entry.configured && entry.lost.is_none() && entry.is_public() => {
+                (BACKOFF_FIRST, BACKOFF_AWAITED_MAX)
+            }
             Some((_, max)) => (BACKOFF_FIRST, for_lost_peers.clamp(*max, BACKOFF_MAX)),
             None => (BACKOFF_FIRST, BACKOFF_MAX),
         };
@@ -357,6 +400,10 @@ impl Dialer {
 }
 
 impl Entry {
+    fn is_public(&self) -> bool {
+        self.addresses.iter().any(is_public)
+    }
+
     fn next_dial(&self) -> Option<Instant> {
         match self.state {
             State::Waiting(at) => Some(at),
@@ -385,63 +432,6 @@ fn jitter(seed: u64, target: &Target, round: u32, below: Duration) -> Duration {
     };
     let [low, high, ..] = *hasher.finalize().as_bytes();
     below * u32::from(u16::from_le_bytes([low, high])) / (1 << 16)
-}
-
-/// Splits off a trailing `/p2p`. `None` if it is not a valid node id.
-pub(crate) fn split(address: &Multiaddr) -> Option<(Option<NodeId>, Multiaddr)> {
-    let mut rest = address.clone();
-    match rest.iter().last() {
-        Some(Protocol::P2p(peer)) => {
-            rest.pop();
-            Some((Some(NodeId::from_peer_id(&peer)?), rest))
-        }
-        _ => Some((None, rest)),
-    }
-}
-
-/// The inverse of [`split`].
-pub(crate) fn join(node: Option<NodeId>, address: &Multiaddr) -> Multiaddr {
-    match node.and_then(|node| node.peer_id()) {
-        Some(peer) => address.clone().with(Protocol::P2p(peer)),
-        None => address.clone(),
-    }
-}
-
-/// Strips the trailing peer id from an address.
-pub(crate) fn bare(address: Multiaddr) -> Multiaddr {
-    split(&address).map_or(address, |(_, bare)| bare)
-}
-
-/// Whether an address leads through a relay.
-pub(crate) fn is_circuit(address: &Multiaddr) -> bool {
-    address.iter().any(|part| part == Protocol::P2pCircuit)
-}
-
-/// Whether an address is exactly a host and TCP port, optionally followed by a relay circuit.
-pub(crate) fn is_dialable(address: &Multiaddr) -> bool {
-    let mut parts = address.iter();
-    let host = match parts.next() {
-        Some(Protocol::Ip4(ip)) => !ip.is_unspecified() && !ip.is_multicast(),
-        Some(Protocol::Ip6(ip)) => !ip.is_unspecified() && !ip.is_multicast(),
-        Some(Protocol::Dns(_) | Protocol::Dns4(_) | Protocol::Dns6(_)) => true,
-        _ => false,
-    };
-    let port = matches!(parts.next(), Some(Protocol::Tcp(port)) if port != 0);
-    let rest = matches!(
-        (parts.next(), parts.next(), parts.next()),
-        (None, ..) | (Some(Protocol::P2p(_)), Some(Protocol::P2pCircuit), None)
-    );
-    host && port && rest && address.len() <= ADDRESS_LEN_MAX
-}
-
-/// Whether an address is a host and TCP port or a relay circuit through one, optionally followed by
-/// a node id.
-pub fn is_node_address(address: &Multiaddr) -> bool {
-    let mut place = address.clone();
-    if let Some(Protocol::P2p(_)) = place.iter().last() {
-        place.pop();
-    }
-    is_dialable(&place)
 }
 
 #[cfg(test)]

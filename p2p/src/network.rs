@@ -7,6 +7,7 @@
 //! The handle is cheap to clone. Any call may be cancelled, in which case it may or may not take
 //! effect.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::link::{Link, Links};
-use crate::network::command::Command;
+use crate::network::command::{Command, Request};
 use crate::network::supervisor::Supervisor;
 use crate::network::swarm::state::NetworkState;
 
@@ -38,7 +39,7 @@ pub(crate) mod status;
 mod supervisor;
 mod swarm;
 
-pub use crate::dialer::is_node_address;
+pub use crate::multiaddr::{ADDRESS_LEN_MAX, is_node_address, is_public};
 
 /// Capacity of the event queue.
 pub const EVENTS_MAX: usize = 1024;
@@ -115,7 +116,7 @@ impl Network {
     }
 
     /// Sends a control request when its turn has come, and waits for the response as long as the
-    /// link makes progress.
+    /// link makes progress. It is sent again if its connection is replaced.
     ///
     /// **Errors**: [`RequestError`]; the peer may have seen the request.
     pub async fn request(&self, node: NodeId, bytes: Bytes) -> Result<Bytes, RequestError> {
@@ -145,7 +146,14 @@ impl Network {
         }
         let response = async {
             let turn = turn.await;
-            let response = self.call(|reply| Command::Request(node, bytes, turn, reply));
+            let response = self.call(|reply| {
+                Command::Request(Request {
+                    node,
+                    body: bytes,
+                    _turn: turn,
+                    reply,
+                })
+            });
             response.await.unwrap_or(Err(RequestError::Unavailable))
         };
         let response = self.link(node).wait(REQUEST_DEADLINE, response).await;
@@ -162,11 +170,14 @@ impl Network {
         &self.links
     }
 
-    /// Opens a bulk stream to a node that is connected without a relay. The node sees it with the
-    /// first frame.
+    /// Opens a bulk stream to a peer, which sees it with the first frame.
     pub async fn open_bulk(&self, node: NodeId) -> Result<BulkStream, OpenError> {
-        let opened = self.call(|reply| Command::OpenBulk(node, reply));
-        opened.await.unwrap_or(Err(OpenError::Unavailable))
+        let open = || self.call(|reply| Command::OpenBulk(node, reply));
+        match open().await {
+            Some(opened) => opened,
+            // The connection has closed, and another may have replaced it.
+            None => open().await.unwrap_or(Err(OpenError::Unavailable)),
+        }
     }
 
     /// Dials `address` now and returns the node's id.
@@ -182,6 +193,17 @@ impl Network {
     /// addresses and are evicted first.
     pub async fn suggest(&self, addresses: Vec<Multiaddr>) {
         let _ = self.commands.send(Command::Suggest(addresses)).await;
+    }
+
+    /// Connects to nodes that are known to be on: directly if that is quick, else through a peer.
+    /// Returns when [`Status::is_seeking`] covers them.
+    pub async fn seek(&self, nodes: Vec<NodeId>) {
+        self.call(|reply| Command::Seek(nodes, reply)).await;
+    }
+
+    /// Names the peers that relay for this node only if no other can.
+    pub async fn spare_relays(&self, nodes: BTreeSet<NodeId>) {
+        let _ = self.commands.send(Command::SpareRelays(nodes)).await;
     }
 
     /// Immediately redials all known disconnected nodes, as after a network change. Includes nodes

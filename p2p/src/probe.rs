@@ -23,7 +23,7 @@ use libp2p::swarm::{
 use libp2p::{Multiaddr, PeerId};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::dialer::{is_circuit, is_dialable};
+use crate::multiaddr::{is_circuit, is_dialable};
 
 /// Asks peers which of our addresses they can reach.
 #[derive(Default)]

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use futures::{AsyncRead, AsyncWrite};
 
@@ -14,6 +14,11 @@ pub(crate) struct Tap<T, H> {
 /// Called in the order of the stream. A hook holds no bytes back, so cancelling loses none.
 pub(crate) trait Hook<T: AsyncWrite + Unpin>: Sized + Unpin {
     fn on_read(&mut self, _len: usize) {}
+
+    /// Polled while a read waits, which then fails with this error.
+    fn poll_failure(&mut self, _cx: &mut Context<'_>) -> Poll<io::Error> {
+        Poll::Pending
+    }
 
     fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
         Pin::new(io).poll_write(cx, bytes)
@@ -32,7 +37,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin, H: Hook<T>> AsyncRead for Tap<T, H> {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        let len = ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
+        let Poll::Ready(len) = Pin::new(&mut self.io).poll_read(cx, buffer)? else {
+            return self.hook.poll_failure(cx).map(Err);
+        };
         self.hook.on_read(len);
         Poll::Ready(Ok(len))
     }

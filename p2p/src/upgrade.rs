@@ -26,21 +26,20 @@ use libp2p::core::transport::{Boxed, OptionalTransport, Transport};
 use libp2p::core::upgrade::{
     InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo, Version,
 };
-use libp2p::{PeerId, noise, relay, tcp};
-#[cfg(target_os = "linux")]
-use rustix::net::sockopt::set_tcp_user_timeout;
-use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
+use libp2p::{PeerId, noise};
 use thiserror::Error;
 use tokio::time::timeout;
 
+use crate::circuits::Circuits;
 use crate::gate::{GATE_MESSAGE_LEN_MAX, Gate, Refusal};
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::link::Links;
 use crate::meter::Meter;
 use crate::muxer::Yamux;
-use crate::send_queue::SocketLimit;
+use crate::relay_server::CIRCUITS_PER_PEER_MAX;
 use crate::tap::{Hook, Tap};
+use crate::tcp::Tcp;
 
 /// The protocol name of the secured upgrade.
 const PROTOCOL: &str = "/attic-node/noise/1";
@@ -53,28 +52,37 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Concurrent streams per connection, from both sides. Exceeding this closes the connection.
 ///
-/// Peers that keep to the limits of the protocols above use at most 52: 32 control requests, 12
+/// Peers that keep to the limits of the protocols above use at most 52 and their circuits: 32 control requests, 12
 /// bulk streams, and 8 of gossip, ping and identify.
-pub(crate) const STREAMS_MAX: usize = 64;
+pub(crate) const STREAMS_MAX: usize = 64 + CIRCUITS_PER_PEER_MAX;
 
 /// The dialer's acceptance byte.
 const ACCEPTED: u8 = 1;
 
-/// TCP keepalive idle time and interval.
-const PROBE_AFTER: Duration = Duration::from_secs(10);
-const PROBE_EVERY: Duration = Duration::from_secs(5);
-
-/// A connection is dropped after this long without acknowledgements or with a full receive window.
-#[cfg(target_os = "linux")]
-const LOST_AFTER: Duration = Duration::from_secs(15);
-
-/// Builds a node's transport, with `streams_max` streams per connection. Every connection passes
-/// `gate`. Relays require `circuits`. Fails if the identity cannot sign.
+/// A transport over TCP alone, for a peer that is no [`Network`](crate::network::Network).
 pub fn with_streams(
     identity: &Identity,
     gate: Arc<dyn Gate>,
+    streams_max: usize,
+) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
+    transport(
+        identity,
+        gate,
+        Links::default(),
+        Tcp::default(),
+        None,
+        streams_max,
+    )
+}
+
+/// Builds a node's transport, with `streams_max` streams per connection. Every connection passes
+/// `gate`. Fails if the identity cannot sign.
+pub(crate) fn transport(
+    identity: &Identity,
+    gate: Arc<dyn Gate>,
     links: Links,
-    circuits: Option<relay::client::Transport>,
+    tcp: Tcp,
+    circuits: Option<Circuits>,
     streams_max: usize,
 ) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
     let secured = Secured {
@@ -83,12 +91,6 @@ pub fn with_streams(
         links,
     };
     let circuits = circuits.map_or_else(OptionalTransport::none, OptionalTransport::some);
-    let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true)).map(|socket, _| {
-        if let Err(error) = notice_loss(&socket.0) {
-            tracing::debug!(%error, "cannot set TCP keepalive");
-        }
-        SocketLimit::default().tap(socket)
-    });
     Ok(circuits
         .or_transport(tcp)
         .upgrade(Version::V1Lazy)
@@ -96,16 +98,6 @@ pub fn with_streams(
         .multiplex(Yamux { streams_max })
         .timeout(CONNECT_DEADLINE)
         .boxed())
-}
-
-/// Makes the OS close a connection soon after the remote machine silently disappears.
-fn notice_loss(socket: &tokio::net::TcpStream) -> io::Result<()> {
-    set_socket_keepalive(socket, true)?;
-    set_tcp_keepidle(socket, PROBE_AFTER)?;
-    set_tcp_keepintvl(socket, PROBE_EVERY)?;
-    #[cfg(target_os = "linux")]
-    set_tcp_user_timeout(socket, LOST_AFTER.as_millis() as u32)?;
-    Ok(())
 }
 
 /// Noise, then the gate.

@@ -152,7 +152,7 @@ pub(crate) async fn start(
 
     let config = &local.config.cluster;
     let topic = Topic::new(format!("attic-node/{cluster}/log"));
-    let mut options = network_options(config, &topic);
+    let mut options = network_options(config, &topic, keys.members.files.is_temporary());
     match occasion {
         Occasion::Founded => keys.view.replica().start_first_log(),
         Occasion::Joining(members) => {
@@ -177,6 +177,7 @@ pub(crate) async fn start(
         network: network.clone(),
         view: keys.view.clone(),
         events: Events::default(),
+        sightings: Arc::default(),
         local: Arc::clone(local),
     };
     let owners = Owners::new(&context, LogWriter::new(keys, records, segments), outbox);
@@ -192,7 +193,7 @@ pub(crate) async fn start(
     let runtime = Runtime::new(&context, exchange.clone(), topic, counted, read_sender);
     tasks.spawn_once("log", runtime.run(events, to_append, to_fold, news_sender));
     let (synced, has_synced) = watch::channel(false);
-    tasks.spawn(sync(network, context.view.clone(), synced));
+    tasks.spawn(sync(context.clone(), synced));
     tasks.spawn_loop("exchange of peers", context.clone(), exchange_peers);
     let finder = Arc::new(Finder {
         context: context.clone(),
@@ -212,14 +213,14 @@ pub(crate) async fn start(
     })
 }
 
-fn network_options(config: &ClusterConfig, topic: &Topic) -> NetworkOptions {
+fn network_options(config: &ClusterConfig, topic: &Topic, is_temporary: bool) -> NetworkOptions {
     NetworkOptions {
         listen: config.listen.map(listen_addresses).unwrap_or_default(),
         peers: parse_all(&config.bootstrap),
         remembered: Vec::new(),
         mdns: config.mdns,
         external: parse_all(&config.announce),
-        relay_server: config.relay_server,
+        relay_server: config.relay_server.unwrap_or(true) && !is_temporary,
         relay_client: config.relay_client,
         relays: parse_all(&config.relays),
         hole_punching: config.hole_punching,

@@ -177,19 +177,18 @@ sections! {
         bootstrap: Vec<String> = EmptyList => list(value::multiaddr);
         /// Whether to look for the cluster's other nodes in the local network, by mDNS.
         mdns: bool = Text("true") => one(value::switch);
-        /// Whether to relay connections between members that cannot reach each other; for a node
-        /// that all of them reach. At most 4,096 at a time, of an hour and 1 GiB each. They carry
-        /// metadata, not NARs.
-        relay_server: bool = Text("false") => one(value::switch);
-        /// Whether to connect to nodes through the relays in their addresses.
-        relay_client: bool = Text("false") => one(value::switch);
-        /// Members with relay-server through which this node can be reached, as multiaddrs with
-        /// their peer ids ("/ip4/192.0.2.7/tcp/7746/p2p/12D3Koo…"). Tickets made here include them.
-        /// Turns relay-client on.
+        /// Whether to relay connections between members that cannot reach each other, NARs included.
+        /// Unset means yes, but as a last resort while sharing is paused or upload-rate-max is set.
+        /// The node of a CI job never relays.
+        relay_server: Option<bool> = Unset("false") => optional(value::switch);
+        /// Whether to reach members, and be reachable, through any connected member that relays.
+        relay_client: bool = Text("true") => one(value::switch);
+        /// Members to stay connected to and to prefer as relays, as multiaddrs with their peer ids
+        /// ("/ip4/192.0.2.7/tcp/7746/p2p/12D3Koo…"). Tickets made here include them.
         relays: Vec<String> = EmptyList => list(value::relay);
         /// Whether two nodes that met through a relay try to connect without it, through the
-        /// routers between them. Both must want it, and be able to use relays.
-        hole_punching: bool = Text("false") => one(value::switch);
+        /// routers between them. Both must want it. No port is opened for it.
+        hole_punching: bool = Text("true") => one(value::switch);
         /// Whether to ask other members which addresses of this node they can reach, to put those
         /// into tickets, and to find out the same for them. A member can then have this node open a
         /// connection to any address, and see whether somebody answers.
@@ -205,7 +204,8 @@ sections! {
         /// Most bytes of log stored per node of the cluster, about 300 a path. Records beyond that
         /// are ignored until the log shrinks. Use the same value on all nodes.
         log_max: u64 = Text("1 GiB") => size(2 << 20, 1 << 40);
-        /// Most bytes a second sent to other nodes. Unset means no limit.
+        /// Most bytes of NARs a second sent to other nodes, at least 64 KiB. Relayed connections of
+        /// others do not count. Unset means no limit.
         upload_rate_max: Option<u64> = Unset("20 MB") => optional(value::upload_rate);
     }
 

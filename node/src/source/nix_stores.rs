@@ -241,7 +241,7 @@ impl NixStores {
         hash: StorePathHash,
         scope: SearchScope,
     ) -> Vec<Arc<MemberStore>> {
-        let mut nodes = self.context.direct();
+        let mut nodes = self.context.connected();
         let mut most = usize::MAX;
         if scope == SearchScope::Likely {
             let expected = self.expected.lock().find(&hash, Instant::now()).copied();
@@ -272,7 +272,7 @@ impl NixStores {
     fn connected(&self) -> Vec<Arc<MemberStore>> {
         let known = |node| self.members.lock().get(&node).cloned();
         self.context
-            .direct()
+            .connected()
             .into_iter()
             .filter_map(known)
             .collect()

@@ -223,7 +223,10 @@ async fn a_receiver_takes_its_base_from_the_same_cache_alone_and_counts_the_savi
     assert!(pass_on(&founder, &reader, "vault", 3).await < LEN as u64 / 100);
 
     let reader = reader.restart().await;
-    until("the link", || !reader.cluster().context.direct().is_empty()).await;
+    until("the link", || {
+        !reader.cluster().context.connected().is_empty()
+    })
+    .await;
     assert!(pass_on(&founder, &reader, "main", 4).await < LEN as u64 / 100);
     let local = &reader.services.local;
     let saved = local.traffic.total(&local.metrics).delta_saved;

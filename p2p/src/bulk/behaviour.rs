@@ -19,7 +19,6 @@ use libp2p::{Multiaddr, PeerId, StreamProtocol};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{BulkStream, OpenError, STREAMS_IN_MAX, STREAMS_OUT_MAX};
-use crate::dialer::is_circuit;
 use crate::ids::NodeId;
 use crate::link::Link;
 
@@ -46,7 +45,7 @@ pub(crate) struct Behaviour {
 }
 
 impl Behaviour {
-    /// Opens a stream on a direct connection.
+    /// Opens a stream on this connection.
     pub(crate) fn open(&mut self, peer_id: PeerId, connection: ConnectionId, opener: Opener) {
         self.events.push_back(ToSwarm::NotifyHandler {
             peer_id,
@@ -56,20 +55,13 @@ impl Behaviour {
     }
 }
 
-/// Creates a connection handler. Relayed connections accept no bulk streams, to save their byte
-/// budget.
-fn handler(peer: PeerId, address: &Multiaddr) -> Result<Handler, ConnectionDenied> {
+fn handler(peer: PeerId) -> Result<Handler, ConnectionDenied> {
     // The transport already rejects other keys.
     let no_node = || ConnectionDenied::new("the peer's key is not a node key");
-    let inbound = if is_circuit(address) {
-        0
-    } else {
-        STREAMS_IN_MAX
-    };
     Ok(Handler {
         node: NodeId::from_peer_id(&peer).ok_or_else(no_node)?,
         outbound: Arc::new(Semaphore::new(STREAMS_OUT_MAX)),
-        inbound: Arc::new(Semaphore::new(inbound)),
+        inbound: Arc::new(Semaphore::new(STREAMS_IN_MAX)),
         events: VecDeque::new(),
     })
 }
@@ -82,21 +74,21 @@ impl NetworkBehaviour for Behaviour {
         &mut self,
         _: ConnectionId,
         peer: PeerId,
-        local: &Multiaddr,
+        _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<Handler, ConnectionDenied> {
-        handler(peer, local)
+        handler(peer)
     }
 
     fn handle_established_outbound_connection(
         &mut self,
         _: ConnectionId,
         peer: PeerId,
-        remote: &Multiaddr,
+        _: &Multiaddr,
         _: Endpoint,
         _: PortUse,
     ) -> Result<Handler, ConnectionDenied> {
-        handler(peer, remote)
+        handler(peer)
     }
 
     fn on_swarm_event(&mut self, _: FromSwarm<'_>) {}

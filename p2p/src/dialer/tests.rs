@@ -1,5 +1,8 @@
+use libp2p::multiaddr::Protocol;
+
 use super::*;
 use crate::identity::Identity;
+use crate::multiaddr::ADDRESS_LEN_MAX;
 
 fn node(seed: u8) -> NodeId {
     Identity::from_seed([seed; 32]).node_id()
@@ -286,4 +289,24 @@ fn all_were_tried_once_each_is_connected_or_has_failed() {
     // A network change does not reset `tried`.
     dialer.network_changed(now);
     assert!(dialer.has_tried_all());
+}
+
+#[test]
+fn silent_private_addresses_leave_room_for_a_public_one() {
+    let (mut dialer, now) = knowing(40, Origin::Configured);
+    assert_eq!(dialer.due(now, 100).len(), DIALS_MAX);
+    dialer.add(
+        now,
+        &"/ip4/192.0.2.1/tcp/1".parse().unwrap(),
+        Origin::Configured,
+    );
+    assert_eq!(dialer.due(now, 100).len(), 1);
+}
+
+#[test]
+fn a_relayed_peer_is_dialed_about_once_a_minute() {
+    let (mut dialer, now) = knowing(1, Origin::Remembered);
+    dialer.set_relayed(node(1), true);
+    let dials = fail_for(&mut dialer, now, Duration::from_secs(3600));
+    assert!((50..80).contains(&dials), "{dials}");
 }

@@ -1,31 +1,36 @@
 //! The protocols of the cluster and their settings.
 
+use std::collections::HashSet;
 use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
-use std::num::NonZeroU32;
 use std::time::Duration;
 
 use libp2p::connection_limits::{self, ConnectionLimits};
+use libp2p::core::ConnectedPoint;
 use libp2p::core::transport::ListenerId;
 use libp2p::gossipsub::{
     self, ConfigBuilder, IdentTopic, IdentityTransform, MaxCountSubscriptionFilter,
     MessageAuthenticity, MessageId, PeerScoreParams, PeerScoreThresholds, TopicScoreParams,
     ValidationMode, WhitelistSubscriptionFilter,
 };
-use libp2p::swarm::NetworkBehaviour;
 use libp2p::swarm::behaviour::toggle::Toggle;
-use libp2p::swarm::behaviour::{FromSwarm, NewListenAddr, NewListener};
+use libp2p::swarm::behaviour::{ConnectionEstablished, FromSwarm, NewListenAddr, NewListener};
+use libp2p::swarm::{ConnectionId, NetworkBehaviour};
 use libp2p::{Multiaddr, PeerId, allow_block_list, autonat, dcutr, identify, mdns, ping, relay};
 
-use crate::dialer::is_circuit;
 use crate::identity::Identity;
+use crate::multiaddr::is_circuit;
 use crate::network::error::StartError;
 use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX};
 use crate::probe::Probe;
+use crate::relay_server::{RESERVATIONS_MAX, RelayServer};
 use crate::{bulk, control};
 
 /// Identifies the protocol generation. A number follows that lets peers detect a restart.
-const PROTOCOL_VERSION: &str = "/attic/1";
+const PROTOCOL_VERSION: &str = "/attic/2";
+
+/// The generation up to version 0.2.0, which accepts 64 streams, and no bulk streams over a circuit.
+pub(crate) const OLDER_PROTOCOL_VERSION: &str = "/attic/1";
 
 /// Connections that peers opened.
 const INBOUND_MAX: u32 = 256;
@@ -33,7 +38,10 @@ const INBOUND_MAX: u32 = 256;
 /// Connections that we opened.
 pub(crate) const OUTBOUND_MAX: u32 = 128;
 
-/// Pending connections per direction.
+/// Pending outbound connections: this node's dials, and a hole punch for each circuit.
+const DIALS_MAX: u32 = 2 * OUTBOUND_MAX;
+
+/// Pending inbound connections, and dials that callers wait for.
 pub(crate) const PENDING_MAX: u32 = 32;
 
 /// Connections to one peer: one is kept, and both sides may be opening another.
@@ -62,24 +70,6 @@ const GOSSIP_IDS_MAX: usize = 800;
 /// Gossip messages queued for one slow peer. Further messages are dropped.
 const GOSSIP_QUEUE_MAX: usize = 256;
 
-/// Nodes that can be reached through a relay. Each keeps a connection to it.
-const RESERVATIONS_MAX: u32 = 1024;
-
-/// Circuits on a relay, in total and per node at either end. Each takes a stream on the connections
-/// to both ends, and older versions accept only 64 streams.
-const CIRCUITS_MAX: usize = 4096;
-const CIRCUITS_PER_PEER_MAX: usize = 16;
-
-/// Maximum duration and bytes (both directions) of a circuit. Enough for a new member to fetch the
-/// logs of a million paths.
-const CIRCUIT_TIME_MAX: Duration = Duration::from_secs(3600);
-const CIRCUIT_BYTES_MAX: u64 = 1 << 30;
-
-/// Burst size and refill interval for one node's relay requests. The
-/// [`Dialer`](crate::dialer::Dialer) stays below this even if all other members are offline.
-const RELAY_ASKED_AT_ONCE: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
-const RELAY_ASKED_EVERY: Duration = Duration::from_millis(100);
-
 /// How often a connection is probed, and how long the answer may take.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,15 +88,15 @@ pub(crate) struct Behaviour {
     limits: connection_limits::Behaviour,
     pub(crate) blocked: allow_block_list::Behaviour<allow_block_list::BlockedPeers>,
     pub(crate) gossip: Gossipsub,
-    identify: identify::Behaviour,
+    pub(crate) identify: identify::Behaviour,
     ping: ping::Behaviour,
     pub(crate) control: control::Behaviour,
     pub(crate) bulk: bulk::behaviour::Behaviour,
     mdns4: Toggle<mdns::tokio::Behaviour>,
     mdns6: Toggle<mdns::tokio::Behaviour>,
     circuits: Toggle<relay::client::Behaviour>,
-    relay: Toggle<relay::Behaviour>,
-    punch: Toggle<dcutr::Behaviour>,
+    pub(crate) relay: Toggle<RelayServer>,
+    pub(crate) punch: Toggle<dcutr::Behaviour>,
     probe: Toggle<Probe>,
     probed: Toggle<autonat::v2::server::Behaviour>,
 }
@@ -119,14 +109,14 @@ impl Behaviour {
         circuits: Option<relay::client::Behaviour>,
     ) -> Result<Behaviour, StartError> {
         let peer_id = identity.peer_id();
-        let relay = (options.relay_server).then(|| relay_server(peer_id));
+        let relay = (options.relay_server).then(|| RelayServer::new(peer_id));
         let reserving = relay.as_ref().map_or(0, |_| RESERVATIONS_MAX);
-        // Hole punching is coordinated over a circuit.
-        let punch = options.hole_punching && circuits.is_some();
-        let punch = punch.then(|| dcutr::Behaviour::new(peer_id));
+        let punch = options
+            .punches_holes()
+            .then(|| dcutr::Behaviour::new(peer_id));
         let limits = ConnectionLimits::default()
             .with_max_pending_incoming(Some(PENDING_MAX))
-            .with_max_pending_outgoing(Some(PENDING_MAX))
+            .with_max_pending_outgoing(Some(DIALS_MAX))
             .with_max_established_incoming(Some(INBOUND_MAX + reserving))
             .with_max_established_outgoing(Some(OUTBOUND_MAX))
             .with_max_established_per_peer(Some(PER_PEER_MAX));
@@ -164,6 +154,35 @@ impl Behaviour {
         })
     }
 
+    /// The nodes that mDNS has found.
+    pub(crate) fn neighbours(&self) -> HashSet<PeerId> {
+        [&self.mdns4, &self.mdns6]
+            .into_iter()
+            .filter_map(Toggle::as_ref)
+            .flat_map(mdns::tokio::Behaviour::discovered_nodes)
+            .copied()
+            .collect()
+    }
+
+    /// Sends this node's subscriptions again after one connection has replaced another. The peer may
+    /// have had none in between, and gossipsub sends them only for the first.
+    pub(crate) fn resubscribe(
+        &mut self,
+        peer_id: PeerId,
+        connection_id: ConnectionId,
+        endpoint: &ConnectedPoint,
+    ) {
+        let first = ConnectionEstablished {
+            peer_id,
+            connection_id,
+            endpoint,
+            failed_addresses: &[],
+            other_established: 0,
+        };
+        self.gossip
+            .on_swarm_event(FromSwarm::ConnectionEstablished(first));
+    }
+
     /// Resets mDNS when it has implausibly many records, since libp2p keeps and scans each untrusted
     /// record until it expires. Real nodes reappear with the next query.
     pub(crate) fn cap_discovery(&mut self, me: PeerId, listening: &[Multiaddr]) {
@@ -182,31 +201,6 @@ impl Behaviour {
             }
         }
     }
-}
-
-/// Relays connections between members that cannot reach each other. Circuits carry messages only,
-/// never bulk streams.
-///
-/// libp2p's default limits suit public relays: 30 requests per node and 60 per address in an hour.
-/// Dials to offline members count against them, and a whole office shares one address.
-fn relay_server(me: PeerId) -> relay::Behaviour {
-    let config = relay::Config {
-        max_reservations: RESERVATIONS_MAX as usize,
-        max_circuits: CIRCUITS_MAX,
-        max_circuits_per_peer: CIRCUITS_PER_PEER_MAX,
-        max_circuit_duration: CIRCUIT_TIME_MAX,
-        max_circuit_bytes: CIRCUIT_BYTES_MAX,
-        reservation_rate_limiters: Vec::new(),
-        circuit_src_rate_limiters: Vec::new(),
-        ..relay::Config::default()
-    };
-    let config = config
-        .reservation_rate_per_peer(RELAY_ASKED_AT_ONCE, RELAY_ASKED_EVERY)
-        .circuit_src_per_peer(RELAY_ASKED_AT_ONCE, RELAY_ASKED_EVERY);
-    let mut relay = relay::Behaviour::new(me, config);
-    // The operator is responsible for making the relay reachable.
-    relay.set_status(Some(relay::Status::Enable));
-    relay
 }
 
 /// mDNS over IPv4 or IPv6, unless it fails to start.

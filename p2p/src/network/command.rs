@@ -1,5 +1,6 @@
 //! The messages from a network handle to the task that owns the swarm.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,18 +21,24 @@ pub(crate) type Reply<T, E> = oneshot::Sender<Result<T, E>>;
 pub(crate) enum Command {
     Publish(Topic, Bytes, Reply<(), PublishError>),
     Report(GossipToken, Verdict),
-    Request(
-        NodeId,
-        Bytes,
-        OwnedSemaphorePermit,
-        Reply<Bytes, RequestError>,
-    ),
+    Request(Request),
     OpenBulk(NodeId, Reply<BulkStream, OpenError>),
     Dial(Multiaddr, Reply<NodeId, DialError>),
     Suggest(Vec<Multiaddr>),
+    Seek(Vec<NodeId>, oneshot::Sender<()>),
+    SpareRelays(BTreeSet<NodeId>),
     Retry,
     Ban(NodeId, Duration, String),
     Shutdown,
     #[cfg(test)]
     Panic,
+}
+
+/// A control request of this node.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) node: NodeId,
+    pub(crate) body: Bytes,
+    pub(crate) _turn: OwnedSemaphorePermit,
+    pub(crate) reply: Reply<Bytes, RequestError>,
 }

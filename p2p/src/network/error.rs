@@ -62,8 +62,7 @@ pub enum RequestError {
     /// The link was silent for [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE), or below the lowest rate.
     #[error("no response in time")]
     Deadline,
-    /// The peer or the connection went away, or the peer did not answer this request. Also when two
-    /// nodes dialed each other at once and one of the connections is closed; ask again.
+    /// The peer went away, or did not answer this request.
     #[error("the peer did not answer")]
     Failed,
     /// The network is not running.

@@ -47,10 +47,10 @@ pub enum NetworkEvent {
         /// To be handed to [`super::Network::report`].
         token: GossipToken,
     },
-    /// Gossip for a slow peer was dropped. Reported at most once a second per peer. Dropped when
+    /// Gossip for a peer was dropped, as it is slow or its connection was replaced. Dropped when
     /// the queue is full; anti-entropy catches the peer up later.
     GossipUnsent {
-        /// The slow peer.
+        /// The peer.
         node: NodeId,
     },
     /// A control request. Dropping `reply` fails the request, as does a full queue.

@@ -18,11 +18,11 @@ pub struct NetworkOptions {
     pub mdns: bool,
     /// Addresses to announce in addition to the listen addresses.
     pub external: Vec<Multiaddr>,
-    /// Whether to dial relay addresses (`…/p2p/<relay>/p2p-circuit`).
+    /// Whether to reach nodes, and be reachable, through any peer that relays.
     pub relay_client: bool,
-    /// Relays to be reachable through, with `/p2p/…`. The node stays connected to them.
+    /// Relays to stay connected to, to ask first and to announce, with `/p2p/…`.
     pub relays: Vec<Multiaddr>,
-    /// Whether to be a relay for other members, within limits that keep bulk streams out.
+    /// Whether to be a relay for other members.
     pub relay_server: bool,
     /// Whether two nodes that met through a relay try to reach each other without it.
     pub hole_punching: bool,
@@ -40,6 +40,11 @@ impl NetworkOptions {
     /// Whether circuits through relays can be made.
     pub(crate) fn uses_relays(&self) -> bool {
         self.relay_client || !self.relays.is_empty()
+    }
+
+    /// Hole punching is coordinated over a circuit.
+    pub(crate) fn punches_holes(&self) -> bool {
+        self.hole_punching && self.uses_relays()
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use libp2p::Multiaddr;
 
+use crate::fetch::Tier;
 use crate::ids::NodeId;
 use crate::network::event::Direction;
 
@@ -19,8 +20,17 @@ pub struct Status {
     /// Whether, at some point since the start, every known target had connected or finished a dial
     /// attempt.
     pub tried_all: bool,
+    /// Whether a way to a node is still being looked for: see [`super::Network::seek`].
+    pub is_seeking: bool,
     /// Totals since the start.
     pub counters: Counters,
+}
+
+impl Status {
+    /// A node, if it is connected.
+    pub fn peer(&self, node: &NodeId) -> Option<&PeerInfo> {
+        self.peers.iter().find(|peer| peer.node == *node)
+    }
 }
 
 /// A connected node.
@@ -40,8 +50,14 @@ pub struct PeerInfo {
     pub agent: String,
     /// Open connections. Normally one, briefly two.
     pub connections: usize,
-    /// Whether all connections are relayed, which rules out bulk streams.
-    pub relayed: bool,
+    /// The peer that relays the connection.
+    pub relay: Option<NodeId>,
+    /// Whether the first of `addresses` has answered a dial, without a relay or hole punching.
+    pub is_dialable: bool,
+    /// How far away the peer is.
+    pub tier: Tier,
+    /// False for an older member over a circuit, which resets bulk streams.
+    pub carries_paths: bool,
 }
 
 /// A banned node.

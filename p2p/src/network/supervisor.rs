@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::circuits::Circuits;
 use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::network::behaviour::Behaviour;
@@ -31,6 +32,7 @@ use crate::network::command::Command;
 use crate::network::error::StartError;
 use crate::network::swarm::state::NetworkState;
 use crate::network::swarm::{End, Task};
+use crate::tcp::{PunchPort, Tcp};
 use crate::upgrade;
 
 /// Initial and maximum restart delay. The delay doubles with each panic.
@@ -134,6 +136,17 @@ impl Supervisor {
         }
     }
 
+    fn tcp(&mut self) -> Tcp {
+        let mut port = None;
+        if self.state.options.punches_holes() {
+            port = PunchPort::reserve()
+                .inspect_err(|error| tracing::warn!(%error, "no port for hole punching"))
+                .ok();
+        }
+        self.state.punch_port = port.as_ref().map(|port| port.number);
+        Tcp::new(self.state.local_addresses.clone(), port)
+    }
+
     fn build(&mut self) -> Result<Generation, StartError> {
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
@@ -165,9 +178,17 @@ impl Supervisor {
         let (circuits, client) = relays.then(|| relay::client::new(me)).unzip();
         let gate = Arc::clone(&self.gate);
         let links = self.state.links.clone();
-        let transport =
-            upgrade::with_streams(&self.identity, gate, links, circuits, upgrade::STREAMS_MAX)
-                .map_err(|error| StartError::Identity(error.into()))?;
+        let circuits = circuits.map(Circuits::new);
+        let tcp = self.tcp();
+        let transport = upgrade::transport(
+            &self.identity,
+            gate,
+            links,
+            tcp,
+            circuits,
+            upgrade::STREAMS_MAX,
+        )
+        .map_err(|error| StartError::Identity(error.into()))?;
         let behaviour = Behaviour::new(&self.identity, &self.state.options, client)?;
         let mut swarm = Swarm::new(transport, behaviour, me, config);
         for address in &self.state.options.external {

@@ -12,35 +12,36 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use libp2p::gossipsub::{self, IdentTopic, MessageAcceptance, MessageId};
 use libp2p::multiaddr::Protocol;
-use libp2p::request_response::{
-    InboundFailure, Message, OutboundFailure, OutboundRequestId, ResponseChannel,
-};
+use libp2p::request_response::{OutboundRequestId, ResponseChannel};
 use libp2p::swarm::{ConnectionId, Swarm, SwarmEvent};
-use libp2p::{Multiaddr, identify, mdns};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
+use libp2p::{Multiaddr, identify, mdns, relay};
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
-use crate::bulk::behaviour::Opener;
-use crate::bulk::{self, OpenError};
-use crate::control::{self, REQUEST_DEADLINE};
-use crate::dialer::{Origin, Target, bare, is_circuit, is_dialable, join, split};
+use crate::bulk;
+use crate::dialer::{Origin, Target};
 use crate::ids::NodeId;
+use crate::multiaddr::{bare, is_circuit};
 use crate::network::behaviour::{Behaviour, BehaviourEvent};
-use crate::network::command::{Command, Reply};
-use crate::network::error::{DialError, PublishError, RequestError};
-use crate::network::event::{Direction, GossipToken, NetworkEvent};
+use crate::network::command::{Command, Reply, Request};
+use crate::network::error::{DialError, PublishError};
+use crate::network::event::{GossipToken, NetworkEvent};
 use crate::network::options::Topic;
 use crate::network::swarm::peers::{Connection, Peer};
 use crate::network::swarm::rate_limit::{Activity, Decision};
 use crate::network::swarm::reservation::Reservation;
 use crate::network::swarm::state::NetworkState;
+use crate::relay_search::{RelaySearches, Route};
 use crate::replica::Verdict;
 
+mod connections;
 mod dialing;
 mod peers;
 pub(crate) mod rate_limit;
 mod relays;
+mod requests;
 mod reservation;
+mod reserving;
 mod resolve;
 pub(crate) mod state;
 
@@ -50,8 +51,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// A difference between the two clocks that means the machine slept.
 const SLEEP_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Maximum listen addresses accepted from a peer.
-const LISTEN_ADDRESSES_MAX: usize = 16;
+/// Addresses of ours that peers found to be reachable.
+const EXTERNAL_MAX: usize = 16;
 
 /// Why a swarm ended.
 pub(crate) enum End {
@@ -68,13 +69,16 @@ pub(crate) struct Task<'a> {
     listen_addresses: Vec<Multiaddr>,
     /// Other addresses at which this node is reachable.
     external_addresses: Vec<Multiaddr>,
-    reservations: Vec<Reservation>,
+    /// By the peers that relay.
+    reservations: BTreeMap<NodeId, Reservation>,
+    searches: RelaySearches,
+    opening_circuits: HashMap<ConnectionId, Route>,
     /// Attempts in progress.
     attempts: HashMap<ConnectionId, Attempt>,
     /// Attempts whose host names are being resolved.
     lookups: FuturesUnordered<BoxFuture<'static, (Attempt, Vec<Multiaddr>)>>,
-    /// Our requests that wait for a response.
-    requests: HashMap<OutboundRequestId, (OwnedSemaphorePermit, Reply<Bytes, RequestError>)>,
+    /// Our requests that wait for a response, and when they were sent.
+    requests: HashMap<OutboundRequestId, (Request, Instant)>,
     /// Peers' requests that wait for the node.
     replies: FuturesUnordered<BoxFuture<'static, (ResponseChannel<Bytes>, Option<Bytes>)>>,
     /// When the dialer has something to do.
@@ -89,7 +93,7 @@ struct Attempt {
     target: Option<Target>,
     /// The expected node.
     node: Option<NodeId>,
-    /// Fallback addresses.
+    /// The other addresses of a host name.
     fallbacks: Vec<Multiaddr>,
     /// Returns the result to the caller.
     reply: Option<Reply<NodeId, DialError>>,
@@ -102,7 +106,9 @@ impl<'a> Task<'a> {
         }
         Task {
             swarm,
-            reservations: Reservation::of_all(&state.options.relays),
+            reservations: BTreeMap::new(),
+            searches: RelaySearches::default(),
+            opening_circuits: HashMap::new(),
             external_addresses: state.options.external.clone(),
             state,
             peers: BTreeMap::new(),
@@ -119,9 +125,10 @@ impl<'a> Task<'a> {
     pub(crate) async fn run(mut self, inbox: &mut mpsc::Receiver<Command>) -> End {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut address_changes = self.state.local_addresses.changes();
         self.dial_due();
         loop {
-            let wake = self.wake.unwrap_or_else(|| Instant::now() + TICK);
+            let wake = self.wake.unwrap_or_else(Instant::now);
             tokio::select! {
                 event = self.swarm.select_next_some() => {
                     if let Some(end) = self.on_swarm_event(event) {
@@ -141,35 +148,42 @@ impl<'a> Task<'a> {
                 }
                 Some((attempt, addresses)) = self.lookups.next() => self.dial(attempt, addresses),
                 () = self.state.outbox.flush() => {}
-                () = sleep_until(wake.into()) => self.dial_due(),
+                Some(()) = address_changes.next() => self.on_network_change(),
+                () = sleep_until(wake.into()), if self.wake.is_some() => self.dial_due(),
                 _ = tick.tick() => self.on_tick(),
             }
         }
     }
 
     fn on_command(&mut self, command: Command) {
+        if let Command::Request(Request { node, .. }) | Command::OpenBulk(node, _) = &command
+            && let Some(peer) = self.peers.get_mut(node)
+            && let Some(rerouting) = &mut peer.rerouting
+        {
+            return rerouting.waiting.push(command);
+        }
         match command {
             Command::Publish(topic, bytes, reply) => {
                 let _ = reply.send(self.publish(&topic, bytes));
             }
             Command::Report(token, verdict) => self.report(&token, verdict),
-            Command::Request(node, bytes, turn, reply) => self.request(node, bytes, turn, reply),
-            Command::OpenBulk(node, reply) => {
-                let direct = self.peers.get(&node).and_then(Peer::direct);
-                if let Some(peer) = node.peer_id()
-                    && let Some(via) = direct
-                {
-                    let link = self.state.links.to(node);
-                    let opener = Opener { link, reply };
-                    self.swarm.behaviour_mut().bulk.open(peer, via.id, opener);
-                } else {
-                    drop(reply.send(Err(OpenError::NotConnected)));
-                }
-            }
+            Command::Request(request) => self.request(request),
+            Command::OpenBulk(node, reply) => self.open_bulk(node, reply),
             Command::Dial(address, reply) => self.dial_for(&address, reply),
             Command::Suggest(addresses) => {
                 self.state.suggest(&addresses);
                 self.dial_due();
+            }
+            Command::Seek(nodes, reply) => {
+                for node in nodes {
+                    self.seek(node);
+                }
+                self.dial_due();
+                let _ = reply.send(());
+            }
+            Command::SpareRelays(nodes) => {
+                self.state.spared_relays = nodes;
+                self.leave_spared_relays();
             }
             Command::Retry => self.on_network_change(),
             Command::Ban(node, time, why) => self.ban(node, time, why),
@@ -190,27 +204,29 @@ impl<'a> Task<'a> {
                 ..
             } => {
                 let node = NodeId::from_peer_id(&peer_id)?;
-                self.on_connected(node, Connection::new(connection_id, &endpoint));
+                self.on_connected(node, peer_id, Connection::new(connection_id, &endpoint));
             }
             SwarmEvent::ConnectionClosed {
                 peer_id,
                 connection_id,
+                endpoint,
                 cause,
                 ..
             } => {
                 let node = NodeId::from_peer_id(&peer_id)?;
                 tracing::debug!(%node, ?cause, "connection closed");
-                let connections = &mut self.peers.get_mut(&node)?.connections;
-                connections.retain(|connection| connection.id != connection_id);
-                if connections.is_empty() {
-                    self.on_disconnected(node);
-                }
+                self.on_closed(node, connection_id, &endpoint);
             }
             SwarmEvent::OutgoingConnectionError {
                 connection_id,
                 error,
                 ..
             } => {
+                if let Some(route) = self.opening_circuits.remove(&connection_id) {
+                    tracing::debug!(?route, %error, "no circuit");
+                    self.searches.answered(route);
+                    self.dial_due();
+                }
                 let attempt = self.attempts.remove(&connection_id)?;
                 self.on_dial_failed(attempt, &error);
             }
@@ -225,24 +241,26 @@ impl<'a> Task<'a> {
             SwarmEvent::NewListenAddr {
                 listener_id,
                 address,
-            } if is_circuit(&address) => self.on_reserved(listener_id, address),
-            SwarmEvent::NewListenAddr {
-                listener_id,
-                address,
             } => {
                 tracing::debug!(%address, "listening");
-                self.announce_as_relay(&address);
                 self.state.keep_port(listener_id, &address);
                 self.listen_addresses.push(address.clone());
                 self.state.outbox.send(NetworkEvent::Listening(address));
-                self.on_network_change();
+                self.publish_status();
             }
             SwarmEvent::ExpiredListenAddr { address, .. } => {
-                self.withdraw_as_relay(&address);
                 self.listen_addresses.retain(|other| *other != address);
-                self.on_network_change();
+                self.publish_status();
             }
-            SwarmEvent::ListenerClosed { listener_id, .. } if self.on_unreserved(listener_id) => {}
+            SwarmEvent::ListenerClosed { listener_id, .. }
+                if !self.state.listeners.contains_key(&listener_id) =>
+            {
+                self.on_unreserved(listener_id)?
+            }
+            // Reservations are not announced.
+            SwarmEvent::ExternalAddrConfirmed { address } if is_circuit(&address) => {
+                self.swarm.remove_external_address(&address)
+            }
             SwarmEvent::ExternalAddrConfirmed { address } => self.on_reachable(address),
             SwarmEvent::ExternalAddrExpired { address } => {
                 let address = bare(address);
@@ -283,11 +301,15 @@ impl<'a> Task<'a> {
                 let unsent = NetworkEvent::GossipUnsent { node };
                 self.state.outbox.offer(unsent);
             }
-            BehaviourEvent::Identify(identify::Event::Received { peer_id, info, .. }) => {
-                self.on_identified(NodeId::from_peer_id(&peer_id)?, &info);
+            BehaviourEvent::Identify(identify::Event::Received {
+                peer_id,
+                connection_id,
+                info,
+            }) => {
+                self.on_identified(NodeId::from_peer_id(&peer_id)?, connection_id, &info);
             }
             BehaviourEvent::Ping(ping) => self.on_ping(&ping)?,
-            BehaviourEvent::Control(event) => self.on_control(event),
+            BehaviourEvent::Control(event) => self.on_control(event)?,
             BehaviourEvent::Bulk(bulk::behaviour::Event::Opened(stream)) => {
                 let dropped = self.state.streams.try_send(stream).is_err();
                 self.state.counters.bulk_dropped += u64::from(dropped);
@@ -306,119 +328,14 @@ impl<'a> Task<'a> {
                 }
                 self.dial_due();
             }
-            BehaviourEvent::Relay(event) => self.on_relay(event),
-            BehaviourEvent::Punch(event) => self.on_punch(event),
+            BehaviourEvent::Relay(event) => self.on_relay(&event),
+            BehaviourEvent::Circuits(relay::client::Event::ReservationReqAccepted {
+                relay_peer_id,
+                ..
+            }) => self.on_reserved(NodeId::from_peer_id(&relay_peer_id)?)?,
+            BehaviourEvent::Punch(event) => self.on_punch(&event),
             // Subscriptions, sent identifications and expiries need no action.
             _ => {}
-        }
-        Some(())
-    }
-
-    fn on_connected(&mut self, node: NodeId, connection: Connection) {
-        let id = connection.id;
-        let direction = connection.direction;
-        let address = connection.address.clone();
-        tracing::debug!(%node, %address, ?direction, "connected");
-        let now = Instant::now();
-        let attempt = self.attempts.remove(&id);
-        let target = attempt.as_ref().and_then(|attempt| attempt.target.as_ref());
-        if direction == Direction::Outbound {
-            let whole = join(Some(node), &address);
-            self.state.dialer.add(now, &whole, Origin::Remembered);
-        }
-        self.state.dialer.connected(now, node, target);
-        if direction == Direction::Inbound {
-            self.state.rate_limit(node, Activity::Connection);
-        }
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.connections.push(connection);
-        } else {
-            self.peers.insert(node, Peer::new(connection));
-            tracing::debug!(%node, %address, "peer up");
-            self.state.outbox.send(NetworkEvent::PeerUp {
-                node,
-                address: address.clone(),
-                direction,
-            });
-            self.publish_status();
-        }
-        if direction == Direction::Outbound {
-            let reached = NetworkEvent::Reached { node, address };
-            self.state.outbox.offer(reached);
-        }
-        if let Some(reply) = attempt.and_then(|attempt| attempt.reply) {
-            let _ = reply.send(Ok(node));
-        }
-        // After a simultaneous dial, the node with the lower id picks the connection to keep. A
-        // second connection to an established peer is a reachability probe, whose result may need
-        // the first.
-        if self.state.me < node && self.peers[&node].is_fresh(now) {
-            for id in self.peers[&node].all_but_best() {
-                self.swarm.close_connection(id);
-            }
-        }
-    }
-
-    fn on_disconnected(&mut self, node: NodeId) {
-        self.peers.remove(&node);
-        tracing::debug!(%node, "peer down");
-        self.state.outbox.send(NetworkEvent::PeerDown { node });
-        self.state.dialer.disconnected(Instant::now(), node);
-        self.publish_status();
-        self.dial_due();
-    }
-
-    fn on_identified(&mut self, node: NodeId, info: &identify::Info) {
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return;
-        };
-        if peer.runs_as(&info.protocol_version) {
-            tracing::debug!(%node, "peer restarted, reconnecting");
-            if let Some(peer) = node.peer_id() {
-                // Both sides dial again.
-                let _ = self.swarm.disconnect_peer_id(peer);
-            }
-            return;
-        }
-        let near = peer.is_on_this_host();
-        let uses_relays = self.state.options.uses_relays();
-        let listening = (info.listen_addrs.iter())
-            .take(LISTEN_ADDRESSES_MAX)
-            .filter_map(|address| match split(address)? {
-                (Some(other), _) if other != node => None,
-                (_, address) => Some(address),
-            })
-            // Its loopback address is not ours, unless it is on this machine.
-            .filter(|address| is_dialable(address) && (near || !peers::is_loopback(address)))
-            .filter(|address| uses_relays || !is_circuit(address));
-        let listening: Vec<_> = listening.collect();
-        for address in &listening {
-            let whole = join(Some(node), address);
-            (self.state.dialer).add(Instant::now(), &whole, Origin::Remembered);
-        }
-        peer.identified(&info.agent_version, listening);
-        if let Some(address) = peer.listening_where_it_came_from() {
-            self.state
-                .outbox
-                .offer(NetworkEvent::Reached { node, address });
-        }
-    }
-
-    fn on_ping(&mut self, ping: &libp2p::ping::Event) -> Option<()> {
-        let node = NodeId::from_peer_id(&ping.peer)?;
-        let link = self.state.links.to(node);
-        if let Ok(round_trip) = ping.result {
-            link.pinged(round_trip);
-        }
-        // The answer to a ping may be queued behind the answers that do arrive.
-        if self
-            .peers
-            .get_mut(&node)?
-            .pinged(ping.connection, &ping.result)
-            && link.silence() >= REQUEST_DEADLINE
-        {
-            tracing::info!(%node, "peer stopped responding to pings");
-            self.swarm.close_connection(ping.connection);
         }
         Some(())
     }
@@ -455,57 +372,6 @@ impl<'a> Task<'a> {
         }
     }
 
-    fn on_control(&mut self, event: control::Event) {
-        match event {
-            control::Event::Message { peer, message, .. } => match message {
-                Message::Request {
-                    request, channel, ..
-                } => {
-                    if let Some(from) = NodeId::from_peer_id(&peer) {
-                        self.on_request(from, request.body, channel);
-                    }
-                }
-                Message::Response {
-                    request_id,
-                    response,
-                } => self.complete_request(request_id, Ok(response)),
-            },
-            control::Event::OutboundFailure {
-                request_id, error, ..
-            } => {
-                let error = match error {
-                    OutboundFailure::Timeout => RequestError::Deadline,
-                    OutboundFailure::DialFailure => RequestError::NotConnected,
-                    OutboundFailure::ConnectionClosed
-                    | OutboundFailure::UnsupportedProtocols
-                    | OutboundFailure::Io(_) => RequestError::Failed,
-                };
-                self.complete_request(request_id, Err(error));
-            }
-            control::Event::InboundFailure { peer, error, .. } => match error {
-                // The node chose not to answer.
-                InboundFailure::ResponseOmission => {}
-                error => tracing::debug!(%peer, %error, "request of a peer"),
-            },
-            control::Event::ResponseSent { .. } => {}
-        }
-    }
-
-    fn on_request(&mut self, from: NodeId, bytes: Bytes, channel: ResponseChannel<Bytes>) {
-        let (reply, response) = oneshot::channel();
-        let event = NetworkEvent::Request { from, bytes, reply };
-        if self.state.rate_limit(from, Activity::Request) != Decision::Allow {
-            self.state.counters.requests_limited += 1;
-        } else if self.state.outbox.offer(event) {
-            self.replies.push(Box::pin(async move {
-                let response = timeout(REQUEST_DEADLINE, response).await;
-                (channel, response.ok().and_then(Result::ok))
-            }));
-        } else {
-            self.state.counters.requests_dropped += 1;
-        }
-    }
-
     fn on_tick(&mut self) {
         let now = (Instant::now(), SystemTime::now());
         let ran = now.0.duration_since(self.clocks.0);
@@ -519,10 +385,11 @@ impl<'a> Task<'a> {
             self.lift_ban(node);
         }
         let settled = self.peers.values().filter(|peer| peer.is_settled(now.0));
-        for id in settled.flat_map(Peer::all_but_best) {
-            self.swarm.close_connection(id);
+        for surplus in settled.flat_map(Peer::all_but_best) {
+            self.swarm.close_connection(surplus.id);
         }
-        self.reserve_due(now.0);
+        self.reserve_due();
+        self.dial_due();
         let me = *self.swarm.local_peer_id();
         let behaviour = self.swarm.behaviour_mut();
         behaviour.cap_discovery(me, &self.listen_addresses);
@@ -533,6 +400,19 @@ impl<'a> Task<'a> {
         self.state.dialer.network_changed(Instant::now());
         self.dial_due();
         self.publish_status();
+    }
+
+    /// A peer found that this address of ours can be reached.
+    fn on_reachable(&mut self, address: Multiaddr) {
+        let address = bare(address);
+        self.state.counters.confirmed += 1;
+        if !self.external_addresses.contains(&address)
+            && self.external_addresses.len() < EXTERNAL_MAX
+        {
+            tracing::debug!(%address, "reachable");
+            self.external_addresses.push(address);
+            self.publish_status();
+        }
     }
 
     fn publish(&mut self, topic: &Topic, bytes: Bytes) -> Result<(), PublishError> {
@@ -562,31 +442,6 @@ impl<'a> Task<'a> {
         }
     }
 
-    fn request(
-        &mut self,
-        node: NodeId,
-        body: Bytes,
-        turn: OwnedSemaphorePermit,
-        reply: Reply<Bytes, RequestError>,
-    ) {
-        if self.peers.contains_key(&node)
-            && let Some(peer) = node.peer_id()
-        {
-            let link = Some(self.state.links.to(node));
-            let control = &mut self.swarm.behaviour_mut().control;
-            let id = control.send_request(&peer, control::Request { body, link });
-            self.requests.insert(id, (turn, reply));
-        } else {
-            let _ = reply.send(Err(RequestError::NotConnected));
-        }
-    }
-
-    fn complete_request(&mut self, id: OutboundRequestId, outcome: Result<Bytes, RequestError>) {
-        if let Some((_turn, reply)) = self.requests.remove(&id) {
-            let _ = reply.send(outcome);
-        }
-    }
-
     fn ban(&mut self, node: NodeId, time: Duration, why: String) {
         tracing::warn!(%node, ?time, why, "peer banned");
         if let Some(peer) = node.peer_id() {
@@ -604,7 +459,12 @@ impl<'a> Task<'a> {
     }
 
     fn publish_status(&mut self) {
-        let peers = self.peers.iter().map(|(node, peer)| peer.info(*node));
+        self.state.is_seeking = self.searches.is_seeking_any();
+        let neighbours = self.swarm.behaviour().neighbours();
+        let peers = self
+            .peers
+            .iter()
+            .map(|(node, peer)| peer.info(*node, neighbours.contains(&peer.id)));
         let others = self
             .external_addresses
             .iter()

@@ -31,8 +31,7 @@ impl Gate for OpenGate {
 /// A connection to `address` that keeps to no limit of ours.
 pub(crate) async fn connect(seed: u8, address: Multiaddr) -> StreamMuxerBox {
     let identity = Identity::from_seed([seed; 32]);
-    let mut transport =
-        with_streams(&identity, Arc::new(OpenGate), Links::default(), None, 2000).unwrap();
+    let mut transport = with_streams(&identity, Arc::new(OpenGate), 2000).unwrap();
     let opts = DialOpts {
         role: Endpoint::Dialer,
         port_use: PortUse::New,
@@ -105,19 +104,4 @@ async fn messages_have_a_bound_both_ways() {
     let mut channel = Cursor::new(vec![0xff; 70_000]);
     let received = receive(&mut channel).await;
     assert!(matches!(received, Err(UpgradeError::Length(65_535))));
-}
-
-/// Without these options, a connection to a machine that lost power lingers for up to 100 s.
-#[cfg(target_os = "linux")]
-#[tokio::test]
-async fn tcp_keepalive_and_user_timeout_are_set() {
-    use rustix::net::sockopt::{socket_keepalive, tcp_keepidle, tcp_user_timeout};
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let socket = tokio::net::TcpStream::connect(address).await.unwrap();
-    notice_loss(&socket).unwrap();
-    assert!(socket_keepalive(&socket).unwrap());
-    assert_eq!(tcp_keepidle(&socket).unwrap(), PROBE_AFTER);
-    let lost_after = tcp_user_timeout(&socket).unwrap();
-    assert_eq!(Duration::from_millis(lost_after.into()), LOST_AFTER);
 }

@@ -10,7 +10,6 @@ use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::link::Links;
 use attic_p2p::network::{
     DialError, GOSSIP_LEN_MAX, GossipToken, Network, NetworkEvent, NetworkOptions, PublishError,
     RequestError, StartError, Topic, Verdict,
@@ -101,9 +100,10 @@ impl Node {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
         let (network, mut inbox) = Network::start(options, gate, identity).unwrap();
-        let address = match next(&mut inbox.events).await {
-            NetworkEvent::Listening(address) => address,
-            event => panic!("{event:?}"),
+        let address = loop {
+            if let NetworkEvent::Listening(address) = next(&mut inbox.events).await {
+                break address;
+            }
         };
         let address = address.with(Protocol::P2p(id.peer_id().unwrap()));
         Node {
@@ -128,7 +128,7 @@ impl Node {
             .await;
     }
 
-    async fn down(&mut self, peer: NodeId) {
+    pub(crate) async fn down(&mut self, peer: NodeId) {
         self.until(|event| matches!(event, NetworkEvent::PeerDown { node } if *node == peer))
             .await;
     }
@@ -154,7 +154,7 @@ impl Node {
         }
     }
 
-    async fn request(&mut self) -> (NodeId, Bytes, oneshot::Sender<Bytes>) {
+    pub(crate) async fn request(&mut self) -> (NodeId, Bytes, oneshot::Sender<Bytes>) {
         loop {
             if let NetworkEvent::Request { from, bytes, reply } = next(&mut self.events).await {
                 return (from, bytes, reply);
@@ -263,14 +263,7 @@ impl Gossiper {
     async fn meet(seed: u8, other: &mut Node) -> Gossiper {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
-        let transport = with_streams(
-            &identity,
-            Arc::new(PasswordGate("word")),
-            Links::default(),
-            None,
-            64,
-        )
-        .unwrap();
+        let transport = with_streams(&identity, Arc::new(PasswordGate("word")), 64).unwrap();
         let author = gossipsub::MessageAuthenticity::Signed(identity.keypair().clone());
         let config = gossipsub::Config::default();
         let mut gossip = gossipsub::Behaviour::new(author, config).unwrap();

@@ -1,13 +1,13 @@
-//! Relayed connections (gating, no bulk streams, hole punching) and reachability detection.
+//! Relayed connections and reachability detection.
 
 use std::sync::Arc;
 
-use attic_p2p::bulk::OpenError;
 use attic_p2p::control::RESPONSE_LEN_MAX;
+use attic_p2p::fetch::Tier;
 use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::{DialError, NetworkEvent, NetworkOptions};
+use attic_p2p::network::{DialError, NetworkEvent, NetworkOptions, PeerInfo};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
 use libp2p::Multiaddr;
@@ -33,33 +33,31 @@ impl Gate for EchoGate {
     }
 }
 
-async fn relay() -> Node {
+async fn relay(seed: u8) -> Node {
     let options = NetworkOptions {
         relay_server: true,
         ..options()
     };
-    Node::with(1, options, Arc::new(EchoGate)).await
+    Node::with(seed, options, Arc::new(EchoGate)).await
 }
 
-/// A node behind `relay`, and its circuit address.
-async fn behind(relay: &Node, seed: u8, gate: impl Gate, punching: bool) -> (Node, Multiaddr) {
+/// A node that only `relay` reaches, and its circuit address.
+async fn behind(relay: &Node, seed: u8, gate: impl Gate) -> (Node, Multiaddr) {
     let options = NetworkOptions {
+        listen: Vec::new(),
         relays: vec![relay.address.clone()],
-        hole_punching: punching,
         ..options()
     };
     let node = Node::with(seed, options, Arc::new(gate)).await;
-    let circuit = relay.address.clone().with(Protocol::P2pCircuit);
-    eventually(async || node.network.listen_addresses().contains(&circuit)).await;
-    let peer = node.id.peer_id().unwrap();
-    (node, circuit.with(Protocol::P2p(peer)))
+    let address = node.address.clone();
+    (node, address)
 }
 
 /// A relay, and two nodes that met through it.
-async fn relayed_pair(punching: bool) -> (Node, Node, Node) {
-    let relay = relay().await;
-    let (mut a, address) = behind(&relay, 2, PasswordGate("word"), punching).await;
-    let (b, _) = behind(&relay, 3, PasswordGate("word"), punching).await;
+async fn relayed_pair() -> (Node, Node, Node) {
+    let relay = relay(1).await;
+    let (mut a, address) = behind(&relay, 2, PasswordGate("word")).await;
+    let (b, _) = behind(&relay, 3, PasswordGate("word")).await;
     assert_eq!(b.network.dial(address).await, Ok(a.id));
     a.up(b.id).await;
     (relay, a, b)
@@ -68,19 +66,32 @@ async fn relayed_pair(punching: bool) -> (Node, Node, Node) {
 fn is_relayed(node: &Node, peer: NodeId) -> Option<bool> {
     let peers = node.network.peers();
     let info = peers.iter().find(|info| info.node == peer)?;
-    Some(info.relayed)
+    Some(info.relay.is_some())
+}
+
+fn relay_to(node: &Node, peer: NodeId) -> Option<NodeId> {
+    node.network.status().peer(&peer)?.relay
+}
+
+/// A relay that both nodes are connected to, and that neither's options name.
+async fn second_relay(a: &Node, b: &Node) -> Node {
+    let second = relay(4).await;
+    for node in [a, b] {
+        node.network.dial(second.address.clone()).await.unwrap();
+    }
+    second
 }
 
 #[tokio::test]
-async fn nodes_meet_through_a_relay_and_bulk_stays_out() {
-    let (relay, mut a, b) = relayed_pair(false).await;
+async fn a_circuit_carries_requests_and_bulk_streams() {
+    let (relay, mut a, b) = relayed_pair().await;
     for (node, peer) in [(&a, b.id), (&b, a.id)] {
         eventually(async || is_relayed(node, peer) == Some(true)).await;
         assert_eq!(is_relayed(node, relay.id), Some(false));
     }
     assert_eq!(b.ask(&mut a, Some("hi".into())).await, Ok("hi".into()));
-    let opened = b.network.open_bulk(a.id).await;
-    assert!(matches!(opened, Err(OpenError::NotConnected)), "{opened:?}");
+    b.network.open_bulk(a.id).await.unwrap();
+    assert_eq!(b.network.status().peer(&a.id).unwrap().tier, Tier::Wan);
     eventually(async || relay.network.status().counters.circuits_carried == 1).await;
     assert_eq!(b.network.status().counters.punched, 0);
 }
@@ -88,9 +99,9 @@ async fn nodes_meet_through_a_relay_and_bulk_stays_out() {
 /// A node's gate still refuses a stranger that the relay admitted.
 #[tokio::test]
 async fn a_stranger_gets_no_further_through_a_relay_than_without() {
-    let relay = relay().await;
-    let (mut a, address) = behind(&relay, 2, PasswordGate("word"), true).await;
-    let (stranger, _) = behind(&relay, 3, PasswordGate("wort"), true).await;
+    let relay = relay(1).await;
+    let (mut a, address) = behind(&relay, 2, PasswordGate("word")).await;
+    let (stranger, _) = behind(&relay, 3, PasswordGate("wort")).await;
     let dialed = stranger.network.dial(address).await;
     let refusal = Refusal::new("they do not like our word");
     assert_eq!(dialed, Err(DialError::Refused(refusal)));
@@ -104,23 +115,82 @@ async fn a_stranger_gets_no_further_through_a_relay_than_without() {
     }
 }
 
-/// There is no NAT here, so this tests only the hole-punching protocol.
 #[tokio::test]
 async fn nodes_that_met_through_a_relay_do_without_it_when_they_can() {
-    let (_relay, a, b) = relayed_pair(true).await;
+    let relay = relay(1).await;
+    let (a, address) = behind(&relay, 2, PasswordGate("word")).await;
+    let options = NetworkOptions {
+        relay_client: true,
+        ..options()
+    };
+    let b = Node::with(3, options, Arc::new(PasswordGate("word"))).await;
+    b.network.dial(address).await.unwrap();
+    eventually(async || is_relayed(&a, b.id) == Some(true)).await;
+    a.network.suggest(vec![b.address.clone()]).await;
     for (node, peer) in [(&a, b.id), (&b, a.id)] {
         eventually(async || is_relayed(node, peer) == Some(false)).await;
     }
-    eventually(async || b.network.open_bulk(a.id).await.is_ok()).await;
-    let punched = |node: &Node| node.network.status().counters.punched;
-    eventually(async || punched(&a) + punched(&b) >= 1).await;
+}
+
+#[tokio::test]
+async fn a_node_is_found_through_a_common_peer_without_any_address() {
+    let relay = relay(1).await;
+    let mut others = Vec::new();
+    for seed in 10..40 {
+        others.push(behind(&relay, seed, PasswordGate("word")).await.0);
+    }
+    let (a, _) = behind(&relay, 2, PasswordGate("word")).await;
+    a.network
+        .seek(others.iter().map(|other| other.id).collect())
+        .await;
+    a.network.until(|status| !status.is_seeking).await;
+    for other in &others {
+        assert_eq!(relay_to(&a, other.id), Some(relay.id));
+    }
+}
+
+#[tokio::test]
+async fn a_spared_relay_is_left_but_carries_a_request_on_when_the_other_ends() {
+    let (first, mut a, mut b) = relayed_pair().await;
+    let second = second_relay(&a, &b).await;
+    for node in [&a, &b] {
+        node.network.spare_relays([first.id].into()).await;
+    }
+    for (node, peer) in [(&a, b.id), (&b, a.id)] {
+        let has_moved = |info: &PeerInfo| info.relay == Some(second.id) && info.connections == 1;
+        eventually(async || node.network.status().peer(&peer).is_some_and(has_moved)).await;
+    }
+    let asking = b.network.request(a.id, "hello".into());
+    let answering = async {
+        let _unanswered = a.request().await;
+        second.network.shutdown().await;
+        loop {
+            let (_, _, reply) = a.request().await;
+            let _ = reply.send("hi".into());
+        }
+    };
+    tokio::select! {
+        answer = asking => assert_eq!(answer, Ok("hi".into())),
+        () = answering => {}
+    }
+    assert_eq!(relay_to(&b, a.id), Some(first.id));
+    while let Ok(event) = b.events.try_recv() {
+        assert!(!matches!(event, NetworkEvent::PeerDown { node } if node == a.id));
+    }
+}
+
+#[tokio::test]
+async fn a_peer_is_down_when_its_last_relay_is() {
+    let (relay, a, mut b) = relayed_pair().await;
+    relay.network.shutdown().await;
+    b.down(a.id).await;
 }
 
 /// A node without relays fails a circuit dial without attempting it.
 #[tokio::test]
 async fn circuits_are_off_unless_asked_for() {
-    let relay = relay().await;
-    let (_a, address) = behind(&relay, 2, PasswordGate("word"), false).await;
+    let relay = relay(1).await;
+    let (_a, address) = behind(&relay, 2, PasswordGate("word")).await;
     let plain = Node::with(3, options(), Arc::new(PasswordGate("word"))).await;
     plain.fails_to_reach(address).await;
     assert_eq!(relay.network.status().counters.circuits_carried, 0);
@@ -160,9 +230,9 @@ async fn nodes_find_out_for_each_other_which_addresses_can_be_reached() {
 /// (a whole office), the relay refused everything for minutes.
 #[tokio::test]
 async fn dials_to_offline_nodes_do_not_exhaust_relay_limits() {
-    let relay = relay().await;
-    let (a, address) = behind(&relay, 2, PasswordGate("word"), false).await;
-    let (b, _) = behind(&relay, 3, PasswordGate("word"), false).await;
+    let relay = relay(1).await;
+    let (a, address) = behind(&relay, 2, PasswordGate("word")).await;
+    let (b, _) = behind(&relay, 3, PasswordGate("word")).await;
     for seed in 100..170 {
         let off = Identity::from_seed([seed; 32]).peer_id();
         let circuit = relay.address.clone().with(Protocol::P2pCircuit);
@@ -174,7 +244,7 @@ async fn dials_to_offline_nodes_do_not_exhaust_relay_limits() {
 /// Circuits ended after 4 MiB, both directions together: less than a log that a new member fetches.
 #[tokio::test]
 async fn a_relay_carries_long_logs() {
-    let (_relay, mut a, b) = relayed_pair(false).await;
+    let (_relay, mut a, b) = relayed_pair().await;
     let answer = Bytes::from(vec![7; RESPONSE_LEN_MAX]);
     for _ in 0..(16 << 20) / RESPONSE_LEN_MAX {
         let answered = b.ask(&mut a, Some(answer.clone())).await;

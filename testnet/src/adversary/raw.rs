@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use attic_p2p::gate::Gate;
 use attic_p2p::identity::Identity;
-use attic_p2p::link::Links;
 use attic_p2p::upgrade::with_streams;
 use futures::AsyncWrite;
 use futures::future::{join, join_all};
@@ -62,7 +61,7 @@ async fn connect(
     gate: Arc<dyn Gate>,
     address: &Multiaddr,
 ) -> Result<StreamMuxerBox, Box<dyn Error>> {
-    let mut transport = with_streams(identity, gate, Links::default(), None, STREAMS + 1)?;
+    let mut transport = with_streams(identity, gate, STREAMS + 1)?;
     let opts = DialOpts {
         role: Endpoint::Dialer,
         port_use: PortUse::New,

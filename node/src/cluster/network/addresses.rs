@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{Direction, PeerInfo};
+use attic_p2p::network::PeerInfo;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -102,8 +102,8 @@ pub(crate) fn parse_all(texts: &[String]) -> Vec<Multiaddr> {
 
 /// Addresses at which others can reach a peer, the best first.
 pub(crate) fn addresses_of(peer: &PeerInfo) -> Vec<Multiaddr> {
-    // The first address is the connection's, which cannot be dialed if it is inbound.
-    let not_dialed = usize::from(peer.direction == Direction::Inbound);
+    // The first address is the connection's.
+    let not_dialed = usize::from(!peer.is_dialable);
     let mut addresses: Vec<_> = peer.addresses.iter().skip(not_dialed).cloned().collect();
     // Peers list their addresses by interface. The one that they connect from is no internal one.
     let seen_at = peer.addresses.first().and_then(ip_of);

@@ -1,11 +1,14 @@
 //! The handles that all parts of a member share, and which members may be asked for a path.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::Network;
 use attic_store::StorePathHash;
+use parking_lot::Mutex;
 
 use crate::caches::Cache;
 use crate::cluster::directory::events::Events;
@@ -20,24 +23,47 @@ pub(crate) struct ClusterContext {
     pub(crate) view: DirectoryView,
     pub(crate) events: Events,
     pub(crate) local: Arc<Local>,
+    /// The missing members that the last exchange of peers named, each with the peer that was asked.
+    pub(crate) sightings: Arc<Mutex<BTreeMap<NodeId, NodeId>>>,
 }
 
 impl ClusterContext {
+    /// Leaves out older members over a circuit, which carry no paths.
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let status = self.network.status();
-        status.peers.iter().map(|peer| peer.node).collect()
+        status
+            .peers
+            .iter()
+            .filter(|peer| peer.carries_paths)
+            .map(|peer| peer.node)
+            .collect()
     }
 
     pub(crate) fn is_connected(&self, node: &NodeId) -> bool {
-        let status = self.network.status();
-        status.peers.iter().any(|peer| peer.node == *node)
+        self.tier(node).is_some()
     }
 
-    /// The peers that are connected without a relay, which carries no NARs.
-    pub(crate) fn direct(&self) -> Vec<NodeId> {
+    /// Whether a member takes requests, even if it carries no paths.
+    pub(crate) fn answers(&self, node: &NodeId) -> bool {
+        self.network.status().peer(node).is_some()
+    }
+
+    /// How far away a connected member is.
+    pub(crate) fn tier(&self, node: &NodeId) -> Option<Tier> {
         let status = self.network.status();
-        let direct = status.peers.iter().filter(|peer| !peer.relayed);
-        direct.map(|peer| peer.node).collect()
+        status
+            .peer(node)
+            .filter(|peer| peer.carries_paths)
+            .map(|peer| peer.tier)
+    }
+
+    /// A peer that has lately been connected to a member that this node does not reach.
+    pub(crate) fn seen_by(&self, node: &NodeId) -> Option<NodeId> {
+        self.sightings
+            .lock()
+            .get(node)
+            .copied()
+            .filter(|peer| self.answers(peer))
     }
 
     pub(crate) fn connected_keepers(&self) -> Vec<NodeId> {

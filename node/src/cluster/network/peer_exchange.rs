@@ -3,7 +3,7 @@
 //! A ticket names only a few nodes, and mDNS covers one network. While some members are
 //! unconnected, a node asks its peers for the listen addresses of their peers: each new peer, and a
 //! random one after membership changes and with a backoff. The addresses are dialed like mDNS
-//! results, and saved on success.
+//! results, and saved on success. A member that they do not lead to is sought through relays.
 //!
 //! Replies are untrusted. Only members' addresses are accepted, up to a limit since startup, and
 //! loopback or link-local ones only from a peer on this host. A false address costs an occasional
@@ -39,20 +39,41 @@ pub(crate) async fn exchange_peers(context: ClusterContext) {
             sleep(SETTLE).await;
         }
         for peer in to_ask(&mut asked, &context.network.peers(), random_index()) {
-            let all = context.clone();
-            let missing = blocking(move || missing(&all)).await;
-            if missing.is_empty() {
-                break;
-            }
-            // A node of an earlier version does not answer.
-            if let Some(Reply::Peers(listed)) = Query::Peers.send(&context.network, peer.node).await
-            {
-                let addresses = received.take(&peer, &listed, &missing);
-                if !addresses.is_empty() {
-                    context.network.suggest(addresses).await;
-                }
-            }
+            ask(&context, &peer, &mut received).await;
         }
+    }
+}
+
+/// Waits until this node has tried all ways to the members that its oldest peer is connected to.
+pub(crate) async fn meet_members(context: &ClusterContext) {
+    if let Some(peer) = context.network.peers().iter().min_by_key(|peer| peer.since) {
+        ask(context, peer, &mut Received::default()).await;
+        context.network.until(|status| !status.is_seeking).await;
+    }
+}
+
+async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received) {
+    let all = context.clone();
+    let missing = blocking(move || missing(&all)).await;
+    if missing.is_empty() {
+        return context.sightings.lock().clear();
+    }
+    // A node of an earlier version does not answer.
+    let Some(Reply::Peers(listed)) = Query::Peers.send(&context.network, peer.node).await else {
+        return;
+    };
+    let seen: Vec<NodeId> = listed
+        .iter()
+        .map(|other| other.node)
+        .filter(|node| missing.contains(node))
+        .collect();
+    *context.sightings.lock() = seen.iter().map(|node| (*node, peer.node)).collect();
+    if !seen.is_empty() {
+        context
+            .network
+            .suggest(received.take(peer, &listed, &missing))
+            .await;
+        context.network.seek(seen).await;
     }
 }
 
@@ -90,7 +111,9 @@ pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], index: usize) -> Vec<
     let others = turned.filter(|peer| peer.node != asker);
     let listening = others.filter_map(|peer| {
         let addresses = best(addresses_of(peer));
-        (!addresses.is_empty()).then(|| PeerAddresses::new(peer.node, &addresses))
+        // A peer that has identified itself without an address can still be reached through a relay.
+        (!addresses.is_empty() || !peer.agent.is_empty())
+            .then(|| PeerAddresses::new(peer.node, &addresses))
     });
     listening.take(PEERS_MAX).collect()
 }
@@ -121,7 +144,7 @@ impl Received {
         peers: &[PeerAddresses],
         missing: &BTreeSet<NodeId>,
     ) -> Vec<Multiaddr> {
-        let is_on_this_host = !sender.relayed
+        let is_on_this_host = sender.relay.is_none()
             && sender
                 .addresses
                 .first()
@@ -154,8 +177,8 @@ const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(2),
     max: Duration::from_secs(60),
 };
-/// Delay after a change, so that peers can report their addresses and compare logs.
-const SETTLE: Duration = Duration::from_secs(2);
+/// Delay after a change, so that several share a request.
+const SETTLE: Duration = Duration::from_millis(250);
 /// Maximum relayed addresses sent per node.
 const CIRCUITS_MAX: usize = 2;
 /// Addresses taken from all peers since the start.
@@ -165,6 +188,7 @@ const FROM_ONE_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
 
 #[cfg(test)]
 mod tests {
+    use attic_p2p::fetch::Tier;
     use attic_p2p::identity::Identity;
     use attic_p2p::network::Direction;
 
@@ -183,7 +207,10 @@ mod tests {
             rtt: None,
             agent: String::new(),
             connections: 1,
-            relayed: false,
+            relay: None,
+            is_dialable: direction == Direction::Outbound,
+            tier: Tier::Lan,
+            carries_paths: true,
         }
     }
 
@@ -288,7 +315,7 @@ mod tests {
             ("/ip4/127.0.0.2/tcp/1", true, 1),
         ] {
             let mut sender = peer(9, Direction::Inbound, &[place]);
-            sender.relayed = relayed;
+            sender.relay = relayed.then(|| node(8));
             let tried = Received::default().take(&sender, &peers, &missing);
             let tried: Vec<_> = tried.iter().map(ToString::to_string).collect();
             let wanted: Vec<_> = texts[..wanted].iter().map(|text| named(1, text)).collect();

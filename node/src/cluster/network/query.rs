@@ -373,9 +373,9 @@ pub(crate) const PEER_ADDRESSES_MAX: usize = 8;
 #[cfg(test)]
 mod tests {
     use attic_p2p::builds::claims::{Claim, Stage};
-    use attic_p2p::dialer::ADDRESS_LEN_MAX;
     use attic_p2p::identity::Identity;
     use attic_p2p::ids::BuildId;
+    use attic_p2p::network::ADDRESS_LEN_MAX;
     use data_encoding::HEXLOWER;
 
     use super::*;

@@ -122,7 +122,7 @@ impl ClaimExchange {
 
     /// The members that could fetch a result.
     async fn audience(&self, cache: CacheId) -> Vec<NodeId> {
-        let mut nodes = self.context.direct();
+        let mut nodes = self.context.connected();
         let view = self.context.view.clone();
         blocking(move || {
             nodes.retain(|node| view.may_read(*node, cache));

@@ -57,7 +57,12 @@ pub(crate) async fn with_newest_signature(
 
 /// Connected members that may have the key of a cache and may be asked for a path of it.
 async fn signers(context: &ClusterContext, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
-    let mut writers = context.connected();
+    let mut writers: Vec<NodeId> = context
+        .network
+        .peers()
+        .iter()
+        .map(|peer| peer.node)
+        .collect();
     let context = context.clone();
     let find = move || {
         writers.retain(|node| context.view.may_write(*node, id));

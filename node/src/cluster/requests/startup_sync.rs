@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
-use attic_p2p::network::{Network, Status};
+use attic_p2p::network::Status;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::peer_exchange::meet_members;
 
 /// Whether this node has contacted the promptly reachable members since startup.
 #[derive(Clone)]
@@ -37,7 +38,8 @@ impl StartupSync {
 }
 
 /// Waits until known members are connected and the logs have caught up, then sets `end`.
-pub(crate) async fn sync(network: Network, view: DirectoryView, end: watch::Sender<bool>) {
+pub(crate) async fn sync(context: ClusterContext, end: watch::Sender<bool>) {
+    let ClusterContext { network, view, .. } = &context;
     let is_alone = view.is_only_member();
     // Members whose addresses changed are discovered, or dial in, a moment later.
     let is_connected =
@@ -47,6 +49,7 @@ pub(crate) async fn sync(network: Network, view: DirectoryView, end: watch::Send
         while !network.peers().is_empty() && !view.has_caught_up() {
             sleep(PAUSE).await;
         }
+        meet_members(&context).await;
     };
     // Limit the wait for offline members.
     let _ = timeout(SYNC_MAX, synced).await;

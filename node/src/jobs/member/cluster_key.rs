@@ -78,8 +78,10 @@ async fn fetch(records: &Arc<MemberRecords>, context: &ClusterContext) {
     // A former administrator may be the only holder.
     let known = records.members.view();
     for node in context
-        .connected()
+        .network
+        .peers()
         .into_iter()
+        .map(|peer| peer.node)
         .filter(|node| known.rights_of(node).is_some())
     {
         if let Some(Reply::ClusterKey(Some(text))) =
@@ -115,7 +117,7 @@ pub(crate) async fn has_other_holder(context: &ClusterContext) -> bool {
 
 /// Whether a connected member confirms that it is an administrator and has the key.
 pub(crate) async fn is_admin(context: &ClusterContext, node: NodeId) -> bool {
-    context.is_connected(&node)
+    context.answers(&node)
         && Query::IsAdmin.send(&context.network, node).await == Some(Reply::IsAdmin(true))
 }
 

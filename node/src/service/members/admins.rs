@@ -49,7 +49,7 @@ pub(crate) async fn set_rights(
     announce(cluster, member.node, terms, |rights| rights).await?;
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
     let is_older = is_of_older_version(cluster, member.node);
-    let waits = cluster.context.is_connected(&member.node) && !is_older;
+    let waits = cluster.context.answers(&member.node) && !is_older;
     let pending = !if waits {
         until(cluster, has_arrived).await
     } else {
@@ -77,7 +77,7 @@ pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsRepl
         is_admin(&cluster.context, node).await && !cluster.view.has_pending_rights(node)
     };
     let is_done = node == cluster.context.me
-        || (cluster.context.is_connected(&node) && until(cluster, has_key).await);
+        || (cluster.context.answers(&node) && until(cluster, has_key).await);
     Ok(reply(Role::Keeper, &Scopes::all(), !is_done))
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     announce(cluster, node, all(), |rights| rights).await?;
-    let pending = node != cluster.context.me && !cluster.context.is_connected(&node);
+    let pending = node != cluster.context.me && !cluster.context.answers(&node);
     Ok(reply(Role::Keeper, &Scopes::all(), pending))
 }
 

@@ -15,6 +15,7 @@ use crate::api::ErrorKind;
 use crate::api::cluster::JOIN_INCOMPLETE;
 use crate::api::failure::Failure;
 use crate::cluster::current::no_cluster;
+use crate::cluster::network::peer_exchange::meet_members;
 use crate::cluster::paths::flush::flush;
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::Writes;
@@ -28,6 +29,7 @@ pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     poll(&cluster, has_logs).await;
     let _ = timeout(KEYS_WAIT_MAX, poll(&cluster, has_rest)).await;
     introduce(&cluster).await;
+    let _ = timeout(MEETING_MAX, meet_members(&cluster.context)).await;
     loop {
         // `leave` must not meet caches that are half adopted.
         let membership = services.membership.lock().await;
@@ -153,6 +155,8 @@ fn has_all_keys(cluster: &Cluster) -> bool {
 /// How long to wait for keys once the logs are here. They may not be meant for this node, or their
 /// holder may be offline.
 const KEYS_WAIT_MAX: Duration = Duration::from_secs(10);
+/// A member that has just fallen asleep is still named by its peers, and never answers.
+const MEETING_MAX: Duration = Duration::from_secs(10);
 /// Long enough to notice a lost connection and to dial again.
 const ALONE_MAX: Duration = Duration::from_secs(30);
 /// A member that stays connected may be busy with many that join at once.

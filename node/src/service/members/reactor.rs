@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use attic_p2p::directory::Change;
+use attic_p2p::network::PeerInfo;
 use tokio::sync::mpsc;
 
 use crate::cluster::caches::configs::CacheConfigs;
@@ -212,7 +213,7 @@ pub(super) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
 
 /// Bans revoked peers and drops the addresses of members that left.
 fn members_changed(cluster: &Cluster) {
-    for node in cluster.context.connected() {
+    for PeerInfo { node, .. } in cluster.context.network.peers() {
         if cluster.view.is_revoked(node) {
             let context = cluster.context.clone();
             spawn(async move { context.ban_revoked(node).await });

@@ -105,7 +105,7 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
         .view
         .admins()
         .into_iter()
-        .filter(|admin| cluster.context.is_connected(admin))
+        .filter(|admin| cluster.context.answers(admin))
     {
         match query.send(&cluster.context.network, admin).await {
             Some(Reply::Redeem(Ok(true))) => reply.changed = true,

@@ -96,7 +96,7 @@ pub(crate) async fn withdraw(
     admitting.remove(&cluster.context.me);
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
-        .partition(|node| cluster.context.is_connected(node));
+        .partition(|node| cluster.context.answers(node));
     // The node of a job does not come back.
     admitting.retain(|node| !(away.contains(node) && cluster.view.is_temporary(*node)));
     away.extend(not_reached(&cluster.context, connected).await);

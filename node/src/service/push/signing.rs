@@ -265,7 +265,7 @@ impl RemoteSigning {
         }
         let peers = self.cluster.context.network.peers().into_iter();
         let direct: BTreeSet<NodeId> = peers
-            .filter(|peer| !peer.relayed)
+            .filter(|peer| peer.carries_paths)
             .map(|peer| peer.node)
             .collect();
         let (mut signers, away): (Vec<_>, Vec<_>) =

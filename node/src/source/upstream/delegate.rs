@@ -75,7 +75,7 @@ impl Delegates {
     ) -> VecDeque<Delegate> {
         let context = &self.context;
         let key = (cache, *info.path.hash());
-        let mut nodes = context.audience(key, context.direct());
+        let mut nodes = context.audience(key, context.connected());
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let ranked = rank(info.nar_hash.as_bytes(), nodes).into_iter();

@@ -8,21 +8,22 @@ use libp2p::swarm::DialError as Failure;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::{Multiaddr, noise};
 
-use crate::dialer::{Target, is_circuit, is_dialable, split};
+use crate::dialer::Target;
 use crate::ids::NodeId;
+use crate::multiaddr::{is_dialable, is_public, split};
 use crate::network::behaviour::{OUTBOUND_MAX, PENDING_MAX};
 use crate::network::command::Reply;
 use crate::network::error::DialError;
+use crate::network::swarm::peers::Peer;
 use crate::network::swarm::resolve::{is_named, resolve};
-use crate::network::swarm::{Attempt, TICK, Task};
+use crate::network::swarm::{Attempt, Task};
 use crate::upgrade::UpgradeError;
 
 impl Task<'_> {
-    /// Makes the attempts the dialer wants now.
+    /// Makes the attempts that are due, directly and through relays.
     pub(super) fn dial_due(&mut self) {
         let now = Instant::now();
-        let pending = self.attempts.len() + self.lookups.len();
-        let room = (OUTBOUND_MAX as usize).saturating_sub(self.peers.len() + pending);
+        let room = self.room_for_dials();
         for dial in self.state.dialer.due(now, room) {
             let attempt = Attempt {
                 node: dial.target.node(),
@@ -32,9 +33,26 @@ impl Task<'_> {
             };
             self.look_up(attempt, dial.addresses);
         }
-        // Due targets that found no room wait one tick.
-        let wake = self.state.dialer.next_wake();
-        self.wake = wake.map(|at| if at <= now { now + TICK } else { at });
+        self.open_due_circuits(now);
+        self.end_failed_reroutings(now);
+        if self.state.is_seeking != self.searches.is_seeking_any() {
+            self.publish_status();
+        }
+        // Due targets that found no room wait for the end of an attempt, or for the next tick.
+        let wakes = [
+            self.state.dialer.next_due_after(now),
+            self.searches.next_wake(now),
+        ];
+        self.wake = wakes.into_iter().flatten().min();
+    }
+
+    pub(super) fn room_for_dials(&self) -> usize {
+        let pending = self.attempts.len() + self.lookups.len() + self.opening_circuits.len();
+        (OUTBOUND_MAX as usize).saturating_sub(self.peers.len() + pending)
+    }
+
+    pub(super) fn is_direct(&self, node: NodeId) -> bool {
+        self.peers.get(&node).and_then(Peer::direct).is_some()
     }
 
     /// Makes an attempt the node asked for.
@@ -70,13 +88,8 @@ impl Task<'_> {
 
     pub(super) fn dial(&mut self, mut attempt: Attempt, mut addresses: Vec<Multiaddr>) {
         let peer = attempt.node.and_then(|node| node.peer_id());
-        if peer.is_some() {
-            let uses_relays = self.state.options.uses_relays();
-            addresses.retain(|address| uses_relays || !is_circuit(address));
-            // Relays are only a fallback.
-            if !addresses.iter().all(is_circuit) {
-                (attempt.fallbacks, addresses) = addresses.into_iter().partition(is_circuit);
-            }
+        if attempt.node.is_some_and(|node| self.is_direct(node)) {
+            return self.on_dial_failed(attempt, &Failure::Aborted);
         }
         if addresses.is_empty() {
             return self.on_dial_failed(attempt, &Failure::NoAddresses);
@@ -85,12 +98,11 @@ impl Task<'_> {
             let address = addresses.remove(0);
             return self.on_dial_failed(attempt, &Failure::LocalPeerId { address });
         }
-        // For hole punching, the relay must see our listen port.
-        let keep_port = self.state.options.hole_punching
-            && (attempt.node).is_some_and(|node| self.state.is_relay(node));
+        // A peer beyond the router sees what becomes of the port for hole punching.
+        let keep_port = addresses.iter().any(is_public);
         let opts = match peer {
             Some(peer) => {
-                let opts = DialOpts::peer_id(peer).condition(PeerCondition::Disconnected);
+                let opts = DialOpts::peer_id(peer).condition(PeerCondition::Always);
                 if keep_port {
                     opts.addresses(addresses).build()
                 } else {
@@ -101,7 +113,11 @@ impl Task<'_> {
             None => {
                 let opts = DialOpts::unknown_peer_id().address(addresses.remove(0));
                 attempt.fallbacks = addresses;
-                opts.allocate_new_port().build()
+                if keep_port {
+                    opts.build()
+                } else {
+                    opts.allocate_new_port().build()
+                }
             }
         };
         let id = opts.connection_id();
@@ -137,7 +153,7 @@ impl Task<'_> {
             (None, _) => {}
         }
         if let Some(Target::Node(node)) = attempt.target
-            && self.peers.contains_key(&node)
+            && self.is_direct(node)
         {
             self.state.dialer.connected(now, node, None);
         }

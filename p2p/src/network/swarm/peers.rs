@@ -2,17 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use libp2p::Multiaddr;
 use libp2p::core::ConnectedPoint;
-use libp2p::multiaddr::Protocol;
 use libp2p::ping::Failure;
 use libp2p::swarm::ConnectionId;
+use libp2p::{Multiaddr, PeerId};
 
-use crate::dialer::{bare, is_circuit};
+use crate::fetch::Tier;
 use crate::ids::NodeId;
+use crate::multiaddr::{bare, is_loopback, relay_of};
+use crate::network::behaviour::OLDER_PROTOCOL_VERSION;
+use crate::network::command::Command;
 use crate::network::event::Direction;
 use crate::network::status::PeerInfo;
 use crate::probe::SURPLUS_AFTER;
+use crate::progress::FAR_ROUND_TRIP;
+use crate::relay_server::{CIRCUITS_PER_OLDER_PEER_MAX, CIRCUITS_PER_PEER_MAX};
 
 /// Pings in a row that must fail for a connection to count as dead.
 const PINGS_MISSED_MAX: u32 = 2;
@@ -23,12 +27,19 @@ const AGENT_LEN_MAX: usize = 128;
 /// Characters kept of a peer's start id.
 const START_LEN_MAX: usize = 64;
 
+/// A peer that mDNS has found is near up to this round trip, since a busy machine answers late.
+const NEIGHBOUR_ROUND_TRIP_MAX: Duration = Duration::from_millis(25);
+
 pub(super) struct Connection {
     pub(super) id: ConnectionId,
     pub(super) direction: Direction,
     pub(super) address: Multiaddr,
+    pub(super) relay: Option<NodeId>,
+    /// See [`PeerInfo::is_dialable`].
+    pub(super) is_dialable: bool,
+    pub(super) is_identified: bool,
+    pub(super) least_rtt: Option<Duration>,
     since: Instant,
-    relayed: bool,
     rtt: Option<Duration>,
     pings_missed: u32,
 }
@@ -48,18 +59,63 @@ impl Connection {
         Connection {
             id,
             direction,
-            relayed: is_circuit(address),
+            relay: relay_of(address),
+            is_dialable: false,
+            is_identified: false,
+            least_rtt: None,
             address: bare(address.clone()),
             since: Instant::now(),
             rtt: None,
             pings_missed: 0,
         }
     }
+
+    /// Records a ping. Returns whether the connection is dead.
+    pub(super) fn pinged(&mut self, result: &Result<Duration, Failure>) -> bool {
+        match *result {
+            Ok(rtt) => {
+                self.rtt = Some(rtt);
+                self.pings_missed = 0;
+                self.answered_within(rtt);
+            }
+            Err(Failure::Unsupported) => {}
+            Err(Failure::Timeout | Failure::Other { .. }) => self.pings_missed += 1,
+        }
+        self.pings_missed >= PINGS_MISSED_MAX
+    }
+
+    pub(super) fn answered_within(&mut self, time: Duration) {
+        self.least_rtt = Some(self.least_rtt.map_or(time, |least| least.min(time)));
+    }
+
+    pub(super) fn is_young(&self, now: Instant) -> bool {
+        now.duration_since(self.since) <= SURPLUS_AFTER
+    }
+
+    fn tier(&self, is_neighbour: bool) -> Tier {
+        let far = if is_neighbour || is_loopback(&self.address) {
+            NEIGHBOUR_ROUND_TRIP_MAX
+        } else {
+            FAR_ROUND_TRIP
+        };
+        if self.relay.is_some() {
+            Tier::Wan
+        } else if self.least_rtt >= Some(far) {
+            Tier::Site
+        } else {
+            Tier::Lan
+        }
+    }
 }
 
 pub(super) struct Peer {
+    pub(super) id: PeerId,
     /// In the order in which they were made; never empty.
     pub(super) connections: Vec<Connection>,
+    /// Set while its only connection is a circuit that has closed.
+    pub(super) rerouting: Option<Rerouting>,
+    pub(super) is_older: bool,
+    pub(super) has_restarted: bool,
     since: Instant,
     /// The peer's start id, once it has identified itself.
     start: Option<String>,
@@ -67,38 +123,44 @@ pub(super) struct Peer {
     listening: Vec<Multiaddr>,
 }
 
+/// The time in which a peer whose circuit has closed still counts as connected.
+pub(super) struct Rerouting {
+    pub(super) until: Instant,
+    /// Bounded by the turns for requests, and the callers that open streams.
+    pub(super) waiting: Vec<Command>,
+}
+
 impl Peer {
-    pub(super) fn new(first: Connection) -> Peer {
+    pub(super) fn new(id: PeerId, first: Connection) -> Peer {
         Peer {
+            id,
             since: first.since,
             connections: vec![first],
+            rerouting: None,
+            is_older: false,
+            has_restarted: false,
             start: None,
             agent: String::new(),
             listening: Vec::new(),
         }
     }
 
-    /// Records a ping. Returns whether the connection is dead.
-    pub(super) fn pinged(&mut self, id: ConnectionId, result: &Result<Duration, Failure>) -> bool {
-        let Some(connection) = self.connections.iter_mut().find(|other| other.id == id) else {
-            return false;
-        };
-        match result {
-            Ok(rtt) => (connection.rtt, connection.pings_missed) = (Some(*rtt), 0),
-            Err(Failure::Unsupported) => {}
-            Err(Failure::Timeout | Failure::Other { .. }) => connection.pings_missed += 1,
-        }
-        connection.pings_missed >= PINGS_MISSED_MAX
+    pub(super) fn connection(&mut self, id: ConnectionId) -> Option<&mut Connection> {
+        self.connections
+            .iter_mut()
+            .find(|connection| connection.id == id)
     }
 
-    /// Records the peer's start id. Returns whether it changed.
+    /// Records the peer's generation and start id. Returns whether they changed.
     ///
     /// This happens when a machine loses power and returns before its old connection times out. The
     /// new process has then missed the state sent on first connect, like our topic subscriptions.
     pub(super) fn runs_as(&mut self, start: &str) -> bool {
+        self.is_older = start.split(' ').next() == Some(OLDER_PROTOCOL_VERSION);
         let start = start.chars().take(START_LEN_MAX).collect();
         let before = self.start.replace(start);
-        before.is_some() && before != self.start
+        self.has_restarted = before.is_some() && before != self.start;
+        self.has_restarted
     }
 
     pub(super) fn identified(&mut self, agent: &str, listening: Vec<Multiaddr>) {
@@ -119,38 +181,64 @@ impl Peer {
 
     pub(super) fn is_on_this_host(&self) -> bool {
         let mut connections = self.connections.iter();
-        connections.any(|connection| !connection.relayed && is_loopback(&connection.address))
+        connections.any(|connection| connection.relay.is_none() && is_loopback(&connection.address))
     }
 
     /// The newest connection without a relay.
     pub(super) fn direct(&self) -> Option<&Connection> {
-        self.connections.iter().rfind(|other| !other.relayed)
+        self.connections.iter().rfind(|other| other.relay.is_none())
     }
 
     fn newest(&self) -> &Connection {
         self.connections.last().expect("never empty")
     }
 
-    fn best(&self) -> &Connection {
-        self.direct().unwrap_or(self.newest())
+    pub(super) fn only_direct(&self) -> Option<&Connection> {
+        self.direct().filter(|_| self.connections.len() == 1)
     }
 
-    pub(super) fn all_but_best(&self) -> impl Iterator<Item = ConnectionId> {
-        let ids = self.connections.iter().map(|connection| connection.id);
-        ids.filter(|id| *id != self.best().id)
+    /// A node connects again only if it has lost its connection or found a better way, so the newest
+    /// counts. Of those that were made together, a direct one does.
+    pub(super) fn best(&self) -> &Connection {
+        let newest = self.newest();
+        self.direct()
+            .filter(|direct| direct.is_young(newest.since))
+            .unwrap_or(newest)
     }
 
-    /// Whether all connections were made just now.
-    pub(super) fn is_fresh(&self, now: Instant) -> bool {
-        now.duration_since(self.connections[0].since) <= SURPLUS_AFTER
+    pub(super) fn relay(&self) -> Option<NodeId> {
+        self.best().relay
+    }
+
+    pub(super) fn carries_paths(&self) -> bool {
+        !self.is_older || self.relay().is_none()
+    }
+
+    pub(super) fn circuits_max(&self) -> usize {
+        if self.is_older {
+            CIRCUITS_PER_OLDER_PEER_MAX
+        } else {
+            CIRCUITS_PER_PEER_MAX
+        }
+    }
+
+    pub(super) fn all_but_best(&self) -> impl Iterator<Item = &Connection> {
+        self.connections
+            .iter()
+            .filter(|other| other.id != self.best().id)
+    }
+
+    /// Whether a connection was made at about the same time as the best.
+    pub(super) fn is_simultaneous(&self, connection: &Connection) -> bool {
+        connection.is_young(self.best().since)
     }
 
     /// Whether no connection was made just now.
     pub(super) fn is_settled(&self, now: Instant) -> bool {
-        now.duration_since(self.newest().since) > SURPLUS_AFTER
+        !self.newest().is_young(now)
     }
 
-    pub(super) fn info(&self, node: NodeId) -> PeerInfo {
+    pub(super) fn info(&self, node: NodeId, is_neighbour: bool) -> PeerInfo {
         let best = self.best();
         let others = self.listening.iter().filter(|at| **at != best.address);
         PeerInfo {
@@ -161,15 +249,10 @@ impl Peer {
             rtt: best.rtt,
             agent: self.agent.clone(),
             connections: self.connections.len(),
-            relayed: best.relayed,
+            relay: best.relay,
+            is_dialable: best.is_dialable,
+            tier: best.tier(is_neighbour),
+            carries_paths: self.carries_paths(),
         }
-    }
-}
-
-pub(super) fn is_loopback(address: &Multiaddr) -> bool {
-    match address.iter().next() {
-        Some(Protocol::Ip4(ip)) => ip.is_loopback(),
-        Some(Protocol::Ip6(ip)) => ip.is_loopback(),
-        _ => false,
     }
 }

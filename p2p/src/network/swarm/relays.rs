@@ -1,141 +1,137 @@
-//! Relay reservations, relaying for other nodes, and hole punching.
+//! Circuits to the nodes that no direct connection reaches, and hole punching.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use libp2p::core::transport::ListenerId;
 use libp2p::multiaddr::Protocol;
+use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
+use libp2p::swarm::{ConnectionId, FromSwarm, NetworkBehaviour, NewExternalAddrCandidate};
 use libp2p::{Multiaddr, dcutr, relay};
 
-use crate::dialer::{bare, is_circuit};
-use crate::network::event::NetworkEvent;
+use crate::ids::NodeId;
+use crate::multiaddr::{bare, is_dialable, is_loopback, through};
 use crate::network::swarm::Task;
-use crate::network::swarm::peers::{Peer, is_loopback};
+use crate::network::swarm::peers::Peer;
+use crate::relay_search::Route;
 
 impl Task<'_> {
-    /// Requests due reservations from connected relays.
-    ///
-    /// The dialer connects to the other relays.
-    pub(super) fn reserve_due(&mut self, now: Instant) {
-        for reservation in &mut self.reservations {
-            let due = reservation.listener.is_none() && reservation.retry_at <= Some(now);
-            let direct = self.peers.get(&reservation.relay).and_then(Peer::direct);
-            if !due || direct.is_none() {
-                continue;
-            }
-            let circuit = reservation.address.clone().with(Protocol::P2pCircuit);
-            match self.swarm.listen_on(circuit) {
-                Ok(listener) => reservation.listener = Some(listener),
-                Err(error) => {
-                    tracing::warn!(relay = %reservation.address, %error, "no reservation");
-                    reservation.back_off(now);
-                }
-            }
-        }
-    }
-
-    /// Announces a listen address of this relay. Clients cannot reserve with a relay that has no
-    /// address.
-    pub(super) fn announce_as_relay(&mut self, address: &Multiaddr) {
-        let options = &self.state.options;
-        let only_here = options.listen.iter().all(is_loopback);
-        let of_use = match address.iter().next() {
-            Some(Protocol::Ip6(ip)) if ip.is_unicast_link_local() => false,
-            _ => only_here || !is_loopback(address),
-        };
-        if options.relay_server && of_use {
-            self.swarm.add_external_address(address.clone());
-        }
-    }
-
-    /// Reverts [`Task::announce_as_relay`].
-    pub(super) fn withdraw_as_relay(&mut self, address: &Multiaddr) {
-        let options = &self.state.options;
-        if options.relay_server && !options.external.contains(address) {
-            self.swarm.remove_external_address(address);
-        }
-    }
-
-    /// Handles a granted reservation. The relay reports its listen addresses, but only the
-    /// configured address is known to work.
-    pub(super) fn on_reserved(&mut self, listener: ListenerId, address: Multiaddr) {
-        let address = bare(address);
-        let mut all = self.reservations.iter_mut();
-        let Some(reservation) = all.find(|other| other.listener == Some(listener)) else {
-            return;
-        };
-        reservation.failures = 0;
-        let configured = reservation.address.clone().with(Protocol::P2pCircuit);
-        if self.listen_addresses.contains(&configured) {
-            return;
-        }
-        tracing::info!(address = %configured, reported = %address, "reachable through a relay");
-        let address = configured;
-        self.listen_addresses.push(address.clone());
-        self.state.outbox.send(NetworkEvent::Listening(address));
-        self.publish_status();
-    }
-
-    /// Handles a closed listener. Returns whether it was a reservation, which is then retried.
-    pub(super) fn on_unreserved(&mut self, listener: ListenerId) -> bool {
-        let mut all = self.reservations.iter_mut();
-        let Some(reservation) = all.find(|other| other.listener == Some(listener)) else {
-            return false;
-        };
-        tracing::info!(relay = %reservation.address, "not reachable through a relay any more");
-        reservation.back_off(Instant::now());
-        let relay = reservation.relay.peer_id();
-        self.listen_addresses.retain(|address| {
-            let mut parts = address.iter();
-            !is_circuit(address)
-                || !parts.any(|part| matches!(part, Protocol::P2p(peer) if Some(peer) == relay))
-        });
-        self.publish_status();
-        true
-    }
-
-    /// A peer found that this address of ours can be reached.
-    pub(super) fn on_reachable(&mut self, address: Multiaddr) {
-        let address = bare(address);
-        // Circuit addresses come from reservations.
-        if is_circuit(&address) {
-            return;
-        }
-        self.state.counters.confirmed += 1;
-        if !self.external_addresses.contains(&address)
-            && self.external_addresses.len() < EXTERNAL_MAX
+    /// Dials a node that is believed to be on, and asks the relays if that takes long.
+    pub(super) fn seek(&mut self, node: NodeId) {
+        if node != self.state.me
+            && !self.peers.contains_key(&node)
+            && !self.searches.is_seeking(&node)
         {
-            tracing::debug!(%address, "reachable");
-            self.external_addresses.push(address);
-            self.publish_status();
+            let dialed_at = self.state.dialer.hasten(Instant::now(), node);
+            self.searches.start(node, dialed_at + DIRECT_HEAD_START);
         }
     }
 
-    pub(super) fn on_relay(&mut self, event: relay::Event) {
-        match event {
-            relay::Event::CircuitReqAccepted {
-                src_peer_id,
-                dst_peer_id,
-            } => {
-                tracing::info!(from = %src_peer_id, to = %dst_peer_id, "relaying a connection");
-                self.state.counters.circuits_carried += 1;
+    pub(super) fn leave_spared_relays(&mut self) {
+        for (node, peer) in &self.peers {
+            if peer
+                .relay()
+                .is_some_and(|relay| self.state.spared_relays.contains(&relay))
+            {
+                self.searches.start(*node, Instant::now());
             }
-            event => tracing::debug!(?event, "relay"),
+        }
+        self.dial_due();
+    }
+
+    pub(super) fn open_due_circuits(&mut self, now: Instant) {
+        if self.searches.is_empty() {
+            return;
+        }
+        let relays = self.ranked_relays();
+        let spared = &self.state.spared_relays;
+        let unspared = &relays[..relays.partition_point(|relay| !spared.contains(relay))];
+        let relays_to = |node: &NodeId| match self.peers.get(node) {
+            Some(peer) if peer.rerouting.is_none() => {
+                spared.contains(&peer.relay()?).then_some(unspared)
+            }
+            _ => (!self.state.bans.contains_key(node)).then_some(&relays[..]),
+        };
+        let room = self.room_for_dials();
+        for route in self.searches.due(now, room, relays_to) {
+            match self.open_circuit(route) {
+                Some(id) => drop(self.opening_circuits.insert(id, route)),
+                None => self.searches.answered(route),
+            }
         }
     }
 
-    pub(super) fn on_punch(&mut self, event: dcutr::Event) {
-        let node = event.remote_peer_id;
-        match event.result {
-            Ok(_) => {
-                tracing::info!(%node, "connected without the relay");
-                self.state.counters.punched += 1;
-            }
-            Err(error) => {
-                tracing::info!(%node, %error, "hole punching failed, staying on the relay");
-            }
+    /// The relays that have room, the best first.
+    fn ranked_relays(&self) -> Vec<NodeId> {
+        let mut relays: Vec<NodeId> = self
+            .reservations
+            .iter()
+            .filter(|(relay, reservation)| {
+                reservation.is_granted && self.circuits_left_at(**relay) > Some(0)
+            })
+            .map(|(relay, _)| *relay)
+            .collect();
+        relays.sort_by_cached_key(|relay| {
+            let peer = &self.peers[relay];
+            let is_spared = self.state.spared_relays.contains(relay);
+            let is_configured = self.state.configured_circuit(*relay).is_some();
+            (
+                is_spared,
+                peer.is_older,
+                !is_configured,
+                peer.best().least_rtt,
+            )
+        });
+        relays
+    }
+
+    /// `None` if the connection to the relay is gone, or has too many already.
+    pub(super) fn circuits_left_at(&self, relay: NodeId) -> Option<usize> {
+        let is_there = |peer: &&Peer| peer.rerouting.is_none() && peer.relay() == Some(relay);
+        let open = self.peers.values().filter(is_there).count();
+        self.peers.get(&relay)?.circuits_max().checked_sub(open)
+    }
+
+    fn open_circuit(&mut self, Route { node, relay }: Route) -> Option<ConnectionId> {
+        let address = through(relay, &self.peers.get(&relay)?.direct()?.address);
+        let opts = DialOpts::peer_id(node.peer_id()?)
+            .condition(PeerCondition::Always)
+            .addresses(vec![address])
+            .build();
+        let id = opts.connection_id();
+        self.swarm.dial(opts).ok()?;
+        Some(id)
+    }
+
+    /// Tells hole punching where peers may find this node. Most routers keep the port. For the others,
+    /// the port that a peer has seen counts, if the connection `left_from_punch_port`.
+    pub(super) fn on_observed(
+        &mut self,
+        observed: &Multiaddr,
+        left_from_punch_port: bool,
+    ) -> Option<()> {
+        let port = self.state.punch_port?;
+        let observed = bare(observed.clone());
+        if !is_dialable(&observed) || is_loopback(&observed) {
+            return None;
         }
+        let kept = observed.replace(1, |_| Some(Protocol::Tcp(port)));
+        for addr in kept.iter().chain(left_from_punch_port.then_some(&observed)) {
+            let candidate = FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr });
+            self.swarm.behaviour_mut().punch.on_swarm_event(candidate);
+        }
+        Some(())
+    }
+
+    pub(super) fn on_relay(&mut self, event: &relay::Event) {
+        tracing::debug!(?event, "relay");
+        if let relay::Event::CircuitReqAccepted { .. } = event {
+            self.state.counters.circuits_carried += 1;
+        }
+    }
+
+    pub(super) fn on_punch(&mut self, event: &dcutr::Event) {
+        tracing::debug!(?event, "hole punching");
+        self.state.counters.punched += u64::from(event.result.is_ok());
     }
 }
 
-/// Addresses of ours that peers found to be reachable.
-const EXTERNAL_MAX: usize = 16;
+const DIRECT_HEAD_START: Duration = Duration::from_secs(1);

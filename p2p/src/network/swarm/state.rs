@@ -1,6 +1,6 @@
 //! State that survives a swarm restart.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,9 +10,11 @@ use libp2p::multiaddr::Protocol;
 use tokio::sync::{mpsc, watch};
 
 use crate::bulk::BulkStream;
-use crate::dialer::{Dialer, Origin, is_circuit, split};
+use crate::dialer::{Dialer, Origin};
 use crate::ids::NodeId;
 use crate::link::Links;
+use crate::local_addresses::LocalAddresses;
+use crate::multiaddr::{split, through};
 use crate::network::command::Command;
 use crate::network::event::NetworkEvent;
 use crate::network::options::NetworkOptions;
@@ -31,6 +33,9 @@ pub(crate) struct NetworkState {
     pub(crate) me: NodeId,
     pub(crate) dialer: Dialer,
     pub(crate) links: Links,
+    pub(crate) local_addresses: LocalAddresses,
+    pub(crate) punch_port: Option<u16>,
+    pub(crate) spared_relays: BTreeSet<NodeId>,
     pub(crate) bans: BTreeMap<NodeId, BanInfo>,
     pub(crate) counters: Counters,
     rate_limiter: RateLimiter,
@@ -38,6 +43,8 @@ pub(crate) struct NetworkState {
     pub(crate) streams: mpsc::Sender<BulkStream>,
     /// See [`Status::tried_all`].
     pub(crate) tried_all: bool,
+    /// See [`Status::is_seeking`].
+    pub(crate) is_seeking: bool,
     status: watch::Sender<Arc<Status>>,
 }
 
@@ -63,6 +70,9 @@ impl NetworkState {
             me,
             dialer,
             links: Links::default(),
+            local_addresses: LocalAddresses::default(),
+            punch_port: None,
+            spared_relays: BTreeSet::new(),
             bans: BTreeMap::new(),
             counters: Counters::default(),
             rate_limiter: RateLimiter::default(),
@@ -72,6 +82,7 @@ impl NetworkState {
             },
             streams,
             tried_all: false,
+            is_seeking: false,
             status,
         }
     }
@@ -94,16 +105,22 @@ impl NetworkState {
         self.publish_status(Vec::new(), Vec::new());
     }
 
-    /// Whether `node` is one of this node's configured relays.
-    pub(crate) fn is_relay(&self, node: NodeId) -> bool {
-        let mut relays = self.options.relays.iter();
-        relays.any(|relay| split(relay).is_some_and(|(relay, _)| relay == Some(node)))
+    /// This node's address at a relay that the options name.
+    pub(crate) fn configured_circuit(&self, relay: NodeId) -> Option<Multiaddr> {
+        let (_, address) = self
+            .options
+            .relays
+            .iter()
+            .filter_map(split)
+            .find(|(node, _)| *node == Some(relay))?;
+        Some(through(relay, &address))
     }
 
     /// Handles a command while there is no swarm: stores its effect if possible, or refuses it.
     pub(crate) fn handle_while_down(&mut self, command: Command) {
         match command {
             Command::Suggest(addresses) => self.suggest(&addresses),
+            Command::SpareRelays(nodes) => self.spared_relays = nodes,
             Command::Ban(node, time, why) => {
                 self.ban(node, time, why);
             }
@@ -114,10 +131,9 @@ impl NetworkState {
 
     pub(crate) fn suggest(&mut self, addresses: &[Multiaddr]) {
         let now = Instant::now();
-        let uses_relays = self.options.uses_relays();
         for address in addresses {
             let is_named = split(address).is_some_and(|(node, _)| node.is_some());
-            if is_named && (uses_relays || !is_circuit(address)) {
+            if is_named {
                 self.dialer.add(now, address, Origin::Reported);
             }
         }
@@ -185,6 +201,7 @@ impl NetworkState {
         self.tried_all |= self.dialer.has_tried_all();
         self.status.send_replace(Arc::new(Status {
             tried_all: self.tried_all,
+            is_seeking: self.is_seeking,
             peers,
             listen_addresses,
             bans: self.bans.values().cloned().collect(),

@@ -1,0 +1,84 @@
+//! libp2p's transport through relays, without its listen addresses.
+//!
+//! A node reserves with all its peers. If each reservation were a listen address, identify and mDNS
+//! would send each to every peer.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use libp2p::Multiaddr;
+use libp2p::core::transport::{DialOpts, ListenerId, Transport, TransportError, TransportEvent};
+use libp2p::relay::client;
+
+pub(crate) struct Circuits {
+    client: client::Transport,
+    listeners: HashMap<ListenerId, Multiaddr>,
+}
+
+impl Circuits {
+    pub(crate) fn new(client: client::Transport) -> Circuits {
+        Circuits {
+            client,
+            listeners: HashMap::new(),
+        }
+    }
+}
+
+impl Transport for Circuits {
+    type Output = client::Connection;
+    type Error = client::transport::Error;
+    type ListenerUpgrade = <client::Transport as Transport>::ListenerUpgrade;
+    type Dial = <client::Transport as Transport>::Dial;
+
+    fn listen_on(
+        &mut self,
+        id: ListenerId,
+        address: Multiaddr,
+    ) -> Result<(), TransportError<Self::Error>> {
+        self.client.listen_on(id, address.clone())?;
+        self.listeners.insert(id, address);
+        Ok(())
+    }
+
+    fn remove_listener(&mut self, id: ListenerId) -> bool {
+        self.client.remove_listener(id)
+    }
+
+    fn dial(
+        &mut self,
+        address: Multiaddr,
+        opts: DialOpts,
+    ) -> Result<Self::Dial, TransportError<Self::Error>> {
+        self.client.dial(address, opts)
+    }
+
+    fn poll(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<TransportEvent<Self::ListenerUpgrade, Self::Error>> {
+        loop {
+            let mut event = ready!(Pin::new(&mut self.client).poll(cx));
+            match &mut event {
+                TransportEvent::NewAddress { .. } | TransportEvent::AddressExpired { .. } => {
+                    continue;
+                }
+                // libp2p's address names the relay only if this node has dialed it by its id.
+                TransportEvent::Incoming {
+                    listener_id,
+                    local_addr,
+                    ..
+                } => {
+                    if let Some(address) = self.listeners.get(listener_id) {
+                        local_addr.clone_from(address);
+                    }
+                }
+                TransportEvent::ListenerClosed { listener_id, .. } => {
+                    self.listeners.remove(listener_id);
+                }
+                TransportEvent::ListenerError { .. } => {}
+            }
+            return Poll::Ready(event);
+        }
+    }
+}

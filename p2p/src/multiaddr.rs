@@ -1,0 +1,115 @@
+//! The addresses of nodes: a host and a TCP port, perhaps those of a relay, and perhaps a node id.
+
+use libp2p::Multiaddr;
+use libp2p::multiaddr::Protocol;
+
+use crate::ids::NodeId;
+
+/// Longest address, in bytes of its binary form.
+pub const ADDRESS_LEN_MAX: usize = 128;
+
+/// Splits off a trailing `/p2p`. `None` if it is not a valid node id.
+pub(crate) fn split(address: &Multiaddr) -> Option<(Option<NodeId>, Multiaddr)> {
+    let mut rest = address.clone();
+    match rest.iter().last() {
+        Some(Protocol::P2p(peer)) => {
+            rest.pop();
+            Some((Some(NodeId::from_peer_id(&peer)?), rest))
+        }
+        _ => Some((None, rest)),
+    }
+}
+
+/// The inverse of [`split`].
+pub(crate) fn join(node: Option<NodeId>, address: &Multiaddr) -> Multiaddr {
+    match node.and_then(|node| node.peer_id()) {
+        Some(peer) => address.clone().with(Protocol::P2p(peer)),
+        None => address.clone(),
+    }
+}
+
+/// Strips the trailing peer id from an address.
+pub(crate) fn bare(address: Multiaddr) -> Multiaddr {
+    split(&address).map_or(address, |(_, bare)| bare)
+}
+
+/// Whether an address leads through a relay.
+pub(crate) fn is_circuit(address: &Multiaddr) -> bool {
+    address.iter().any(|part| part == Protocol::P2pCircuit)
+}
+
+/// Whether an address is exactly a host and TCP port, optionally followed by a relay circuit.
+pub(crate) fn is_dialable(address: &Multiaddr) -> bool {
+    let mut parts = address.iter();
+    let host = match parts.next() {
+        Some(Protocol::Ip4(ip)) => !ip.is_unspecified() && !ip.is_multicast(),
+        Some(Protocol::Ip6(ip)) => !ip.is_unspecified() && !ip.is_multicast(),
+        Some(Protocol::Dns(_) | Protocol::Dns4(_) | Protocol::Dns6(_)) => true,
+        _ => false,
+    };
+    let port = matches!(parts.next(), Some(Protocol::Tcp(port)) if port != 0);
+    let rest = matches!(
+        (parts.next(), parts.next(), parts.next()),
+        (None, ..) | (Some(Protocol::P2p(_)), Some(Protocol::P2pCircuit), None)
+    );
+    host && port && rest && address.len() <= ADDRESS_LEN_MAX
+}
+
+/// Whether an address is a host and TCP port or a relay circuit through one, optionally followed by
+/// a node id.
+pub fn is_node_address(address: &Multiaddr) -> bool {
+    let mut place = address.clone();
+    if let Some(Protocol::P2p(_)) = place.iter().last() {
+        place.pop();
+    }
+    is_dialable(&place)
+}
+
+/// The address of a circuit through the relay at `address`.
+pub(crate) fn through(relay: NodeId, address: &Multiaddr) -> Multiaddr {
+    join(Some(relay), address).with(Protocol::P2pCircuit)
+}
+
+/// The part of an address that TCP reaches: for a circuit, its relay.
+pub(crate) fn first_hop(address: &Multiaddr) -> Multiaddr {
+    address
+        .iter()
+        .take_while(|part| *part != Protocol::P2pCircuit)
+        .collect()
+}
+
+/// The relay of a circuit.
+pub(crate) fn relay_of(address: &Multiaddr) -> Option<NodeId> {
+    let (node, _) = split(&first_hop(address))?;
+    node.filter(|_| is_circuit(address))
+}
+
+pub(crate) fn is_loopback(address: &Multiaddr) -> bool {
+    match address.iter().next() {
+        Some(Protocol::Ip4(ip)) => ip.is_loopback(),
+        Some(Protocol::Ip6(ip)) => ip.is_loopback(),
+        _ => false,
+    }
+}
+
+/// Whether the host of an address may be reachable from any network. A name is taken to be.
+pub fn is_public(address: &Multiaddr) -> bool {
+    match address.iter().next() {
+        Some(Protocol::Ip4(ip)) => {
+            let is_carrier_nat = matches!(ip.octets(), [100, 64..128, ..]);
+            !(ip.is_private()
+                || is_carrier_nat
+                || ip.is_link_local()
+                || ip.is_loopback()
+                || ip.is_unspecified())
+        }
+        Some(Protocol::Ip6(ip)) => {
+            !(ip.is_unique_local()
+                || ip.is_unicast_link_local()
+                || ip.is_loopback()
+                || ip.is_unspecified())
+        }
+        Some(Protocol::Dns(_) | Protocol::Dns4(_) | Protocol::Dns6(_)) => true,
+        _ => false,
+    }
+}

@@ -1,0 +1,268 @@
+//! The life of a connection: it opens, identifies its peer, replaces others, and closes.
+
+use std::time::{Duration, Instant};
+
+use libp2p::core::ConnectedPoint;
+use libp2p::swarm::ConnectionId;
+use libp2p::{Multiaddr, PeerId, identify, ping, relay};
+
+use crate::control::REQUEST_DEADLINE;
+use crate::dialer::Origin;
+use crate::ids::NodeId;
+use crate::multiaddr::{is_circuit, is_dialable, is_loopback, is_public, join, split};
+use crate::network::event::{Direction, NetworkEvent};
+use crate::network::swarm::Task;
+use crate::network::swarm::peers::{Connection, Peer, Rerouting};
+use crate::network::swarm::rate_limit::Activity;
+use crate::relay_search::Route;
+
+impl Task<'_> {
+    pub(super) fn on_connected(
+        &mut self,
+        node: NodeId,
+        peer_id: PeerId,
+        mut connection: Connection,
+    ) {
+        let Connection {
+            id,
+            direction,
+            relay,
+            ..
+        } = connection;
+        let address = connection.address.clone();
+        tracing::debug!(%node, %address, ?direction, "connected");
+        let now = Instant::now();
+        let attempt = self.attempts.remove(&id);
+        if let Some(route) = self.opening_circuits.remove(&id) {
+            self.searches.answered(route);
+        }
+        if direction == Direction::Inbound {
+            self.state.rate_limit(node, Activity::Connection);
+        }
+        let is_dialable = attempt.is_some() && relay.is_none();
+        connection.is_dialable = is_dialable;
+        self.add_connection(node, peer_id, connection);
+        if is_dialable {
+            self.state
+                .dialer
+                .add(now, &join(Some(node), &address), Origin::Remembered);
+            self.state
+                .outbox
+                .offer(NetworkEvent::Reached { node, address });
+        }
+        match relay {
+            None => {
+                let target = attempt.as_ref().and_then(|attempt| attempt.target.as_ref());
+                self.state.dialer.connected(now, node, target);
+            }
+            // An older relay does not count the circuits that end here.
+            Some(relay) if self.circuits_left_at(relay).is_none() => {
+                self.swarm.close_connection(id);
+            }
+            Some(_) => {}
+        }
+        self.dial_due();
+        self.publish_status();
+        if let Some(reply) = attempt.and_then(|attempt| attempt.reply) {
+            let _ = reply.send(Ok(node));
+        }
+    }
+
+    fn add_connection(&mut self, node: NodeId, peer_id: PeerId, connection: Connection) {
+        let Some(peer) = self.peers.get_mut(&node) else {
+            let address = connection.address.clone();
+            let direction = connection.direction;
+            tracing::debug!(%node, %address, "peer up");
+            self.peers.insert(node, Peer::new(peer_id, connection));
+            self.publish_status();
+            return self.state.outbox.send(NetworkEvent::PeerUp {
+                node,
+                address,
+                direction,
+            });
+        };
+        let Some(rerouting) = peer.rerouting.take() else {
+            return peer.connections.push(connection);
+        };
+        peer.connections = vec![connection];
+        self.state.outbox.offer(NetworkEvent::GossipUnsent { node });
+        for command in rerouting.waiting {
+            self.on_command(command);
+        }
+    }
+
+    pub(super) fn on_identified(
+        &mut self,
+        node: NodeId,
+        id: ConnectionId,
+        info: &identify::Info,
+    ) -> Option<()> {
+        let peer = self.peers.get_mut(&node)?;
+        if peer.runs_as(&info.protocol_version) {
+            tracing::debug!(%node, "peer restarted, reconnecting");
+            // Both sides dial again.
+            return self.swarm.disconnect_peer_id(peer.id).ok();
+        }
+        if let Some(server) = self.swarm.behaviour_mut().relay.as_mut() {
+            server.set_limit(peer.id, peer.circuits_max());
+        }
+        let connection = peer.connection(id)?;
+        connection.is_identified = true;
+        if connection.relay.is_none() {
+            let left_from_punch_port = connection.is_dialable && is_public(&connection.address);
+            self.on_observed(&info.observed_addr, left_from_punch_port);
+        }
+        if self.state.options.uses_relays() && info.protocols.contains(&relay::HOP_PROTOCOL_NAME) {
+            self.reservations.entry(node).or_default();
+        }
+        self.note_addresses(node, info);
+        self.close_replaced(node);
+        self.reserve_due();
+        self.dial_due();
+        self.publish_status();
+        Some(())
+    }
+
+    fn note_addresses(&mut self, node: NodeId, info: &identify::Info) -> Option<()> {
+        let now = Instant::now();
+        let peer = self.peers.get_mut(&node)?;
+        let listening: Vec<Multiaddr> = info
+            .listen_addrs
+            .iter()
+            .take(LISTEN_ADDRESSES_MAX)
+            .filter_map(|address| match split(address)? {
+                (Some(other), _) if other != node => None,
+                (_, address) => Some(address),
+            })
+            // Its loopback address is not ours, unless it is on this machine.
+            .filter(|address| {
+                is_dialable(address) && (peer.is_on_this_host() || !is_loopback(address))
+            })
+            .filter(|address| self.state.options.uses_relays() || !is_circuit(address))
+            .collect();
+        let dialer = &mut self.state.dialer;
+        for address in &listening {
+            dialer.add(now, &join(Some(node), address), Origin::Remembered);
+        }
+        dialer.set_relayed(node, peer.relay().is_some());
+        if peer.direct().is_some() {
+            dialer.connected(now, node, None);
+        } else {
+            dialer.hasten(now, node);
+        }
+        peer.identified(&info.agent_version, listening);
+        let address = peer.listening_where_it_came_from()?;
+        self.state
+            .outbox
+            .offer(NetworkEvent::Reached { node, address });
+        Some(())
+    }
+
+    /// Waits for identify, since a dialer that wanted another node hangs up before it.
+    fn close_replaced(&mut self, node: NodeId) {
+        let peer = &self.peers[&node];
+        if !peer.best().is_identified {
+            return;
+        }
+        for other in peer.all_but_best() {
+            let may_close = if peer.is_simultaneous(other) {
+                // The two may see them in different orders, so one chooses.
+                self.state.me < node
+            } else {
+                // The new one may be a probe, whose result needs the old one.
+                !self.state.options.autonat
+            };
+            if may_close {
+                self.swarm.close_connection(other.id);
+            }
+        }
+    }
+
+    pub(super) fn on_ping(&mut self, ping: &ping::Event) -> Option<()> {
+        let node = NodeId::from_peer_id(&ping.peer)?;
+        let link = self.state.links.to(node);
+        if let Ok(round_trip) = ping.result {
+            link.pinged(round_trip);
+        }
+        let connection = self.peers.get_mut(&node)?.connection(ping.connection)?;
+        // The answer to a ping may be queued behind the answers that do arrive.
+        if connection.pinged(&ping.result) && link.silence() >= REQUEST_DEADLINE {
+            tracing::info!(%node, "peer stopped responding to pings");
+            self.swarm.close_connection(ping.connection);
+        }
+        Some(())
+    }
+
+    pub(super) fn on_closed(
+        &mut self,
+        node: NodeId,
+        id: ConnectionId,
+        endpoint: &ConnectedPoint,
+    ) -> Option<()> {
+        let now = Instant::now();
+        let peer = self.peers.get_mut(&node)?;
+        if peer.connections.len() > 1 {
+            peer.connections.retain(|connection| connection.id != id);
+            if peer.direct().is_none() {
+                self.state.dialer.disconnected(now, node);
+            }
+            self.swarm
+                .behaviour_mut()
+                .resubscribe(peer.id, id, endpoint);
+            self.state.outbox.offer(NetworkEvent::GossipUnsent { node });
+            self.reserve_due();
+        } else if let Some(relay) = peer.relay()
+            && !peer.has_restarted
+        {
+            peer.rerouting = Some(Rerouting {
+                until: now + REROUTING_MAX,
+                waiting: Vec::new(),
+            });
+            if peer.best().is_identified {
+                self.searches.start(node, now);
+            } else {
+                self.searches.skip(now, Route { node, relay });
+            }
+        } else {
+            self.remove_peer(node);
+            self.seek(node);
+        }
+        self.dial_due();
+        Some(())
+    }
+
+    pub(super) fn end_failed_reroutings(&mut self, now: Instant) {
+        let failed: Vec<NodeId> = self
+            .peers
+            .iter()
+            .filter_map(|(node, peer)| Some((*node, peer.rerouting.as_ref()?.until)))
+            .filter(|(node, until)| *until <= now || !self.searches.is_seeking(node))
+            .map(|(node, _)| node)
+            .collect();
+        for node in failed {
+            self.remove_peer(node);
+        }
+    }
+
+    fn remove_peer(&mut self, node: NodeId) {
+        tracing::debug!(%node, "peer down");
+        let rerouting = self.peers.remove(&node).and_then(|peer| peer.rerouting);
+        self.reservations.remove(&node);
+        self.on_relay_lost(node);
+        self.state.dialer.set_relayed(node, false);
+        self.state.dialer.disconnected(Instant::now(), node);
+        self.publish_status();
+        self.state.outbox.send(NetworkEvent::PeerDown { node });
+        for command in rerouting
+            .into_iter()
+            .flat_map(|rerouting| rerouting.waiting)
+        {
+            self.on_command(command);
+        }
+    }
+}
+
+/// Maximum listen addresses accepted from a peer.
+const LISTEN_ADDRESSES_MAX: usize = 16;
+/// Requests have given up by then.
+const REROUTING_MAX: Duration = REQUEST_DEADLINE;

@@ -1,0 +1,120 @@
+//! Control requests in both directions, and this node's bulk streams.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use libp2p::request_response::{InboundFailure, Message, OutboundFailure, ResponseChannel};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::bulk::behaviour::Opener;
+use crate::bulk::{BulkStream, OpenError};
+use crate::control::{self, REQUEST_DEADLINE};
+use crate::ids::NodeId;
+use crate::network::command::{Command, Reply, Request};
+use crate::network::error::RequestError;
+use crate::network::event::NetworkEvent;
+use crate::network::swarm::Task;
+use crate::network::swarm::rate_limit::{Activity, Decision};
+
+impl Task<'_> {
+    pub(super) fn open_bulk(&mut self, node: NodeId, reply: Reply<BulkStream, OpenError>) {
+        if let Some(peer) = self.peers.get(&node)
+            && peer.carries_paths()
+        {
+            let link = self.state.links.to(node);
+            self.swarm
+                .behaviour_mut()
+                .bulk
+                .open(peer.id, peer.best().id, Opener { link, reply });
+        } else {
+            let _ = reply.send(Err(OpenError::NotConnected));
+        }
+    }
+
+    pub(super) fn request(&mut self, request: Request) {
+        if let Some(peer) = self.peers.get(&request.node) {
+            let message = control::Request {
+                body: request.body.clone(),
+                link: Some(self.state.links.to(request.node)),
+            };
+            let id = self
+                .swarm
+                .behaviour_mut()
+                .control
+                .send_request(&peer.id, message);
+            self.requests.insert(id, (request, Instant::now()));
+        } else {
+            let _ = request.reply.send(Err(RequestError::NotConnected));
+        }
+    }
+
+    pub(super) fn on_control(&mut self, event: control::Event) -> Option<()> {
+        match event {
+            control::Event::Message {
+                peer,
+                connection_id,
+                message,
+            } => match message {
+                Message::Request {
+                    request, channel, ..
+                } => self.on_request(NodeId::from_peer_id(&peer)?, request.body, channel),
+                Message::Response {
+                    request_id,
+                    response,
+                } => {
+                    let (request, sent_at) = self.requests.remove(&request_id)?;
+                    let _ = request.reply.send(Ok(response));
+                    let connection = self
+                        .peers
+                        .get_mut(&request.node)?
+                        .connection(connection_id)?;
+                    connection.answered_within(sent_at.elapsed());
+                }
+            },
+            control::Event::OutboundFailure {
+                request_id, error, ..
+            } => {
+                let (request, _) = self.requests.remove(&request_id)?;
+                self.on_request_failed(request, &error);
+            }
+            control::Event::InboundFailure { peer, error, .. } => match error {
+                // The node chose not to answer.
+                InboundFailure::ResponseOmission => {}
+                error => tracing::debug!(%peer, %error, "request of a peer"),
+            },
+            control::Event::ResponseSent { .. } => {}
+        }
+        Some(())
+    }
+
+    fn on_request_failed(&mut self, request: Request, failure: &OutboundFailure) {
+        let may_repeat = self.peers.contains_key(&request.node) && !request.reply.is_closed();
+        let error = match failure {
+            OutboundFailure::ConnectionClosed if may_repeat => {
+                return self.on_command(Command::Request(request));
+            }
+            OutboundFailure::Timeout => RequestError::Deadline,
+            OutboundFailure::DialFailure => RequestError::NotConnected,
+            OutboundFailure::ConnectionClosed
+            | OutboundFailure::UnsupportedProtocols
+            | OutboundFailure::Io(_) => RequestError::Failed,
+        };
+        let _ = request.reply.send(Err(error));
+    }
+
+    fn on_request(&mut self, from: NodeId, bytes: Bytes, channel: ResponseChannel<Bytes>) {
+        let (reply, response) = oneshot::channel();
+        let event = NetworkEvent::Request { from, bytes, reply };
+        if self.state.rate_limit(from, Activity::Request) != Decision::Allow {
+            self.state.counters.requests_limited += 1;
+        } else if self.state.outbox.offer(event) {
+            self.replies.push(Box::pin(async move {
+                let response = timeout(REQUEST_DEADLINE, response).await;
+                (channel, response.ok().and_then(Result::ok))
+            }));
+        } else {
+            self.state.counters.requests_dropped += 1;
+        }
+    }
+}

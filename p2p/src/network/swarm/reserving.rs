@@ -1,0 +1,74 @@
+//! Keeps a reservation with every direct peer that relays.
+
+use std::time::Instant;
+
+use libp2p::Multiaddr;
+use libp2p::core::transport::ListenerId;
+
+use crate::ids::NodeId;
+use crate::multiaddr::through;
+use crate::network::event::NetworkEvent;
+use crate::network::swarm::Task;
+use crate::network::swarm::peers::Peer;
+
+impl Task<'_> {
+    /// libp2p reserves on the oldest connection, so this waits until only one is left.
+    pub(super) fn reserve_due(&mut self) {
+        let now = Instant::now();
+        for (relay, reservation) in &mut self.reservations {
+            if reservation.listener.is_none()
+                && reservation.retry_at <= Some(now)
+                && let Some(connection) = self.peers.get(relay).and_then(Peer::only_direct)
+            {
+                match self.swarm.listen_on(through(*relay, &connection.address)) {
+                    Ok(listener) => reservation.listener = Some(listener),
+                    Err(_) => reservation.back_off(now),
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_reserved(&mut self, relay: NodeId) -> Option<()> {
+        self.reservations.get_mut(&relay)?.is_granted = true;
+        if let Some(address) = self.state.configured_circuit(relay)
+            && !self.listen_addresses.contains(&address)
+        {
+            self.announce_circuit(address);
+        }
+        self.leave_spared_relays();
+        Some(())
+    }
+
+    /// Tickets and older members need the addresses of configured relays.
+    fn announce_circuit(&mut self, address: Multiaddr) {
+        tracing::info!(%address, "reachable through a relay");
+        self.swarm.add_external_address(address.clone());
+        let peers = self.peers.values().map(|peer| peer.id);
+        self.swarm.behaviour_mut().identify.push(peers);
+        self.listen_addresses.push(address.clone());
+        self.publish_status();
+        self.state.outbox.send(NetworkEvent::Listening(address));
+    }
+
+    /// The reservation was refused, or has ended. The next tick makes another.
+    pub(super) fn on_unreserved(&mut self, listener: ListenerId) -> Option<()> {
+        let (&relay, reservation) = self
+            .reservations
+            .iter_mut()
+            .find(|(_, other)| other.listener == Some(listener))?;
+        reservation.back_off(Instant::now());
+        self.on_relay_lost(relay);
+        Some(())
+    }
+
+    pub(super) fn on_relay_lost(&mut self, relay: NodeId) {
+        self.searches.relay_lost(relay);
+        if let Some(address) = self.state.configured_circuit(relay)
+            && self.listen_addresses.contains(&address)
+        {
+            tracing::info!(%address, "not reachable through a relay any more");
+            self.swarm.remove_external_address(&address);
+            self.listen_addresses.retain(|other| *other != address);
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Decides which relay is asked next for a circuit to which node. Uses no clock or sockets.
+//!
+//! A node reserves with all its peers, so any common peer will do, and the others refuse at once. A
+//! search asks each relay once and is not repeated by itself: a node that is off costs nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use crate::ids::NodeId;
+
+/// By the node that is sought.
+#[derive(Default)]
+pub(crate) struct RelaySearches(BTreeMap<NodeId, Search>);
+
+struct Search {
+    begins_at: Instant,
+    asked: BTreeSet<NodeId>,
+    waits_for: Option<NodeId>,
+    /// Whether no relay is left to ask. One that connects within [`OPEN_FOR`] is still asked.
+    is_idle: bool,
+}
+
+/// A circuit to ask for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    pub(crate) node: NodeId,
+    pub(crate) relay: NodeId,
+}
+
+impl RelaySearches {
+    /// Has all relays asked from `begins_at` on, unless a search is under way.
+    pub(crate) fn start(&mut self, node: NodeId, begins_at: Instant) {
+        if !self.is_seeking(&node) {
+            self.0.insert(node, Search::new(begins_at));
+        }
+    }
+
+    /// Goes on with the other relays after a circuit has closed at once.
+    pub(crate) fn skip(&mut self, now: Instant, route: Route) {
+        let search = self.0.entry(route.node).or_insert_with(|| Search::new(now));
+        search.begins_at = now;
+        search.asked.insert(route.relay);
+    }
+
+    /// The circuit is open, or has failed.
+    pub(crate) fn answered(&mut self, route: Route) {
+        if let Some(search) = self.0.get_mut(&route.node) {
+            search.waits_for.take_if(|relay| *relay == route.relay);
+        }
+    }
+
+    /// No search waits for this relay, and each asks it again if it returns.
+    pub(crate) fn relay_lost(&mut self, relay: NodeId) {
+        for search in self.0.values_mut() {
+            search.waits_for.take_if(|other| *other == relay);
+            search.asked.remove(&relay);
+        }
+    }
+
+    /// Up to `room` circuits to ask for now. `relays_to` lists the relays that are of use for a node,
+    /// the best first, or `None` if it needs none.
+    pub(crate) fn due<'a>(
+        &mut self,
+        now: Instant,
+        room: usize,
+        relays_to: impl Fn(&NodeId) -> Option<&'a [NodeId]>,
+    ) -> Vec<Route> {
+        let mut pending: Vec<NodeId> = self
+            .0
+            .values()
+            .filter_map(|search| search.waits_for)
+            .collect();
+        let mut routes = Vec::new();
+        for (&node, search) in &mut self.0 {
+            let relays = relays_to(&node);
+            search.is_idle = relays.is_none();
+            if search.waits_for.is_some() || now < search.begins_at {
+                continue;
+            }
+            let next = relays
+                .into_iter()
+                .flatten()
+                .find(|relay| !search.asked.contains(relay));
+            search.is_idle = next.is_none() || routes.len() >= room;
+            if let Some(&relay) = next
+                && !search.is_idle
+                && pending.iter().filter(|other| **other == relay).count() < PENDING_PER_RELAY_MAX
+            {
+                search.asked.insert(relay);
+                search.waits_for = Some(relay);
+                pending.push(relay);
+                routes.push(Route { node, relay });
+            }
+        }
+        self.0
+            .retain(|_, search| !search.is_idle || now < search.begins_at + OPEN_FOR);
+        routes
+    }
+
+    /// When the next search begins.
+    pub(crate) fn next_wake(&self, now: Instant) -> Option<Instant> {
+        self.0
+            .values()
+            .map(|search| search.begins_at)
+            .filter(|at| *at > now)
+            .min()
+    }
+
+    pub(crate) fn is_seeking(&self, node: &NodeId) -> bool {
+        self.0.get(node).is_some_and(|search| !search.is_idle)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn is_seeking_any(&self) -> bool {
+        self.0.values().any(|search| !search.is_idle)
+    }
+}
+
+impl Search {
+    fn new(begins_at: Instant) -> Search {
+        Search {
+            begins_at,
+            asked: BTreeSet::new(),
+            waits_for: None,
+            is_idle: false,
+        }
+    }
+}
+
+/// libp2p drops requests beyond ten on one connection.
+const PENDING_PER_RELAY_MAX: usize = 6;
+/// After a change of network, a node loses its peers before it has a relay again.
+const OPEN_FOR: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(number: u8) -> NodeId {
+        NodeId::from_bytes([number; 32])
+    }
+
+    /// Refuses every request that is due, and returns the relays that were asked.
+    fn refuse_all(searches: &mut RelaySearches, now: Instant, relays: &[NodeId]) -> Vec<NodeId> {
+        let mut asked = Vec::new();
+        while let [route] = searches.due(now, 9, |_| Some(relays))[..] {
+            searches.answered(route);
+            asked.push(route.relay);
+        }
+        asked
+    }
+
+    #[test]
+    fn each_relay_is_asked_once_after_the_head_start() {
+        let relays = [3, 1, 2].map(node);
+        let now = Instant::now();
+        let later = now + Duration::from_secs(1);
+        let mut searches = RelaySearches::default();
+        searches.start(node(9), later);
+        assert_eq!(refuse_all(&mut searches, now, &relays), []);
+        assert_eq!(searches.next_wake(now), Some(later));
+        assert_eq!(refuse_all(&mut searches, later, &relays), relays);
+        assert!(!searches.is_seeking_any());
+    }
+
+    #[test]
+    fn a_new_relay_is_asked_only_while_the_search_is_recent() {
+        let now = Instant::now();
+        let mut searches = RelaySearches::default();
+        searches.start(node(9), now);
+        assert_eq!(refuse_all(&mut searches, now, &[]), []);
+        assert_eq!(refuse_all(&mut searches, now, &[node(1)]), [node(1)]);
+        assert_eq!(refuse_all(&mut searches, now + OPEN_FOR, &[node(1)]), []);
+        assert_eq!(refuse_all(&mut searches, now + OPEN_FOR, &[node(2)]), []);
+    }
+
+    #[test]
+    fn a_busy_relay_is_waited_for_and_a_lost_one_is_not() {
+        let relays = [1, 2].map(node);
+        let now = Instant::now();
+        let mut searches = RelaySearches::default();
+        for number in 10..10 + PENDING_PER_RELAY_MAX as u8 + 1 {
+            searches.start(node(number), now);
+        }
+        let routes = searches.due(now, 99, |_| Some(&relays));
+        assert_eq!(routes.len(), PENDING_PER_RELAY_MAX);
+        assert!(routes.iter().all(|route| route.relay == relays[0]));
+        searches.relay_lost(relays[0]);
+        assert_eq!(
+            searches.due(now, 99, |_| Some(&relays[1..])).len(),
+            PENDING_PER_RELAY_MAX
+        );
+    }
+}

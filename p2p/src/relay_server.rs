@@ -1,0 +1,205 @@
+//! libp2p's relay, with a limit on the circuits at both ends.
+//!
+//! A circuit takes a stream on the connections to both, and one stream too many closes a connection.
+//! libp2p counts only those of the caller.
+
+use std::collections::HashMap;
+use std::net::Ipv4Addr;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use libp2p::core::Endpoint;
+use libp2p::core::transport::PortUse;
+use libp2p::swarm::behaviour::ExternalAddrConfirmed;
+use libp2p::swarm::derive_prelude::Either;
+use libp2p::swarm::{
+    ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, THandler, THandlerInEvent,
+    THandlerOutEvent, ToSwarm,
+};
+use libp2p::{Multiaddr, PeerId, relay};
+
+/// Circuits on one connection.
+pub(crate) const CIRCUITS_PER_PEER_MAX: usize = 128;
+/// What the other protocols leave of the 64 streams that version 0.2.0 accepts.
+pub(crate) const CIRCUITS_PER_OLDER_PEER_MAX: usize = 12;
+/// Nodes that can be reached through a relay. Each keeps a connection to it.
+pub(crate) const RESERVATIONS_MAX: u32 = 1024;
+
+pub(crate) struct RelayServer {
+    relay: relay::Behaviour,
+    /// Caller and callee of each circuit, from its request to its end.
+    circuits: Vec<[PeerId; 2]>,
+    limits: HashMap<PeerId, usize>,
+    /// Tells `relay` whether to grant the request that it is being handed.
+    has_room: Arc<AtomicBool>,
+}
+
+impl RelayServer {
+    /// libp2p's default limits suit public relays. This one meets only members, and a whole office of
+    /// them has one address.
+    pub(crate) fn new(me: PeerId) -> RelayServer {
+        let has_room = Arc::new(AtomicBool::new(true));
+        let verdict = Arc::clone(&has_room);
+        let limiter = move |_, _: &Multiaddr, _| verdict.load(Ordering::Relaxed);
+        let config = relay::Config {
+            max_reservations: RESERVATIONS_MAX as usize,
+            reservation_duration: YEAR,
+            max_circuits: CIRCUITS_MAX,
+            max_circuits_per_peer: CIRCUITS_PER_PEER_MAX,
+            max_circuit_duration: YEAR,
+            max_circuit_bytes: u64::MAX,
+            reservation_rate_limiters: Vec::new(),
+            circuit_src_rate_limiters: vec![Box::new(limiter)],
+            ..relay::Config::default()
+        }
+        .reservation_rate_per_peer(REQUESTS_AT_ONCE, REQUEST_EVERY)
+        .circuit_src_per_peer(REQUESTS_AT_ONCE, REQUEST_EVERY);
+        let mut relay = relay::Behaviour::new(me, config);
+        // A reservation must name an address, but members use the connection that they have.
+        let addr = &Multiaddr::from(Ipv4Addr::UNSPECIFIED);
+        relay.on_swarm_event(FromSwarm::ExternalAddrConfirmed(ExternalAddrConfirmed {
+            addr,
+        }));
+        RelayServer {
+            relay,
+            circuits: Vec::new(),
+            limits: HashMap::new(),
+            has_room,
+        }
+    }
+
+    /// Until this is called, a connected peer has the limit of an older one.
+    pub(crate) fn set_limit(&mut self, peer: PeerId, circuits: usize) {
+        self.limits.insert(peer, circuits);
+    }
+
+    fn has_room_at(&self, peer: &PeerId) -> bool {
+        let limit = self
+            .limits
+            .get(peer)
+            .unwrap_or(&CIRCUITS_PER_OLDER_PEER_MAX);
+        self.circuits
+            .iter()
+            .filter(|ends| ends.contains(peer))
+            .count()
+            < *limit
+    }
+}
+
+impl NetworkBehaviour for RelayServer {
+    type ConnectionHandler = THandler<relay::Behaviour>;
+    type ToSwarm = relay::Event;
+
+    fn handle_established_inbound_connection(
+        &mut self,
+        id: ConnectionId,
+        peer: PeerId,
+        local: &Multiaddr,
+        remote: &Multiaddr,
+    ) -> Result<THandler<Self>, ConnectionDenied> {
+        self.relay
+            .handle_established_inbound_connection(id, peer, local, remote)
+    }
+
+    fn handle_established_outbound_connection(
+        &mut self,
+        id: ConnectionId,
+        peer: PeerId,
+        remote: &Multiaddr,
+        role: Endpoint,
+        port_use: PortUse,
+    ) -> Result<THandler<Self>, ConnectionDenied> {
+        self.relay
+            .handle_established_outbound_connection(id, peer, remote, role, port_use)
+    }
+
+    fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
+        match event {
+            FromSwarm::ExternalAddrConfirmed(_) | FromSwarm::ExternalAddrExpired(_) => return,
+            FromSwarm::ConnectionClosed(closed) if closed.remaining_established == 0 => {
+                self.limits.remove(&closed.peer_id);
+                self.circuits.retain(|ends| !ends.contains(&closed.peer_id));
+            }
+            _ => {}
+        }
+        self.relay.on_swarm_event(event);
+    }
+
+    fn on_connection_handler_event(
+        &mut self,
+        peer: PeerId,
+        id: ConnectionId,
+        event: THandlerOutEvent<Self>,
+    ) {
+        if let Either::Left(HandlerEvent::CircuitReqReceived {
+            inbound_circuit_req,
+            ..
+        }) = &event
+        {
+            let ends = [peer, inbound_circuit_req.dst()];
+            let has_room = ends.iter().all(|end| self.has_room_at(end));
+            self.has_room.store(has_room, Ordering::Relaxed);
+            self.circuits.push(ends);
+        }
+        self.relay.on_connection_handler_event(peer, id, event);
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ToSwarm<relay::Event, THandlerInEvent<Self>>> {
+        let action = ready!(self.relay.poll(cx));
+        if let ToSwarm::GenerateEvent(event) = &action
+            && let Some(ended) = ended_circuit(event)
+            && let Some(index) = self.circuits.iter().position(|ends| *ends == ended)
+        {
+            self.circuits.swap_remove(index);
+        }
+        Poll::Ready(action)
+    }
+}
+
+#[expect(deprecated, reason = "nothing else reports these failures")]
+fn ended_circuit(event: &relay::Event) -> Option<[PeerId; 2]> {
+    match *event {
+        relay::Event::CircuitReqDenied {
+            src_peer_id,
+            dst_peer_id,
+            ..
+        }
+        | relay::Event::CircuitReqDenyFailed {
+            src_peer_id,
+            dst_peer_id,
+            ..
+        }
+        | relay::Event::CircuitReqAcceptFailed {
+            src_peer_id,
+            dst_peer_id,
+            ..
+        }
+        | relay::Event::CircuitClosed {
+            src_peer_id,
+            dst_peer_id,
+            ..
+        } => Some([src_peer_id, dst_peer_id]),
+        _ => None,
+    }
+}
+
+/// libp2p exports this type only as one side of an `Either`.
+type HandlerEvent = <THandlerOutEvent<relay::Behaviour> as Sides>::Left;
+
+trait Sides {
+    type Left;
+}
+
+impl<L, R> Sides for Either<L, R> {
+    type Left = L;
+}
+
+const CIRCUITS_MAX: usize = 4096;
+/// Reservations and circuits end with their connections.
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Burst size and refill interval for one node's requests, which include those for offline members.
+const REQUESTS_AT_ONCE: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
+const REQUEST_EVERY: Duration = Duration::from_millis(100);

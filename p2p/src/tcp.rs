@@ -1,0 +1,230 @@
+//! TCP for machines that move and sit behind routers.
+//!
+//! libp2p's transport listens. Dials are made here, since libp2p would punch holes from the listen
+//! port, which all machines behind a router have in common and only one of them can keep.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt, TryFutureExt};
+use libp2p::core::transport::{
+    DialOpts, ListenerId, PortUse, Transport, TransportError, TransportEvent,
+};
+use libp2p::multiaddr::Protocol;
+use libp2p::{Multiaddr, tcp};
+use rustix::io::Errno;
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use tokio::net::TcpStream;
+
+use crate::local_addresses::{AddressLoss, LocalAddresses};
+use crate::multiaddr::bare;
+use crate::send_queue::SocketLimit;
+use crate::tap::{Hook, Tap};
+
+/// A dial that asks for [`PortUse::Reuse`] leaves from the [`PunchPort`], if there is one.
+#[derive(Default)]
+pub(crate) struct Tcp {
+    listeners: tcp::tokio::Transport,
+    addresses: LocalAddresses,
+    punch_port: Option<PunchPort>,
+}
+
+type Connection = Tap<Tap<tcp::tokio::TcpStream, SocketLimit>, AddressLoss>;
+
+/// A random port that the system keeps for this node. Nothing listens on it.
+pub(crate) struct PunchPort {
+    pub(crate) number: u16,
+    _holder: Socket,
+}
+
+impl PunchPort {
+    pub(crate) fn reserve() -> io::Result<PunchPort> {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
+        // Only now, or the system could choose a port that another program shares.
+        socket.set_reuse_port(true)?;
+        let address = socket
+            .local_addr()?
+            .as_socket()
+            .ok_or(io::ErrorKind::Unsupported)?;
+        Ok(PunchPort {
+            number: address.port(),
+            _holder: socket,
+        })
+    }
+}
+
+impl Tcp {
+    pub(crate) fn new(addresses: LocalAddresses, punch_port: Option<PunchPort>) -> Tcp {
+        Tcp {
+            listeners: tcp::tokio::Transport::default(),
+            addresses,
+            punch_port,
+        }
+    }
+}
+
+impl Transport for Tcp {
+    type Output = Connection;
+    type Error = io::Error;
+    type ListenerUpgrade = BoxFuture<'static, io::Result<Connection>>;
+    type Dial = BoxFuture<'static, io::Result<Connection>>;
+
+    fn listen_on(
+        &mut self,
+        id: ListenerId,
+        address: Multiaddr,
+    ) -> Result<(), TransportError<io::Error>> {
+        self.listeners.listen_on(id, address)
+    }
+
+    fn remove_listener(&mut self, id: ListenerId) -> bool {
+        self.listeners.remove_listener(id)
+    }
+
+    fn dial(
+        &mut self,
+        address: Multiaddr,
+        opts: DialOpts,
+    ) -> Result<Self::Dial, TransportError<io::Error>> {
+        let remote =
+            socket_address(&address).ok_or(TransportError::MultiaddrNotSupported(address))?;
+        let port = match opts.port_use {
+            PortUse::Reuse => self.punch_port.as_ref().map(|port| port.number),
+            PortUse::New => None,
+        };
+        Ok(connect(remote, port, self.addresses.clone()).boxed())
+    }
+
+    fn poll(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
+        let event = std::task::ready!(Pin::new(&mut self.listeners).poll(cx));
+        let addresses = self.addresses.clone();
+        Poll::Ready(event.map_upgrade(|accepted| {
+            accepted
+                .and_then(async move |stream| prepare(stream.0, &addresses))
+                .boxed()
+        }))
+    }
+}
+
+async fn connect(
+    remote: SocketAddr,
+    port: Option<u16>,
+    addresses: LocalAddresses,
+) -> io::Result<Connection> {
+    let stream = match start_connecting(remote, port) {
+        // An earlier connection still has this pair of ports.
+        Err(_) if port.is_some() => start_connecting(remote, None)?,
+        started => started?,
+    };
+    let loss = addresses.loss_of(stream.local_addr()?);
+    tokio::select! {
+        ready = stream.writable() => ready?,
+        error = loss => return Err(error),
+    }
+    match stream.take_error()? {
+        Some(error) => Err(error),
+        None => prepare(stream, &addresses),
+    }
+}
+
+fn start_connecting(remote: SocketAddr, port: Option<u16>) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::for_address(remote), Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    socket.set_reuse_address(true)?;
+    if let Some(port) = port {
+        let any: IpAddr = match remote {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        socket.set_reuse_port(true)?;
+        socket.bind(&SocketAddr::new(any, port).into())?;
+    }
+    match socket.connect(&remote.into()) {
+        Err(error) if Errno::from_io_error(&error) != Some(Errno::INPROGRESS) => Err(error),
+        _ => TcpStream::from_std(socket.into()),
+    }
+}
+
+fn prepare(stream: TcpStream, addresses: &LocalAddresses) -> io::Result<Connection> {
+    stream.set_nodelay(true)?;
+    if let Err(error) = notice_silence(&SockRef::from(&stream)) {
+        tracing::debug!(%error, "cannot set TCP keepalive");
+    }
+    let loss = addresses.loss_of(stream.local_addr()?);
+    Ok(loss.tap(SocketLimit::default().tap(tcp::tokio::TcpStream(stream))))
+}
+
+/// Makes the OS close a connection soon after the remote machine silently disappears.
+fn notice_silence(socket: &Socket) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(LOST_AFTER))?;
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new()
+            .with_time(PROBE_AFTER)
+            .with_interval(PROBE_EVERY),
+    )
+}
+
+fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
+    let address = bare(address.clone());
+    let remote: SocketAddr = match address.iter().collect::<Vec<_>>()[..] {
+        [Protocol::Ip4(ip), Protocol::Tcp(port)] => (ip, port).into(),
+        [Protocol::Ip6(ip), Protocol::Tcp(port)] => (ip, port).into(),
+        _ => return None,
+    };
+    (!remote.ip().is_unspecified()).then_some(remote)
+}
+
+/// TCP keepalive idle time and interval.
+const PROBE_AFTER: Duration = Duration::from_secs(10);
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+
+/// A connection is dropped after this long without acknowledgements or with a full receive window.
+#[cfg(target_os = "linux")]
+const LOST_AFTER: Duration = Duration::from_secs(15);
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn the_system_gives_up_on_a_silent_peer() {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        notice_silence(&socket).unwrap();
+        assert!(socket.keepalive().unwrap());
+        assert_eq!(socket.tcp_keepalive_time().unwrap(), PROBE_AFTER);
+        assert_eq!(socket.tcp_user_timeout().unwrap(), Some(LOST_AFTER));
+    }
+
+    #[tokio::test]
+    async fn dials_leave_from_the_punch_port_where_it_is_free_and_nothing_listens_there() {
+        let port = PunchPort::reserve().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut open = Vec::new();
+        for is_free in [true, false] {
+            let dialed = connect(
+                listener.local_addr().unwrap(),
+                Some(port.number),
+                LocalAddresses::default(),
+            )
+            .await;
+            let (accepted, from) = listener.accept().await.unwrap();
+            assert_eq!(from.port() == port.number, is_free);
+            open.push((dialed.unwrap(), accepted));
+        }
+        assert!(
+            TcpStream::connect(("127.0.0.1", port.number))
+                .await
+                .is_err()
+        );
+    }
+}
