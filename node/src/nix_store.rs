@@ -274,6 +274,7 @@ impl NixStore {
         let errors = self.is_on().then(|| self.errors.lock().clone());
         OfferStatus {
             state: self.switch.state(),
+            pause: self.switch.pause(),
             paths: self.inventory().len() as u64,
             damaged: self.checks.damaged(),
             builds: self.switch.builds(),

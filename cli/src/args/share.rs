@@ -21,7 +21,10 @@ pub(crate) enum ShareVerb {
     },
     /// Stop offering it; this machine still fetches paths from the others
     Off,
-    /// Stop offering it for a while, as on battery or a metered network
+    /// Spare this machine for a while, as on battery or a metered network
+    ///
+    /// It offers no Nix store and downloads for nobody. It takes a copy, serves a pushed path or
+    /// relays only if no other connected member can.
     Pause {
         /// Length of the pause, such as 2h [default: until `share resume`]
         time: Option<Expiry>,

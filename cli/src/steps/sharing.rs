@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::sharing::{ShareChange, ShareState, SharingStatus};
+use attic_node_core::api::sharing::{OfferStatus, ShareChange, ShareState, SharingStatus};
 use attic_node_core::nix_store;
 use attic_store::StorePath;
 use tokio::task::spawn_blocking;
@@ -65,6 +65,9 @@ pub(crate) async fn apply(context: &Context, change: ShareChange) -> Result<()> 
     let ui = &context.ui;
     let status = context.client()?.change_sharing(change).await?;
     ui.note(format_args!("The Nix store is {}", state(&status)));
+    if status.offer.pause.is_some() {
+        ui.note("Members turn to this machine only if no other can help.");
+    }
     hint_at_builds(ui, &status);
     Ok(())
 }
@@ -98,15 +101,23 @@ pub(crate) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
 }
 
 fn state(status: &SharingStatus) -> String {
-    match (status.offer.state, &status.offer.unreadable) {
-        (ShareState::Undecided | ShareState::Off, _) => "not shared".to_owned(),
-        (ShareState::On, None) if status.offer.includes_builds() => {
-            format!(
-                "shared ({}), with local builds",
-                count(status.offer.paths, "path")
-            )
+    let offer = &status.offer;
+    let store = describe(offer.state, offer);
+    match offer.pause {
+        Some(pause) if pause != offer.state => {
+            format!("{store}, and this machine is {}", describe(pause, offer))
         }
-        (ShareState::On, None) => format!("shared ({})", count(status.offer.paths, "path")),
+        Some(_) | None => store,
+    }
+}
+
+fn describe(state: ShareState, offer: &OfferStatus) -> String {
+    match (state, &offer.unreadable) {
+        (ShareState::Undecided | ShareState::Off, _) => "not shared".to_owned(),
+        (ShareState::On, None) if offer.includes_builds() => {
+            format!("shared ({}), with local builds", count(offer.paths, "path"))
+        }
+        (ShareState::On, None) => format!("shared ({})", count(offer.paths, "path")),
         (ShareState::On, Some(cause)) => format!("not readable ({cause})"),
         (ShareState::Paused { until: Some(until) }, _) => format!("paused until {}", date(until)),
         (ShareState::Paused { until: None }, _) => {

@@ -37,6 +37,9 @@ pub struct OfferStatus {
     /// Whether it is shared.
     #[serde(flatten)]
     pub state: ShareState,
+    /// The pause that is in force. It spares the machine even if its store is not shared.
+    #[serde(default)]
+    pub pause: Option<ShareState>,
     /// Paths that are offered now.
     pub paths: u64,
     /// Paths whose files do not have their NarHash.
@@ -99,7 +102,7 @@ pub enum ShareChange {
     Share(bool),
     /// Includes local builds, or leaves them out.
     Builds(bool),
-    /// Stops sharing for a while.
+    /// Spares this machine for a while.
     Pause {
         /// `None` means until it is resumed.
         seconds: Option<u64>,

@@ -79,12 +79,8 @@ impl Owners {
         let ClusterContext { local, view, .. } = context;
         let members = Arc::clone(&writer.keys.members);
         let writer = Arc::new(writer);
-        let member_records = MemberRecords::new(
-            writer.clone(),
-            members.clone(),
-            view.clone(),
-            local.config.cluster.copies,
-        );
+        let member_records =
+            MemberRecords::new(writer.clone(), members.clone(), view.clone(), local.clone());
         let promises = Promises::new(context.clone(), writer.clone(), member_records.is_temporary);
         let promises = Arc::new(promises);
         let announcer = Arc::new(PathAnnouncer::new(

@@ -12,6 +12,7 @@ use crate::cluster::tasks::ClusterTasks;
 
 pub(crate) mod announce;
 pub(crate) mod cluster_key;
+mod pauses;
 pub(crate) mod persist;
 pub(crate) mod renewal;
 
@@ -45,6 +46,14 @@ impl MemberJobs {
             "announcer of reads",
             self.owners.retention.clone(),
             announce::announce_reads,
+        );
+        tasks.spawn_loop("announcer of pauses", self.clone(), |jobs| {
+            pauses::announce_pauses(jobs.owners.member_records, jobs.context)
+        });
+        tasks.spawn_loop(
+            "follower of pauses",
+            self.context.clone(),
+            pauses::spare_relays,
         );
         tasks.spawn_loop("pruner", self.clone(), |jobs| {
             announce::prune_when_due(

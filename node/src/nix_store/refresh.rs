@@ -3,15 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::api::sharing::ShareState::{On, PausedByHook};
 use crate::caches::Caches;
 use crate::nix_store::NixStore;
 use crate::nix_store::scan::{Scan, Seen};
 
 impl NixStore {
-    /// Whether the store is shared, or will be when the hook allows it.
-    pub(crate) fn is_wanted(&self) -> bool {
-        matches!(self.switch.state(), On | PausedByHook)
+    /// Whether the store is shared, or there is a hook to run.
+    pub(crate) fn needs_refresh(&self) -> bool {
+        self.is_on() || self.config.pause_when.is_some()
     }
 
     /// Costs four `stat` calls while nothing has changed.
@@ -19,7 +18,7 @@ impl NixStore {
         let mut scan = self.scan.lock();
         self.checks.tidy(&self.catalog);
 
-        if self.is_wanted()
+        if self.needs_refresh()
             && scan
                 .probed_at
                 .is_none_or(|probed_at| probed_at.elapsed() >= PROBE_INTERVAL)

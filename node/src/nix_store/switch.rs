@@ -1,4 +1,4 @@
-//! Whether the Nix store is shared now: the owner's choice, a pause, and the hook. Blocking.
+//! Whether the Nix store is shared, and whether the owner or the hook has paused this machine. Blocking.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -54,12 +54,23 @@ impl Switch {
         match self.configured.or(saved.share) {
             None => ShareState::Undecided,
             Some(false) => ShareState::Off,
-            Some(true) if saved.paused && saved.until.is_none_or(|until| unix_now() < until) => {
-                ShareState::Paused { until: saved.until }
-            }
-            Some(true) if self.paused_by_hook.load(Ordering::Relaxed) => ShareState::PausedByHook,
-            Some(true) => ShareState::On,
+            Some(true) => self.pause().unwrap_or(ShareState::On),
         }
+    }
+
+    /// The pause that is in force, whether or not the store is shared.
+    pub(crate) fn pause(&self) -> Option<ShareState> {
+        let saved = *self.saved.read();
+        if saved.paused && saved.until.is_none_or(|until| unix_now() < until) {
+            return Some(ShareState::Paused { until: saved.until });
+        }
+        self.paused_by_hook
+            .load(Ordering::Relaxed)
+            .then_some(ShareState::PausedByHook)
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.pause().is_some()
     }
 
     /// Whether local builds are shared too; `None` if the owner was not asked yet.

@@ -60,7 +60,7 @@ impl Worker for StoreWatcher {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let local = Arc::clone(&self.local);
-        let is_idle = !self.local.nix_store.is_wanted();
+        let is_idle = !self.local.nix_store.needs_refresh();
         if !is_idle
             || self
                 .idle_since

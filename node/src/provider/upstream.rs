@@ -54,6 +54,10 @@ impl UpstreamProvider {
         if self.signings.is_granted(from, &pull.nar) {
             return logged(blocking(move || from_store(&store, pull, room)).await)?;
         }
+        // The peer has the upstream too.
+        if self.local.nix_store.switch.is_paused() {
+            return None;
+        }
         let cache = self.local.caches.find_shared(&pull.cache)?;
         if !self.view.may_read(from, pull.cache) {
             return None;

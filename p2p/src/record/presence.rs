@@ -15,6 +15,10 @@ pub struct Presence {
     pub abilities: Abilities,
     /// Which copies it takes.
     pub policy: CopyPolicy,
+    /// Whether it works for others only if no other member can.
+    pub is_paused: bool,
+    /// Whether it relays only if no other member can.
+    pub is_spared_as_relay: bool,
 }
 
 impl Presence {
@@ -29,6 +33,15 @@ impl Presence {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let encoded = postcard::to_stdvec(&(self.at, self.is_temporary)).expect("plain data");
+        if self.is_paused || self.is_spared_as_relay {
+            let rest = (
+                self.abilities,
+                self.policy,
+                self.is_paused,
+                self.is_spared_as_relay,
+            );
+            return postcard::to_extend(&rest, encoded).expect("plain data");
+        }
         if self.abilities == Abilities::default() && self.policy == CopyPolicy::default() {
             return encoded;
         }
@@ -39,12 +52,15 @@ impl Presence {
         let ((at, is_temporary), rest) = postcard::take_from_bytes(bytes).ok()?;
         // Version 0.2.0 ended here.
         let (abilities, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let policy = postcard::from_bytes(rest).unwrap_or_default();
+        let (policy, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let (is_paused, is_spared_as_relay) = postcard::from_bytes(rest).unwrap_or_default();
         Some(Presence {
             at,
             is_temporary,
             abilities,
             policy,
+            is_paused,
+            is_spared_as_relay,
         })
     }
 }

@@ -79,6 +79,8 @@ fn a_tombstone_outlasts_checkpoints_until_its_time_is_over() {
                 is_temporary: false,
                 abilities: Default::default(),
                 policy: Default::default(),
+                is_paused: false,
+                is_spared_as_relay: false,
             };
             author
                 .writer

@@ -448,6 +448,8 @@ fn golden_records_of_copies_and_removals() {
         is_temporary: true,
         abilities: Default::default(),
         policy: Default::default(),
+        is_paused: false,
+        is_spared_as_relay: false,
     };
     for (name, record) in [
         ("path-pushed", with_origin(PathOrigin::Push(NOW))),
@@ -457,6 +459,13 @@ fn golden_records_of_copies_and_removals() {
         ("promise", Record::Promise(promises.clone())),
         ("withdraw", Record::Withdraw(promises)),
         ("presence", Record::Presence(presence)),
+        (
+            "presence-paused",
+            Record::Presence(Presence {
+                is_paused: true,
+                ..presence
+            }),
+        ),
     ] {
         let encode = |record: &Record| record.encode().unwrap();
         golden.check(&format!("record-{name}"), record, encode, Record::decode);
@@ -481,6 +490,8 @@ fn golden_records_of_policies_quarantines_and_attachments() {
             is_temporary: false,
             abilities: Abilities::ATTACHMENTS,
             policy,
+            is_paused: false,
+            is_spared_as_relay: false,
         })
     };
     let attachment = Attachment {

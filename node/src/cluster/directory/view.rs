@@ -529,6 +529,13 @@ impl DirectoryView {
         holders
     }
 
+    /// Whether a member has asked to be used only if no other can help.
+    pub(crate) fn is_paused(&self, node: NodeId) -> bool {
+        self.directory()
+            .presence(node)
+            .is_some_and(|presence| presence.is_paused)
+    }
+
     /// The cluster's caches, each with the name it goes by.
     pub(crate) fn caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
         let directory = self.directory();

@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use attic_p2p::copies::PRESENCE_EVERY;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, CopyPolicy, Left, Presence, Record, RevokedToken};
+use attic_p2p::record::{Abilities, Left, Presence, Record, RevokedToken};
 
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::{Members, now};
 use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
+use crate::local::Local;
 
 /// Its methods block.
 pub(crate) struct MemberRecords {
@@ -20,7 +21,7 @@ pub(crate) struct MemberRecords {
     pub(crate) members: Arc<Members>,
     pub(crate) view: DirectoryView,
     pub(crate) is_temporary: bool,
-    policy: CopyPolicy,
+    local: Arc<Local>,
     /// Whether this node has announced that it is leaving.
     has_left: AtomicBool,
 }
@@ -30,7 +31,7 @@ impl MemberRecords {
         writer: Arc<LogWriter>,
         members: Arc<Members>,
         view: DirectoryView,
-        policy: CopyPolicy,
+        local: Arc<Local>,
     ) -> MemberRecords {
         MemberRecords {
             is_temporary: members.files.is_temporary(),
@@ -38,7 +39,7 @@ impl MemberRecords {
             writer,
             members,
             view,
-            policy,
+            local,
         }
     }
 
@@ -58,11 +59,16 @@ impl MemberRecords {
         if directory.member(me) != Some(certificate.value()) || directory.left_at(me).is_some() {
             records.push(Record::Member(certificate));
         }
+        let config = &self.local.config.cluster;
+        let is_paused = self.local.nix_store.switch.is_paused();
+        let is_limited = is_paused || config.upload_rate_max.is_some();
         let presence = Presence {
             at: now(),
             is_temporary: self.is_temporary,
             abilities: Abilities::CURRENT,
-            policy: self.policy,
+            policy: config.copies,
+            is_paused,
+            is_spared_as_relay: is_limited && config.relay_server != Some(true),
         };
         let is_current = directory.presence(me).is_some_and(|last| {
             last.agrees_with(&presence)

@@ -270,6 +270,8 @@ impl RemoteSigning {
             .collect();
         let (mut signers, away): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|node| direct.contains(node));
+        // A signer downloads the NAR.
+        signers.sort_by_cached_key(|node| self.cluster.view.is_paused(*node));
         signers.truncate(SIGNERS_MAX);
         Ok((signers, !away.is_empty()))
     }

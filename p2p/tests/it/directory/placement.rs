@@ -105,6 +105,8 @@ impl Office {
             is_temporary: false,
             abilities: Abilities::CURRENT,
             policy,
+            is_paused: false,
+            is_spared_as_relay: false,
         };
         let records = [
             Record::Member(CLUSTER.certificate(number, scopes)),

@@ -216,6 +216,8 @@ impl Member {
                 is_temporary: false,
                 abilities: Abilities::CURRENT,
                 policy,
+                is_paused: false,
+                is_spared_as_relay: false,
             })]);
         }
     }
