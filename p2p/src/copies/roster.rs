@@ -6,6 +6,7 @@ use std::time::Duration;
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
+use crate::fetch::Tier;
 use crate::ids::{CacheId, NodeId};
 use crate::membership::time::UnixTime;
 use crate::record::{Abilities, BuildTag, CopyPolicy, NarTag, Presence};
@@ -22,6 +23,8 @@ pub struct Viewpoint {
     pub me: NodeId,
     /// The members that it is connected to.
     pub connected: Vec<NodeId>,
+    /// How far they are. Those that are missing count as near.
+    pub tiers: BTreeMap<NodeId, Tier>,
     /// How many copies it wants of a path.
     pub replicas: usize,
     /// Which copies it takes.
@@ -42,6 +45,8 @@ pub struct Roster {
     pub(super) may_write: bool,
     pub(super) members: BTreeMap<NodeId, Member>,
     connected: Vec<NodeId>,
+    tiers: BTreeMap<NodeId, Tier>,
+    pub(super) now: UnixTime,
     own_policy: CopyPolicy,
     has_bucket: bool,
 }
@@ -73,6 +78,8 @@ impl Roster {
             may_write: false,
             members: BTreeMap::new(),
             connected: viewpoint.connected,
+            tiers: viewpoint.tiers,
+            now: viewpoint.now,
             own_policy: viewpoint.policy,
             has_bucket: viewpoint.has_bucket,
         };
@@ -151,6 +158,15 @@ impl Roster {
             .unwrap_or_default()
     }
 
+    pub(super) fn tier(&self, node: NodeId) -> Tier {
+        self.tiers.get(&node).copied().unwrap_or(Tier::Lan)
+    }
+
+    pub(super) fn is_paused(&self, node: NodeId) -> bool {
+        self.presence(node)
+            .is_some_and(|presence| presence.is_paused)
+    }
+
     fn presence(&self, node: NodeId) -> Option<Presence> {
         self.members.get(&node)?.presence
     }
@@ -199,12 +215,7 @@ impl Roster {
     }
 
     /// Whether this node has a build, or can fetch it now.
-    pub(super) fn is_in_reach(
-        &self,
-        directory: &Directory,
-        hash: StorePathHash,
-        nar: NarTag,
-    ) -> bool {
+    pub fn is_in_reach(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
         let mut holders = directory.holders(nar).into_iter();
         holders.any(|node| self.is_connected(node))
             || (self.has_bucket && self.is_durable(directory, hash, nar))

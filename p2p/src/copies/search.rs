@@ -6,8 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::copies::roster::{Copies, Roster};
 use crate::directory::Directory;
+use crate::fetch::Tier;
 use crate::ids::NodeId;
 use crate::log::Log;
+use crate::membership::time::UnixTime;
 use crate::placement::rank;
 use crate::record::{CopyPolicy, Record};
 
@@ -71,12 +73,17 @@ impl Roster {
                 self.policy(*node) != CopyPolicy::Own || copies.promised_by.contains(node);
             *node == self.me || (may_take && self.is_connected(*node))
         });
-        let mut order = rank(&self.placement_key(directory, log, copies), willing);
+        let push = self.first_push(directory, log, copies);
+        let key = push.map_or_else(|| copies.hash.as_bytes().to_vec(), Push::placement_key);
+        let prefers_near = push.is_some_and(|push| self.is_new_and_near(push));
+        let mut order = rank(&key, willing);
         order.sort_by_key(|node| {
             (
                 self.policy(*node) != CopyPolicy::All,
                 !copies.promised_by.contains(node),
+                self.is_paused(*node),
                 !holders.contains(node),
+                prefers_near.then(|| self.tier(*node)),
                 // All can see the promises of the others.
                 self.is_older(*node),
             )
@@ -84,17 +91,39 @@ impl Roster {
         order
     }
 
-    /// The pusher and the day of the push. Paths with the same key go to the same members, so a
-    /// closure needs few of them.
-    fn placement_key(&self, directory: &Directory, log: &impl Log, copies: &Copies) -> Vec<u8> {
+    fn first_push(&self, directory: &Directory, log: &impl Log, copies: &Copies) -> Option<Push> {
         let dots = directory.dots_of_build(self.cache, copies.hash, copies.nar);
-        if let Some(dot) = dots.into_iter().min()
-            && let Ok(Some(Record::Path(record))) = directory.record(log, dot)
-        {
-            let day = record.pushed_at().0 / SECONDS_A_DAY;
-            return [dot.node.as_bytes().as_slice(), &day.to_le_bytes()].concat();
-        }
-        copies.hash.as_bytes().to_vec()
+        let dot = dots.into_iter().min()?;
+        let Ok(Some(Record::Path(record))) = directory.record(log, dot) else {
+            return None;
+        };
+        Some(Push {
+            by: dot.node,
+            at: record.pushed_at(),
+        })
+    }
+
+    /// The pusher's neighbours see the same distances, so they ask the same members. Later repairs
+    /// may begin at any site, and need the rank that all share.
+    fn is_new_and_near(&self, push: Push) -> bool {
+        self.now.0.abs_diff(push.at.0) < NEW_FOR_SECONDS
+            && self.is_connected(push.by)
+            && self.tier(push.by) == Tier::Lan
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Push {
+    by: NodeId,
+    at: UnixTime,
+}
+
+impl Push {
+    /// The pusher and the day. Paths with the same key go to the same members, so a closure needs
+    /// few of them.
+    fn placement_key(self) -> Vec<u8> {
+        let day = self.at.0 / SECONDS_A_DAY;
+        [self.by.as_bytes().as_slice(), &day.to_le_bytes()].concat()
     }
 }
 
@@ -227,3 +256,5 @@ impl Search {
 }
 
 const SECONDS_A_DAY: u64 = 24 * 60 * 60;
+/// Time for the first copies of a large push.
+const NEW_FOR_SECONDS: u64 = 15 * 60;

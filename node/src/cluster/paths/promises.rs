@@ -110,9 +110,15 @@ impl Promises {
     pub(crate) fn census(&self, cache: CacheId) -> Census<'_> {
         let connected = self.context.connected();
         let local = &self.context.local;
+        let status = self.context.network.status();
         let viewpoint = Viewpoint {
             me: self.context.me,
             connected: connected.clone(),
+            tiers: status
+                .peers
+                .iter()
+                .map(|peer| (peer.node, peer.tier))
+                .collect(),
             replicas: local.config.cluster.replicas,
             policy: local.config.cluster.copies,
             has_bucket: local.bucket.get().is_some(),

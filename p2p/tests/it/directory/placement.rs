@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::copies::{Answer, Goal, Roster, Search, Viewpoint};
+use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
@@ -75,11 +76,52 @@ fn a_writer_does_not_evict_on_the_word_of_a_reader_that_keeps_all() {
     }
 }
 
+#[test]
+fn a_pusher_asks_near_members_first_after_those_that_keep_all() {
+    let mut office = Office::new();
+    office.admit(9, Scopes::all(), CopyPolicy::All);
+    office.tiers = [2, 3, 9].map(|far| (node(far), Tier::Wan)).into();
+    office.tiers.insert(node(4), Tier::Site);
+    for day in 0..10 {
+        let asked = ask_all(&mut office.push(24 * day, Goal::Repair), Answer::NoRoom);
+        assert_eq!(asked[..3], [9, 5, 4].map(node));
+    }
+}
+
+#[test]
+fn a_later_repair_ignores_distances() {
+    let mut one_site = Office::new();
+    let mut two_sites = Office::new();
+    two_sites.tiers = [2, 3, 4].map(|far| (node(far), Tier::Site)).into();
+    two_sites.delay = 3600;
+    for day in 0..10 {
+        assert_eq!(
+            two_sites.push(24 * day, Goal::Repair).to_ask(),
+            one_site.push(24 * day, Goal::Repair).to_ask()
+        );
+    }
+}
+
+#[test]
+fn a_paused_member_is_asked_last_unless_it_keeps_all() {
+    let mut office = Office::new();
+    office.admit_with_pause(8, Scopes::all(), CopyPolicy::All, true);
+    office.admit_with_pause(9, Scopes::all(), CopyPolicy::Some, true);
+    office.tiers.insert(node(2), Tier::Wan);
+    for goal in [Goal::Repair, Goal::Evict, Goal::Leave] {
+        let asked = ask_all(&mut office.push(0, goal), Answer::NoRoom);
+        assert_eq!([asked[0], asked[5]], [8, 9].map(node), "{goal:?}");
+    }
+}
+
 /// A pusher and four more writers, all connected.
 struct Office {
     fold: Fold,
     pusher: Writer,
     others: Vec<NodeId>,
+    tiers: BTreeMap<NodeId, Tier>,
+    /// Seconds between a push and its search.
+    delay: u64,
     paths: u32,
 }
 
@@ -91,6 +133,8 @@ impl Office {
             fold: fold(&[&pusher]),
             pusher,
             others: Vec::new(),
+            tiers: BTreeMap::new(),
+            delay: 0,
             paths: 0,
         };
         for number in 2..=5 {
@@ -100,12 +144,22 @@ impl Office {
     }
 
     fn admit(&mut self, number: u8, scopes: Scopes, policy: CopyPolicy) {
+        self.admit_with_pause(number, scopes, policy, false);
+    }
+
+    fn admit_with_pause(
+        &mut self,
+        number: u8,
+        scopes: Scopes,
+        policy: CopyPolicy,
+        is_paused: bool,
+    ) {
         let presence = Presence {
             at: MIDNIGHT,
             is_temporary: false,
             abilities: Abilities::CURRENT,
             policy,
-            is_paused: false,
+            is_paused,
             is_spared_as_relay: false,
         };
         let records = [
@@ -137,10 +191,11 @@ impl Office {
         let viewpoint = Viewpoint {
             me: node(1),
             connected: self.others.clone(),
+            tiers: self.tiers.clone(),
             replicas: 2,
             policy: CopyPolicy::Some,
             has_bucket: false,
-            now,
+            now: UnixTime(now.0 + self.delay),
         };
         let Fold { directory, log } = &self.fold;
         let roster = Roster::new(directory, cache, viewpoint);

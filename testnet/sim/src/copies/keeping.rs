@@ -218,6 +218,7 @@ impl World {
         let viewpoint = Viewpoint {
             me: member.logs.id,
             connected: self.connected(at),
+            tiers: Default::default(),
             replicas: REPLICAS,
             policy: self.policy(at),
             has_bucket: false,

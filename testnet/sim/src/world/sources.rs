@@ -96,6 +96,7 @@ impl World {
         let viewpoint = Viewpoint {
             me: host.node,
             connected: connected.collect(),
+            tiers: Default::default(),
             replicas,
             policy: CopyPolicy::Some,
             has_bucket: false,
