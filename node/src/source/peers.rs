@@ -35,7 +35,9 @@ impl Source for PeerSource {
             let id = query.cache.settings.shared_as?;
             let record = self.finder.nar(id, query.nar, query.path).await?;
             let is_confirmed = !self.finder.holders(&query.nar).is_empty();
-            (is_confirmed || scope == SearchScope::LastResort).then(|| RemotePath {
+            let may_wait =
+                scope == SearchScope::LastResort && !self.finder.is_out_of_reach(&query.nar);
+            (is_confirmed || may_wait).then(|| RemotePath {
                 is_confirmed,
                 ..self.paths.as_announced(&query.cache, record, Origin::Peer)
             })

@@ -188,6 +188,16 @@ impl Finder {
         holders
     }
 
+    /// Whether a holder answers but cannot send the NAR, like an older member behind a relay.
+    pub(crate) fn is_out_of_reach(&self, nar: &NarHash) -> bool {
+        let context = &self.context;
+        context
+            .view
+            .holders(nar)
+            .iter()
+            .any(|node| context.answers(node) && !context.is_connected(node))
+    }
+
     /// Whether the NAR has a connected holder that has not recently failed a client.
     pub(crate) fn is_offered(&self, nar: &NarHash) -> bool {
         let holders = self.holders(nar);
@@ -280,6 +290,7 @@ impl Finder {
             return Some(result.clone());
         }
         let mut peers = self.context.network.peers();
+        peers.retain(|peer| peer.carries_paths);
         if peers.is_empty() || state.queries.len() >= QUERIES_MAX {
             return None;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Holding, Request, Step};
+use attic_p2p::copies::{Answer, Holding, Request, Roster, Step};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
@@ -223,6 +223,9 @@ impl Promiser {
                 Some(row) if stored == Some(*build) => {
                     self.task_for_stored(cache, &request, &row, deadline)?
                 }
+                _ if !self.can_fetch(&census.roster, from, *build) => {
+                    Task::Answer(Answer::Declined)
+                }
                 other => self.task_for_missing(cache, &request, *build, other)?,
             };
             if matches!(task, Task::Promise) {
@@ -237,6 +240,13 @@ impl Promiser {
             }
         }
         Ok((tasks, logged))
+    }
+
+    /// An older member can ask through a relay, but sends no path that way. Any other asker may be
+    /// a holder that the directory does not show yet.
+    fn can_fetch(&self, roster: &Roster, asker: NodeId, build: Build) -> bool {
+        roster.is_connected(asker)
+            || roster.is_in_reach(&self.context.view.directory(), build.hash, build.nar)
     }
 
     fn task_for_stored(
