@@ -17,13 +17,17 @@
 //!   wrong bytes is banned.
 //! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks
 //!   one node to fetch each scarce segment. The others wait, and take over if nothing moves.
+//! - Near sources come before far ones. A node *claims* the segments that it asks of a far source, and
+//!   its neighbours wait for them, so that each crosses their line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
 //! [`SOURCES_MAX`] and the bytes that may be under way.
 
 mod chunks;
+mod claims;
 mod event;
 mod flash_crowd;
+mod nearest;
 mod rendezvous;
 mod requests;
 mod schedule;
@@ -41,6 +45,7 @@ use attic_store::NarHash;
 use attic_store::split_mix::SplitMix64;
 
 use crate::fetch::chunks::ChunkMap;
+use crate::fetch::claims::Claims;
 use crate::fetch::rendezvous::Rendezvous;
 use crate::fetch::requests::{Requests, Settled};
 use crate::fetch::sources::Sources;
@@ -48,6 +53,7 @@ use crate::ids::NodeId;
 use crate::peer_stats::{PeerTable, Urgency};
 use crate::wire::{Have, Layout, SegmentSet};
 
+pub use claims::CLAIM_LASTS;
 pub use event::{Action, BanReason, Event, FetchError, FetchStats, RequestId, Tier};
 pub use sources::SOURCES_MAX;
 
@@ -93,6 +99,7 @@ pub struct Fetch {
     sources: Sources,
     requests: Requests,
     rendezvous: Rendezvous,
+    claims: Claims,
     random: SplitMix64,
     reader: u32,
     hedge_left: u64,
@@ -125,6 +132,7 @@ impl Fetch {
             sources: Sources::new(options.nar, layout.segments()),
             requests: Requests::default(),
             rendezvous: Rendezvous::new(now),
+            claims: Claims::default(),
             random: SplitMix64::new(options.seed),
             layout,
             reader: 0,
@@ -164,6 +172,7 @@ impl Fetch {
         }
         if may_request || is_check_due {
             self.schedule(now, peers);
+            self.renew_claim(now, peers);
         }
         self.conclude(now, peers);
         if may_request || is_check_due || self.over {
@@ -218,10 +227,11 @@ impl Fetch {
                 }
                 None => {
                     self.withdraw(node, peers);
-                    self.sources.remove(node);
+                    self.lose(node, peers);
                 }
             },
             Event::Gained { node, segments } => self.gained(now, node, &segments),
+            Event::Claimed { node, segments } => self.claimed(now, node, segments),
             Event::Gone { node } => self.lose(node, peers),
             Event::Arrived {
                 node,
@@ -247,6 +257,7 @@ impl Fetch {
                 if self.drop_request(node, request, peers) {
                     let retry = retry.clamp(RETRY_MIN, RETRY_MAX);
                     self.sources.avoid(node, now + retry);
+                    self.sources.note_busy(now, node);
                     self.deferred_at = now;
                 }
             }
@@ -323,6 +334,7 @@ impl Fetch {
             None => peers.arrived(now, node, len),
         }
         let tier = self.sources.delivered(now, node);
+        self.claims.delivered(&node);
         if let Some(settled) = self.requests.settle(request, node, chunk) {
             if let (Settled::Request { issued }, Some(tier)) = (settled, tier) {
                 self.requests.took(tier, now.saturating_sub(issued));
@@ -365,6 +377,7 @@ impl Fetch {
             self.drop_request(node, request, peers);
         }
         self.sources.remove(node);
+        self.claims.forget(&node);
     }
 
     /// Backs off from a source after an error, and drops it after several.

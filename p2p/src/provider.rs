@@ -67,6 +67,8 @@ pub struct Provider {
     lookups: BTreeMap<JobId, Lookup>,
     reads: BTreeMap<JobId, ReadUnderWay>,
     watchers: BTreeMap<Object, BTreeSet<(NodeId, RequestNumber)>>,
+    /// The last claim of each download and when it lapses, for watchers that come later.
+    claims: BTreeMap<Object, (Vec<u32>, Duration)>,
     next_job: u64,
     /// When a peer was last refused a slot.
     refused_at: Option<Duration>,
@@ -147,6 +149,7 @@ impl Provider {
                 }
             }
             Event::Gained { object, segments } => self.gained(object, &segments),
+            Event::Claimed { object, segments } => self.claimed(now, object, segments),
             Event::Tick => self.expire(now),
         }
         self.serve(now);
@@ -430,6 +433,7 @@ impl Provider {
     }
 
     fn expire(&mut self, now: Duration) {
+        self.claims.retain(|_, (_, lapses_at)| now < *lapses_at);
         for (peer, requester) in &mut self.requesters {
             for job in requester.jobs.iter().filter(|job| job.expires <= now) {
                 let req = job.req;

@@ -91,6 +91,8 @@ pub(crate) enum ResponseBody {
     Have(Have),
     /// More segments.
     Gained(Vec<u32>),
+    /// Segments that the peer is fetching from a far source.
+    Claim(Vec<u32>),
     /// Other nodes fetching the object.
     Others(Vec<NodeId>),
     /// A requested frame, not yet verified.
@@ -431,7 +433,10 @@ impl Routes {
         if !route.request.accepts(answer) || route.left == 0 {
             return Err(Violation::Unsolicited);
         }
-        route.left -= 1;
+        // A claim is repeated for as long as the download takes.
+        if !matches!(answer, ResponseBody::Claim(_)) {
+            route.left -= 1;
+        }
         let to = route.caller.clone();
         let all_chunks = matches!(route.request, Request::Chunks { .. }) && route.left == 0;
         if over || all_chunks {
@@ -448,6 +453,7 @@ fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, Respo
     Some(match frame {
         Frame::Have { req, have } => (req, ResponseBody::Have(have), false),
         Frame::HaveDelta { req, segments } => (req, ResponseBody::Gained(segments), false),
+        Frame::Claim { req, segments } => (req, ResponseBody::Claim(segments), false),
         Frame::Others { req, nodes } => (req, ResponseBody::Others(nodes), false),
         Frame::Data {
             req,
@@ -499,7 +505,10 @@ impl Request {
                 let has = |of: &ChunkRange| chunk >= of.first && chunk - of.first < of.count;
                 matches!(self, Request::Chunks { ranges, .. } if ranges.iter().any(has))
             }
-            ResponseBody::Have(_) | ResponseBody::Gained(_) | ResponseBody::Others(_) => {
+            ResponseBody::Have(_)
+            | ResponseBody::Gained(_)
+            | ResponseBody::Claim(_)
+            | ResponseBody::Others(_) => {
                 matches!(self, Request::Have(_))
             }
             ResponseBody::Manifest { .. } => matches!(self, Request::Manifest(_)),

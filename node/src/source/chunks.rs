@@ -33,6 +33,7 @@ pub(crate) mod context;
 pub(crate) mod holders;
 mod manifest;
 mod manifest_requests;
+mod peer;
 mod scheduler;
 mod transfer;
 

@@ -19,6 +19,15 @@ pub enum Tier {
     Wan,
     /// The origin, which is not a peer and is costly to read from.
     Origin,
+    /// A member that wants to be spared, wherever it is.
+    Paused,
+}
+
+impl Tier {
+    /// Whether this is a member from which a local network should fetch each byte only once.
+    pub fn is_far(self) -> bool {
+        matches!(self, Tier::Site | Tier::Wan | Tier::Paused)
+    }
 }
 
 /// One request, unique within its fetch.
@@ -56,6 +65,13 @@ pub enum Event {
         /// The source.
         node: NodeId,
         /// The new segments. Out-of-range segments are ignored.
+        segments: Vec<u32>,
+    },
+    /// A source is fetching segments from a far source. Replaces its earlier claim.
+    Claimed {
+        /// The source. Ignored unless it is on the local network.
+        node: NodeId,
+        /// The segments.
         segments: Vec<u32>,
     },
     /// The connection to a source ended.
@@ -154,6 +170,11 @@ pub enum Action {
     Complete {
         /// The segment's index.
         segment: u32,
+    },
+    /// Tell interested peers that these segments are on their way from a far source.
+    Claim {
+        /// Not empty.
+        segments: Vec<u32>,
     },
     /// Look for more sources: no usable source holds a needed segment. At most once a second.
     FindSources,

@@ -11,23 +11,23 @@ impl Fetch {
     pub(super) fn update_rendezvous(&mut self, now: Duration, peers: &PeerTable) {
         self.rendezvous.rank_max = None;
         self.rendezvous.has_own = false;
-        let (complete, fetching) = self.sources.count_by_kind();
-        if complete == 0 || fetching < complete {
+        if !self.sources.is_crowded() {
             return;
         }
         if self.rendezvous.version != self.sources.version {
             self.rendezvous.version = self.sources.version;
             self.rendezvous.ranks = self.sources.ranks(&self.me);
+            self.rendezvous.shares_line = self.sources.shares_line();
         }
         // Behind a slow line the others are as slow as this node, and have not failed.
         let takeover_after = TAKEOVER_AFTER.max(2 * self.segment_time(now, peers));
         let idle = now.saturating_sub(self.rendezvous.moved);
-        if self.scarce().next().is_none() {
+        if self.scarce(now).next().is_none() {
             return;
         }
         // A node finishes its own segments before it takes over those of others.
         let has_own = self
-            .scarce()
+            .scarce(now)
             .any(|segment| self.rendezvous.ranks[segment as usize] == 0);
         let rank_max = if has_own {
             0
@@ -56,7 +56,8 @@ impl Fetch {
 
     /// Whether the crowd lets this node ask `source` for `segment`.
     pub(super) fn rendezvous_allows(&self, source: &Source, segment: u32) -> bool {
-        if !source.complete {
+        let is_shared = source.complete || (self.rendezvous.shares_line && source.tier.is_far());
+        if !is_shared || self.claims.is_own(segment) {
             return true;
         }
         self.rendezvous.rank_max.is_none_or(|max| {
@@ -64,10 +65,12 @@ impl Fetch {
         })
     }
 
-    /// Missing segments that complete sources alone hold.
-    fn scarce(&self) -> impl Iterator<Item = u32> + '_ {
+    /// Missing segments that complete sources alone hold, and that no neighbour has claimed.
+    fn scarce(&self, now: Duration) -> impl Iterator<Item = u32> + '_ {
         let missing = (0..self.layout.segments()).filter(|s| !self.held().contains(*s));
-        missing.filter(|segment| self.sources.is_scarce(*segment))
+        missing.filter(move |segment| {
+            self.sources.is_scarce(*segment) && !self.claims.is_taken(now, *segment)
+        })
     }
 }
 

@@ -16,6 +16,8 @@ pub(super) struct Rendezvous {
     pub(super) rank_max: Option<u16>,
     /// Whether this node comes first for some scarce segment, so that the crowd waits for it.
     pub(super) has_own: bool,
+    /// Whether the crowd shares a line, so that the limit holds at all far sources.
+    pub(super) shares_line: bool,
 }
 
 impl Rendezvous {
@@ -26,6 +28,7 @@ impl Rendezvous {
             ranks: Vec::new(),
             rank_max: None,
             has_own: false,
+            shares_line: false,
         }
     }
 }

@@ -14,6 +14,8 @@ struct Candidate {
     node: NodeId,
     score: u64,
     block: u64,
+    /// The nearer sources that it leaves their segments to.
+    preferred: Vec<NodeId>,
 }
 
 impl Fetch {
@@ -32,6 +34,9 @@ impl Fetch {
                 return;
             };
             let chunks = self.chunks.block(segment, chosen.block);
+            if self.sources.tier(&chosen.node).is_some_and(Tier::is_far) {
+                self.claims.add_own(segment);
+            }
             self.request(now, chosen.node, chunks, false, peers);
         }
     }
@@ -117,6 +122,7 @@ impl Fetch {
             node,
             score: snapshot.score,
             block: block(&snapshot),
+            preferred: self.preferred_to(now, &node, peers),
         })
         .collect()
     }
@@ -138,8 +144,11 @@ impl Fetch {
             return;
         }
         for (node, source) in self.sources.iter() {
-            let is_wanted =
-                |segment| self.chunks.open_in(segment) > 0 && source.have.contains(segment);
+            let is_wanted = |segment| {
+                self.chunks.open_in(segment) > 0
+                    && source.have.contains(segment)
+                    && !self.claims.is_taken(now, segment)
+            };
             let must_wait =
                 !has_room(&peers.snapshot(now, node)) || peers.is_outranked(self.urgency, node);
             if must_wait && source.is_ready(now) && self.needed().any(is_wanted) {
@@ -211,15 +220,12 @@ impl Fetch {
         usable
             && source.have.contains(segment)
             && self.rendezvous_allows(source, segment)
-            && self.is_nearest(now, source, segment)
-    }
-
-    /// Whether no nearer source could be asked for the segment, now or once it has room.
-    fn is_nearest(&self, now: Duration, source: &Source, segment: u32) -> bool {
-        let nearer = |other: &Source| {
-            other.tier < source.tier && other.is_ready(now) && other.have.contains(segment)
-        };
-        source.tier == Tier::Lan || !self.sources.iter().any(|(_, other)| nearer(other))
+            && !(source.tier.is_far() && self.claims.is_taken(now, segment))
+            && !open
+                .preferred
+                .iter()
+                .filter_map(|near| self.sources.get(near))
+                .any(|near| near.have.contains(segment))
     }
 }
 

@@ -31,6 +31,8 @@ pub(super) struct Source {
     pub(super) demoted: bool,
     /// When the source became much slower than comparable sources.
     pub(super) slow_since: Option<Duration>,
+    /// Its first refusal since it last sent a chunk.
+    busy_since: Option<Duration>,
     errors: u32,
     /// Its weight in rendezvous, before the segment is mixed in.
     key: u64,
@@ -39,6 +41,14 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn is_ready(&self, now: Duration) -> bool {
         !self.demoted && self.retry_at <= now
+    }
+
+    /// Whether the source works, and has not been refusing requests for longer than `patience`.
+    pub(super) fn is_worth_waiting_for(&self, now: Duration, patience: Duration) -> bool {
+        match self.busy_since {
+            Some(since) => !self.demoted && now < since + patience,
+            None => self.is_ready(now),
+        }
     }
 
     /// Whether the source owes chunks and has sent none for `time`.
@@ -85,6 +95,7 @@ impl Sources {
             retry_at: Duration::ZERO,
             demoted: false,
             slow_since: None,
+            busy_since: None,
             errors: 0,
             key: placement::weight(self.nar.as_bytes(), &node),
         });
@@ -140,6 +151,10 @@ impl Sources {
         self.map.get(node)
     }
 
+    pub(super) fn tier(&self, node: &NodeId) -> Option<Tier> {
+        Some(self.map.get(node)?.tier)
+    }
+
     pub(super) fn get_mut(&mut self, node: &NodeId) -> Option<&mut Source> {
         self.map.get_mut(node)
     }
@@ -157,6 +172,7 @@ impl Sources {
         let source = self.map.get_mut(&node)?;
         source.active_at = now;
         source.errors = 0;
+        source.busy_since = None;
         Some(source.tier)
     }
 
@@ -179,6 +195,12 @@ impl Sources {
     pub(super) fn avoid(&mut self, node: NodeId, until: Duration) {
         if let Some(source) = self.map.get_mut(&node) {
             source.retry_at = source.retry_at.max(until);
+        }
+    }
+
+    pub(super) fn note_busy(&mut self, now: Duration, node: NodeId) {
+        if let Some(source) = self.map.get_mut(&node) {
+            source.busy_since.get_or_insert(now);
         }
     }
 
@@ -205,23 +227,47 @@ impl Sources {
         self.fetching.get(segment as usize) == Some(&0)
     }
 
-    /// Counts the complete sources, and the fetching sources no farther away than the nearest of
-    /// them.
-    pub(super) fn count_by_kind(&self) -> (usize, usize) {
+    /// Whether the fetching nodes should divide the work: they are at least as many as the complete
+    /// sources, or share a line to them.
+    pub(super) fn is_crowded(&self) -> bool {
+        (1..=self.crowd().count()).contains(&self.complete().count()) || self.shares_line()
+    }
+
+    /// Whether a neighbour is fetching too, and the nearest complete source is far.
+    pub(super) fn shares_line(&self) -> bool {
+        self.crowd_tier() == Tier::Lan && self.nearest_complete().is_some_and(Tier::is_far)
+    }
+
+    fn complete(&self) -> impl Iterator<Item = &Source> {
         // A demoted source that is the only complete one is still asked, so the crowd still shares it.
         let has_usable = usable(&self.map).any(|source| source.complete);
-        let is_requested = |source: &&Source| source.complete && !(source.demoted && has_usable);
-        let complete = self.map.values().filter(is_requested);
-        let nearest = complete.clone().map(|source| source.tier).min();
-        let near = |source: &&Source| !source.complete && Some(source.tier) <= nearest;
-        (complete.count(), usable(&self.map).filter(near).count())
+        self.map
+            .values()
+            .filter(move |source| source.complete && !(source.demoted && has_usable))
+    }
+
+    fn nearest_complete(&self) -> Option<Tier> {
+        self.complete().map(|source| source.tier).min()
+    }
+
+    /// The fetching sources with which this node divides the work.
+    fn crowd(&self) -> impl Iterator<Item = &Source> {
+        let tier = self.crowd_tier();
+        usable(&self.map).filter(move |source| !source.complete && source.tier <= tier)
+    }
+
+    /// A crowd keeps to the local network if it can, and else reaches as far as the nearest complete source.
+    fn crowd_tier(&self) -> Tier {
+        if usable(&self.map).any(|source| !source.complete && source.tier == Tier::Lan) {
+            return Tier::Lan;
+        }
+        self.nearest_complete().unwrap_or(Tier::Origin)
     }
 
     /// How many of the fetching sources come before `me` for each segment.
     pub(super) fn ranks(&self, me: &NodeId) -> Vec<u16> {
         let mine = placement::weight(self.nar.as_bytes(), me);
-        let fetching = usable(&self.map).filter(|source| !source.complete);
-        let keys: Vec<u64> = fetching.map(|source| source.key).collect();
+        let keys: Vec<u64> = self.crowd().map(|source| source.key).collect();
         let rank = |segment: u64| {
             let weight = |key: u64| mix(key ^ mix(segment));
             let own = weight(mine);
@@ -234,10 +280,9 @@ impl Sources {
         self.version += 1;
         self.holders.fill(0);
         self.fetching.fill(0);
-        let complete = usable(&self.map).filter(|source| source.complete);
-        let nearest = complete.fold(Tier::Origin, |tier, source| tier.min(source.tier));
+        let crowd_tier = self.crowd_tier();
         for source in usable(&self.map) {
-            let fetching = u16::from(!source.complete && source.tier <= nearest);
+            let fetching = u16::from(!source.complete && source.tier <= crowd_tier);
             for segment in source.have.iter() {
                 self.holders[segment as usize] += 1;
                 self.fetching[segment as usize] += fetching;

@@ -8,6 +8,7 @@ use super::sources::Source;
 use super::{Action, Fetch, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, Tier, WINDOW};
 use crate::ids::NodeId;
 use crate::peer_stats::PeerTable;
+use crate::progress::RATE_SPAN;
 
 impl Fetch {
     /// Checks all requests in flight.
@@ -110,7 +111,11 @@ impl Fetch {
             .filter(|request| request.node == node);
         requests.any(|request| {
             self.sources.iter().any(|(other, source)| {
+                let is_spared = source.tier == Tier::Paused
+                    && peers.snapshot(now, &node).link.silence(now, request.issued) < STALLED_AFTER
+                    && now < request.issued + RATE_SPAN / 2;
                 *other != node
+                    && !is_spared
                     && source.have.contains(request.segment)
                     && self.is_outrun(now, request, other, peers)
             })
@@ -206,6 +211,7 @@ impl Fetch {
         let is_crowd = self.rendezvous.rank_max.is_some();
         let fit = |(node, source): &(&NodeId, &Source)| {
             **node != late.node
+                && source.tier != Tier::Paused
                 && !(is_crowd && source.complete)
                 && is_responsive(source, now)
                 && source.have.contains(late.segment)

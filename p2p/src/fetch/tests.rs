@@ -136,6 +136,78 @@ fn the_nearest_source_is_asked() {
     assert!(!requested(&gone).is_empty());
 }
 
+/// A download of one segment, which a neighbour has claimed, and its far holder.
+fn behind_a_claim() -> (Fetch, PeerTable) {
+    let (mut fetch, mut peers) = fetch(3, u64::MAX);
+    let neighbour = Event::Source {
+        node: node(1),
+        tier: Tier::Lan,
+        have: Have::Partial(SegmentSet::empty(1)),
+    };
+    for event in [neighbour, claim(), source(2, Tier::Site)] {
+        assert!(requested(&fetch.handle(at(0), event, &mut peers)).is_empty());
+    }
+    (fetch, peers)
+}
+
+fn claim() -> Event {
+    Event::Claimed {
+        node: node(1),
+        segments: vec![0],
+    }
+}
+
+#[test]
+fn a_claim_is_waited_for_while_it_is_repeated_but_not_for_ever() {
+    for (event, end) in [(Event::Tick, CLAIM_LASTS), (claim(), claims::OWED_MAX)] {
+        let (mut fetch, mut peers) = behind_a_claim();
+        let asked_at = (100..100_000)
+            .step_by(100)
+            .map(at)
+            .find(|now| !requested(&fetch.handle(*now, event.clone(), &mut peers)).is_empty());
+        assert_eq!(asked_at, Some(end));
+    }
+}
+
+#[test]
+fn the_claim_of_a_neighbour_that_is_gone_is_taken_over_at_once() {
+    let (mut fetch, mut peers) = behind_a_claim();
+    let actions = fetch.handle(at(1), Event::Gone { node: node(1) }, &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(2));
+    assert!(actions.contains(&Action::Claim { segments: vec![0] }));
+}
+
+#[test]
+fn a_claim_is_not_repeated_once_its_source_is_silent() {
+    let (mut fetch, mut peers) = fetch(3, u64::MAX);
+    fetch.handle(at(0), source(2, Tier::Site), &mut peers);
+    assert_eq!(
+        fetch.handle(at(500), Event::Tick, &mut peers),
+        [Action::Claim { segments: vec![0] }]
+    );
+    assert_eq!(fetch.handle(STALLED_AFTER, Event::Tick, &mut peers), []);
+}
+
+#[test]
+fn a_paused_source_is_asked_when_the_other_has_stalled_and_not_when_it_is_late() {
+    let (mut fetch, mut peers) = fetch(20, u64::MAX);
+    fetch.handle(at(0), source(1, Tier::Wan), &mut peers);
+    assert_eq!(fetch.handle(at(0), source(2, Tier::Paused), &mut peers), []);
+    assert!(requested(&fetch.handle(at(900), Event::Tick, &mut peers)).is_empty());
+    let actions = fetch.handle(STALLED_AFTER, Event::Tick, &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(2));
+}
+
+#[test]
+fn a_far_source_helps_a_near_one_that_is_slow() {
+    let (mut fetch, mut peers) = fetch(200, u64::MAX);
+    peers.requested(at(0), node(1), 100_000);
+    peers.arrived(at(1000), node(1), 100_000);
+    fetch.handle(at(1000), source(1, Tier::Lan), &mut peers);
+    let actions = fetch.handle(at(1000), source(2, Tier::Site), &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(2));
+}
+
 #[test]
 fn a_bad_source_is_banned_once_and_never_used_again() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
@@ -281,11 +353,18 @@ fn event() -> impl Strategy<Value = Event> {
         (0u32..45).prop_map(|len| Have::Partial(SegmentSet::empty(len))),
         (0u32..45).prop_map(|len| Have::Partial(SegmentSet::full(len))),
     ];
-    let tier = prop_oneof![Just(Tier::Lan), Just(Tier::Wan), Just(Tier::Origin)];
+    let tier = prop_oneof![
+        Just(Tier::Lan),
+        Just(Tier::Wan),
+        Just(Tier::Origin),
+        Just(Tier::Paused)
+    ];
     prop_oneof![
         2 => (who(), tier, have).prop_map(|(node, tier, have)| Event::Source { node, tier, have }),
         1 => (who(), prop::collection::vec(0u32..50, 0..9))
             .prop_map(|(node, segments)| Event::Gained { node, segments }),
+        1 => (who(), prop::collection::vec(0u32..50, 0..9))
+            .prop_map(|(node, segments)| Event::Claimed { node, segments }),
         1 => who().prop_map(|node| Event::Gone { node }),
         9 => (who(), request(), chunk())
             .prop_map(|(node, request, chunk)| Event::Arrived { node, request, chunk, delta_len: (chunk % 3 == 0).then_some(chunk) }),

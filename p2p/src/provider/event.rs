@@ -99,6 +99,13 @@ pub enum Event {
         /// Its new segments.
         segments: Vec<u32>,
     },
+    /// This node is fetching segments from a far source.
+    Claimed {
+        /// The object.
+        object: Object,
+        /// All such segments: at least one, and at most [`DELTA_MAX`](crate::wire::DELTA_MAX).
+        segments: Vec<u32>,
+    },
     /// Time passed; at least once a second while peers are served.
     Tick,
 }

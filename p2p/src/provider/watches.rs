@@ -1,9 +1,11 @@
 //! Subscriptions of fetching peers to the segments that this node gains.
 
 use std::ops::Bound::{Excluded, Unbounded};
+use std::time::Duration;
 
 use super::requester::Watch;
 use super::{Lookup, Provider, WATCHES_MAX, Wanted};
+use crate::fetch::CLAIM_LASTS;
 use crate::ids::NodeId;
 use crate::wire::{DELTA_MAX, Frame, Have, OTHERS_MAX, Object, RequestNumber};
 
@@ -50,6 +52,10 @@ impl Provider {
         }
         watch.answered = true;
         let early = watch.early.take().unwrap_or_default();
+        // The peer waits for no more than the `Have` before it turns to a far source.
+        if let Some((segments, _)) = self.claims.get(&object).cloned() {
+            self.send(peer, Frame::Claim { req, segments });
+        }
         self.send(peer, Frame::Have { req, have });
         self.send_delta(peer, req, &early);
         let nodes = self.others(peer, &object);
@@ -97,6 +103,22 @@ impl Provider {
                 None => self.send_delta(peer, req, segments),
             }
         }
+    }
+
+    /// Passes a claim on to the authorised watchers.
+    pub(super) fn claimed(&mut self, now: Duration, object: Object, segments: Vec<u32>) {
+        for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
+            if self
+                .requester(peer)
+                .watches
+                .get(&req)
+                .is_some_and(|watch| watch.answered)
+            {
+                let segments = segments.clone();
+                self.send(peer, Frame::Claim { req, segments });
+            }
+        }
+        self.claims.insert(object, (segments, now + CLAIM_LASTS));
     }
 
     fn send_delta(&mut self, peer: NodeId, req: RequestNumber, segments: &[u32]) {

@@ -97,6 +97,12 @@ impl Frame {
                 }
                 (kind::HAVE_DELTA, 0, *req)
             }
+            Frame::Claim { req, segments } => {
+                for segment in segments {
+                    out.put_u32(*segment);
+                }
+                (kind::CLAIM, 0, *req)
+            }
             Frame::Others { req, nodes } => {
                 for node in nodes {
                     out.put_slice(node.as_bytes());

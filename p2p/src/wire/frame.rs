@@ -147,6 +147,13 @@ pub enum Frame {
         /// At most [`DELTA_MAX`].
         segments: Vec<u32>,
     },
+    /// Segments that the responder is fetching from a far source, so that its neighbours need not.
+    Claim {
+        /// Number of the request.
+        req: RequestNumber,
+        /// At most [`DELTA_MAX`].
+        segments: Vec<u32>,
+    },
     /// Other nodes that queried the object and so are fetching it. Only a hint.
     Others {
         /// Number of the request.
@@ -305,6 +312,7 @@ pub(super) mod kind {
     pub(crate) const CACHE: u8 = 16;
     pub(crate) const BASE: u8 = 17;
     pub(crate) const DELTA: u8 = 18;
+    pub(crate) const CLAIM: u8 = 19;
 }
 
 /// Type, flags and request number of a frame.

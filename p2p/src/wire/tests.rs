@@ -152,7 +152,7 @@ fn header(kind: u8, len: u32) -> Vec<u8> {
 #[test]
 fn unknown_types_are_skipped_by_length() {
     let cancel = Frame::Cancel { req: 7 };
-    for kind in [0, 19, 200, 255] {
+    for kind in [0, 20, 200, 255] {
         let mut bytes = header(kind, 1_000);
         bytes.resize(HEADER_LEN + 1_000, kind);
         bytes.extend(cancel.encode().to_vec());

@@ -690,6 +690,13 @@ fn golden_frames() {
         ("have-nothing", have(Have::Nothing)),
         ("have-complete", have(Have::Complete)),
         ("have-partial", have(Have::Partial(some))),
+        (
+            "claim",
+            Frame::Claim {
+                req,
+                segments: segments.clone(),
+            },
+        ),
         ("have-delta", Frame::HaveDelta { req, segments }),
         ("get", get(object, None)),
         ("get-with-base", get(of_cache, Some(Box::new(base)))),

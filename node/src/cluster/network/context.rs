@@ -66,6 +66,17 @@ impl ClusterContext {
             .filter(|peer| self.answers(peer))
     }
 
+    /// The place of a peer among the sources of a NAR: its distance, unless it is paused.
+    pub(crate) fn source_tier(&self, node: &NodeId) -> Option<Tier> {
+        if !self.is_connected(node) {
+            return None;
+        }
+        if self.view.is_paused(*node) {
+            return Some(Tier::Paused);
+        }
+        self.tier(node)
+    }
+
     pub(crate) fn connected_keepers(&self) -> Vec<NodeId> {
         let mut keepers = self.view.keepers();
         keepers.retain(|node| self.is_connected(node));

@@ -24,8 +24,13 @@ use crate::sys::task::blocking;
 
 /// Methods are called often, and do not block unless they say so.
 pub(crate) trait Holders: Send + Sync + 'static {
-    /// The connected peers that hold the NAR or may be downloading it, and the bucket.
+    /// The connected peers that hold the NAR, and the bucket.
     fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)>;
+
+    /// The peers that may be downloading the NAR or have just done so, and that `holders` may not name.
+    fn readers(&self, _nar: &AnnouncedNar, _holders: &[(NodeId, Tier)]) -> Vec<NodeId> {
+        Vec::new()
+    }
 
     /// How near a node is; `None` if it is not connected.
     fn tier(&self, node: &NodeId) -> Option<Tier>;
@@ -94,31 +99,41 @@ impl ClusterHolders {
 
 impl Holders for ClusterHolders {
     fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
-        let near = |node| (node, Tier::Lan);
-        let mut nodes: Vec<_> = self
-            .finder
-            .holders(&nar.nar)
-            .into_iter()
-            .map(near)
-            .collect();
-        if let Some(bucket) = &self.bucket {
-            if bucket.is_reachable() {
-                nodes.push((BUCKET, Tier::Origin));
-            }
-            // A holder names the others that ask it, but the bucket cannot. So the nodes find each
-            // other by a ranking that all of them share.
-            let ranked = rank(nar.nar.as_bytes(), self.context.connected()).into_iter();
-            let readers = ranked.filter(|node| self.context.view.may_read(*node, nar.cache));
-            nodes.extend(readers.take(BUCKET_READERS_MAX).map(near));
+        let mut nodes = self.finder.holders(&nar.nar);
+        if self
+            .bucket
+            .as_ref()
+            .is_some_and(|bucket| bucket.is_reachable())
+        {
+            nodes.push(BUCKET);
         }
         nodes
+            .into_iter()
+            .filter_map(|node| Some((node, self.tier(&node)?)))
+            .collect()
+    }
+
+    /// The bucket cannot name the others that ask it, and a far holder names them too late. So the
+    /// nodes find each other by a ranking that all of them share.
+    fn readers(&self, nar: &AnnouncedNar, holders: &[(NodeId, Tier)]) -> Vec<NodeId> {
+        let farthest = match holders.iter().map(|(_, tier)| *tier).min() {
+            _ if self.bucket.is_some() => Tier::Wan,
+            Some(nearest) if nearest.is_far() => Tier::Lan,
+            Some(_) | None => return Vec::new(),
+        };
+        rank(nar.nar.as_bytes(), self.context.connected())
+            .into_iter()
+            .filter(|node| self.tier(node).is_some_and(|tier| tier <= farthest))
+            .filter(|node| self.context.view.may_read(*node, nar.cache))
+            .take(READERS_MAX)
+            .collect()
     }
 
     fn tier(&self, node: &NodeId) -> Option<Tier> {
         if *node == BUCKET {
             return self.bucket.as_ref().map(|_| Tier::Origin);
         }
-        self.context.is_connected(node).then_some(Tier::Lan)
+        self.context.source_tier(node)
     }
 
     fn may_reuse(&self, nar: &AnnouncedNar) -> bool {
@@ -152,5 +167,5 @@ impl Holders for ClusterHolders {
     }
 }
 
-/// Peers that are asked whether they read the same NAR from the bucket.
-const BUCKET_READERS_MAX: usize = 32;
+/// Peers that are asked whether they read the same NAR.
+const READERS_MAX: usize = 32;

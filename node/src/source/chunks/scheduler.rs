@@ -34,6 +34,8 @@ pub(super) struct Scheduler {
     pub(super) arrivals: VecDeque<UncheckedFrame>,
     /// Completed segments not yet reported.
     pub(super) gained: Vec<u32>,
+    /// The latest claim, unless it was reported.
+    pub(super) claim: Option<Vec<u32>>,
     /// Whether the scheduler needs more sources.
     pub(super) searching: bool,
     /// Chunks before this index are no longer needed.
@@ -74,6 +76,7 @@ impl Scheduler {
             calls: BTreeMap::new(),
             arrivals: VecDeque::new(),
             gained: Vec::new(),
+            claim: None,
             searching: false,
             passed: 0,
             outcome: None,
@@ -156,6 +159,7 @@ impl Scheduler {
             ResponseBody::Gone => self.ended(request),
             ResponseBody::Have(_)
             | ResponseBody::Gained(_)
+            | ResponseBody::Claim(_)
             | ResponseBody::Others(_)
             | ResponseBody::Manifest { .. } => {}
         }
@@ -259,6 +263,7 @@ impl Scheduler {
                 }
             },
             Action::Complete { segment } => self.gained.push(segment),
+            Action::Claim { segments } => self.claim = Some(segments),
             Action::FindSources => self.searching = true,
             Action::Done => self.outcome = Some(Ok(())),
             Action::Failed(error) => self.outcome = Some(Err(error)),

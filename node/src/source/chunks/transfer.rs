@@ -23,12 +23,13 @@ use crate::download::error::DownloadError;
 use crate::download::remote::Transfer;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::link::{Call, Listener, Request, Response, ResponseBody, matches_entry};
+use crate::exchange::link::{Listener, Request, Response, ResponseBody, matches_entry};
 use crate::source::chunks::arrival::accept;
 use crate::source::chunks::base::ChunkBase;
 use crate::source::chunks::context::ChunkContext;
 use crate::source::chunks::manifest::{Joined, Parts, chunk_map};
 use crate::source::chunks::manifest_requests::{ManifestRequests, NEXT_REQUEST_AFTER};
+use crate::source::chunks::peer::Peer;
 use crate::source::chunks::scheduler::Scheduler;
 use crate::sys::task::{blocking, joined};
 
@@ -84,14 +85,6 @@ struct ChunkSession {
     is_reported: bool,
     /// Checks frames, one batch at a time.
     batch: JoinSet<Result<Vec<Event>, DownloadError>>,
-}
-
-/// A peer that may be a source.
-struct Peer {
-    tier: Tier,
-    query: Call,
-    is_answered: bool,
-    have: Option<Have>,
 }
 
 impl ChunkSession {
@@ -153,7 +146,6 @@ impl ChunkSession {
 
     /// Requests the manifest from one more peer, preferring near peers that report chunks.
     fn request_manifest(&self, requests: &mut ManifestRequests) {
-        let silent = |peer: &Peer| !matches!(peer.have, Some(Have::Complete | Have::Partial(_)));
         // A request that is only queued would be queued at another busy peer as well.
         let is_queued = requests.is_queued();
         let is_idle = |node| {
@@ -165,7 +157,7 @@ impl ChunkSession {
             .peers
             .iter()
             .filter(|(node, peer)| !is_queued || (peer.is_answered && is_idle(*node)))
-            .map(|(node, peer)| (*node, (silent(peer), peer.tier)));
+            .map(|(node, peer)| (*node, peer.manifest_rank()));
         let request = Request::Manifest(self.nar.object());
         if let Some(node) = requests.choose(ranked)
             && let Some(call) = self.context.send(node, request, &self.listener)
@@ -252,14 +244,12 @@ impl ChunkSession {
     async fn fetch(&mut self, scheduler: &mut Scheduler) -> Result<(), DownloadError> {
         self.find_base(scheduler).await;
         scheduler.step(Event::Urgency(self.download.urgency()));
-        for (&node, &Peer { tier, ref have, .. }) in &self.peers {
-            if let Some(have) = have.clone() {
-                scheduler.step(Event::Source { node, tier, have });
-            }
-        }
+        self.schedule_peers(scheduler);
         scheduler.readers_moved();
         let mut search_at = Instant::now() + SEARCH_EVERY;
         loop {
+            self.schedule_peers(scheduler);
+            self.report_claim(scheduler);
             self.report_gained(scheduler);
             self.report_available(scheduler);
             if let Some(outcome) = scheduler.outcome {
@@ -288,6 +278,61 @@ impl ChunkSession {
                 }
                 () = sleep_until(wake) => scheduler.step(Event::Tick),
             }
+        }
+    }
+
+    /// Passes the peers' answers to the scheduler, nearest first, since it uses a source at once.
+    fn schedule_peers(&mut self, scheduler: &mut Scheduler) {
+        let mut due: Vec<(Tier, NodeId)> = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.have.is_some() && (!peer.is_scheduled || peer.claim.is_some()))
+            .filter(|(_, peer)| !self.peers.values().any(|other| other.holds_back(peer.tier)))
+            .map(|(node, peer)| (peer.tier, *node))
+            .collect();
+        due.sort_unstable();
+        for (tier, node) in due {
+            let is_joining =
+                tier == Tier::Lan && self.downloaders.contains(&node) && self.are_holders_far();
+            let Some(peer) = self.peers.get_mut(&node) else {
+                continue;
+            };
+            let claim = peer.claim.take();
+            let have = match peer.have.clone() {
+                // A neighbour whose manifest is still on the line already takes its share.
+                Some(Have::Nothing) if is_joining || claim.is_some() => {
+                    Have::Partial(SegmentSet::empty(scheduler.map.layout.segments()))
+                }
+                Some(have) => have,
+                None => continue,
+            };
+            if !std::mem::replace(&mut peer.is_scheduled, true) {
+                scheduler.step(Event::Source { node, tier, have });
+            }
+            if let Some(segments) = claim {
+                scheduler.step(Event::Claimed { node, segments });
+            }
+        }
+    }
+
+    fn are_holders_far(&self) -> bool {
+        let holders = self.peers.values().filter(|peer| peer.is_holder);
+        holders
+            .map(|peer| peer.tier)
+            .min()
+            .is_some_and(Tier::is_far)
+    }
+
+    /// Reports a claim to the provider. If its queue is full, the next renewal makes up for that.
+    fn report_claim(&self, scheduler: &mut Scheduler) {
+        if let Some(segments) = scheduler.claim.take()
+            && !self.download.is_pass_through()
+        {
+            let object = self.nar.object();
+            let _ = self
+                .context
+                .progress
+                .try_send(provider::Event::Claimed { object, segments });
         }
     }
 
@@ -343,8 +388,17 @@ impl ChunkSession {
 
     /// Sends a `Have` query to each possible source.
     fn find_peers(&mut self) {
-        for (node, tier) in self.context.holders.of(&self.nar) {
+        let holders = self.context.holders.of(&self.nar);
+        for &(node, tier) in &holders {
             self.query_have(node, tier);
+            if let Some(peer) = self.peers.get_mut(&node) {
+                peer.is_holder = true;
+            }
+        }
+        for node in self.context.holders.readers(&self.nar, &holders) {
+            if let Some(tier) = self.context.holders.tier(&node) {
+                self.query_have(node, tier);
+            }
         }
         self.add_downloaders(self.downloaders.clone());
         self.query_bucket_again();
@@ -377,20 +431,18 @@ impl ChunkSession {
 
     /// Sends a `Have` query, unless one is open to this peer.
     fn query_have(&mut self, node: NodeId, tier: Tier) {
-        let is_asked = node == self.context.exchange.me() || self.peers.contains_key(&node);
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.set_tier(tier);
+            return;
+        }
         let is_barred = tier == Tier::Origin && !self.reuses;
-        if is_asked || is_barred || self.peers.len() >= PEERS_MAX {
+        if node == self.context.exchange.me() || is_barred || self.peers.len() >= PEERS_MAX {
             return;
         }
         let request = Request::Have(self.nar.object());
         if let Some(query) = self.context.send(node, request, &self.listener) {
-            let peer = Peer {
-                tier,
-                query,
-                is_answered: false,
-                have: None,
-            };
-            self.peers.insert(node, peer);
+            let link = self.context.exchange.links().to(node);
+            self.peers.insert(node, Peer::new(tier, query, link));
         }
     }
 
@@ -404,14 +456,19 @@ impl ChunkSession {
             }
             return;
         };
-        let tier = peer.tier;
         peer.is_answered = true;
         let event = match (response.body, &mut peer.have) {
             // The scheduler would take it for progress.
             (ResponseBody::Have(have), Some(known)) if have == *known => return,
             (ResponseBody::Have(have), known) => {
-                *known = Some(have.clone());
-                Event::Source { node, tier, have }
+                *known = Some(have);
+                peer.is_scheduled = false;
+                return;
+            }
+            (ResponseBody::Claim(segments), known) => {
+                peer.is_scheduled &= *known != Some(Have::Nothing);
+                peer.claim = Some(segments);
+                return;
             }
             (ResponseBody::Gained(segments), Some(Have::Partial(have))) => {
                 insert_all(have, segments.iter().copied());
@@ -426,8 +483,9 @@ impl ChunkSession {
                 };
                 let mut have = SegmentSet::empty(map.layout.segments());
                 insert_all(&mut have, segments);
-                let have = known.insert(Have::Partial(have)).clone();
-                Event::Source { node, tier, have }
+                *known = Some(Have::Partial(have));
+                peer.is_scheduled = false;
+                return;
             }
             (ResponseBody::Others(nodes), _) => return self.add_downloaders(nodes),
             // The next search for sources queries this peer again.

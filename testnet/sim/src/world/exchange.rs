@@ -335,6 +335,8 @@ impl World {
                 let segments = vec![segment];
                 self.drive_provider(at, provider::Event::Gained { object, segments });
             }
+            // No simulated member counts as far.
+            fetch::Action::Claim { .. } => {}
             fetch::Action::FindSources => self.find_sources(at, nar),
             fetch::Action::Done => self.finish_download(at, nar, true),
             fetch::Action::Failed(_) => self.finish_download(at, nar, false),

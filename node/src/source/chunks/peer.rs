@@ -1,0 +1,72 @@
+//! What a transfer knows of a peer, and when its scheduler may use that peer.
+
+use std::time::Duration;
+
+use attic_p2p::fetch::{STALLED_AFTER, Tier};
+use attic_p2p::link::Link;
+use attic_p2p::wire::Have;
+use tokio::time::Instant;
+
+use crate::exchange::link::Call;
+
+/// A peer that may be a source.
+pub(super) struct Peer {
+    pub(super) tier: Tier,
+    /// Whether it is known to hold the whole NAR.
+    pub(super) is_holder: bool,
+    pub(super) query: Call,
+    pub(super) is_answered: bool,
+    pub(super) have: Option<Have>,
+    /// Whether the scheduler knows its `tier` and `have`.
+    pub(super) is_scheduled: bool,
+    /// Its latest claim, until the scheduler gets it.
+    pub(super) claim: Option<Vec<u32>>,
+    link: Link,
+    asked_at: Instant,
+}
+
+impl Peer {
+    pub(super) fn new(tier: Tier, query: Call, link: Link) -> Peer {
+        Peer {
+            tier,
+            is_holder: false,
+            query,
+            is_answered: false,
+            have: None,
+            is_scheduled: false,
+            claim: None,
+            link,
+            asked_at: Instant::now(),
+        }
+    }
+
+    pub(super) fn set_tier(&mut self, tier: Tier) {
+        self.is_scheduled &= tier == self.tier;
+        self.tier = tier;
+    }
+
+    /// Whether this peer's answer is worth waiting for before a source of `tier` is used.
+    pub(super) fn holds_back(&self, tier: Tier) -> bool {
+        if self.have.is_some() || self.tier >= tier || !tier.is_far() {
+            return false;
+        }
+        let waited = self.asked_at.elapsed();
+        if tier == Tier::Paused && self.is_holder {
+            return waited < BEFORE_PAUSED_MAX
+                && !self.link.is_stalled(self.asked_at, STALLED_AFTER);
+        }
+        waited < BEFORE_FAR_MAX
+    }
+
+    /// The peer of the lowest rank is asked for the manifest first.
+    pub(super) fn manifest_rank(&self) -> impl Ord + use<> {
+        let has_chunks = matches!(self.have, Some(Have::Complete | Have::Partial(_)));
+        let is_guess = !has_chunks && !self.is_holder;
+        (!has_chunks, self.tier == Tier::Origin, is_guess, self.tier)
+    }
+}
+
+/// Part of this passes anyway, while the manifest comes.
+const BEFORE_FAR_MAX: Duration = Duration::from_millis(200);
+/// Less than a download lasts without a source.
+const BEFORE_PAUSED_MAX: Duration = Duration::from_secs(3);

@@ -1,0 +1,90 @@
+//! Who on the local network is fetching which segments from a far source.
+//!
+//! A claim is repeated while its source delivers, and lapses soon otherwise. So a node waits as long
+//! as a slow line takes, but not for a neighbour that has fallen asleep.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::ids::NodeId;
+use crate::wire::DELTA_MAX;
+
+/// How long a claim holds unless it is repeated.
+pub const CLAIM_LASTS: Duration = Duration::from_millis(1_500);
+
+#[derive(Debug, Default)]
+pub(super) struct Claims {
+    own: BTreeSet<u32>,
+    renew_at: Duration,
+    /// At most one for each source.
+    neighbours: BTreeMap<NodeId, Claim>,
+}
+
+#[derive(Debug, Default)]
+struct Claim {
+    segments: BTreeSet<u32>,
+    renewed_at: Duration,
+    /// The neighbour's first claim since it last sent a chunk.
+    owed_since: Option<Duration>,
+}
+
+impl Claims {
+    pub(super) fn add_own(&mut self, segment: u32) {
+        if self.own.insert(segment) {
+            self.renew_at = Duration::ZERO;
+        }
+    }
+
+    pub(super) fn retain_own(&mut self, keep: impl Fn(&u32) -> bool) {
+        self.own.retain(keep);
+    }
+
+    pub(super) fn is_own(&self, segment: u32) -> bool {
+        self.own.contains(&segment)
+    }
+
+    /// This node's claim, if it has grown or has to be repeated.
+    pub(super) fn take_due(&mut self, now: Duration) -> Option<Vec<u32>> {
+        if self.own.is_empty() || now < self.renew_at {
+            return None;
+        }
+        self.renew_at = now + CLAIM_LASTS / 3;
+        Some(self.own.iter().copied().take(DELTA_MAX).collect())
+    }
+
+    pub(super) fn set(&mut self, now: Duration, node: NodeId, segments: Vec<u32>) {
+        let claim = self.neighbours.entry(node).or_default();
+        claim.segments = segments.into_iter().collect();
+        claim.renewed_at = now;
+        claim.owed_since.get_or_insert(now);
+    }
+
+    pub(super) fn delivered(&mut self, node: &NodeId) {
+        if let Some(claim) = self.neighbours.get_mut(node) {
+            claim.owed_since = None;
+        }
+    }
+
+    pub(super) fn forget(&mut self, node: &NodeId) {
+        self.neighbours.remove(node);
+    }
+
+    /// Whether this node leaves a segment to a neighbour.
+    pub(super) fn is_taken(&self, now: Duration, segment: u32) -> bool {
+        !self.is_own(segment)
+            && self
+                .neighbours
+                .values()
+                .any(|claim| claim.holds(now) && claim.segments.contains(&segment))
+    }
+}
+
+impl Claim {
+    fn holds(&self, now: Duration) -> bool {
+        now < self.renewed_at + CLAIM_LASTS
+            && self.owed_since.is_none_or(|since| now < since + OWED_MAX)
+    }
+}
+
+/// A neighbour that claims for so long and passes nothing on is no longer waited for.
+pub(super) const OWED_MAX: Duration = Duration::from_secs(60);

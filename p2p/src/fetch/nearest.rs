@@ -1,0 +1,93 @@
+//! Keeps requests off far and paused sources while nearer ones have the segment, or soon will.
+
+use std::time::Duration;
+
+use super::sources::Source;
+use super::{Action, Fetch, STALLED_AFTER, Tier};
+use crate::ids::NodeId;
+use crate::peer_stats::{PeerSnapshot, PeerTable, Urgency};
+
+impl Fetch {
+    /// The sources whose segments `node` is not asked for.
+    pub(super) fn preferred_to(
+        &self,
+        now: Duration,
+        node: &NodeId,
+        peers: &PeerTable,
+    ) -> Vec<NodeId> {
+        let tier = self.sources.tier(node).unwrap_or(Tier::Lan);
+        let is_preferred = |near: &NodeId, source: &Source| match tier {
+            Tier::Lan | Tier::Origin => source.is_ready(now),
+            Tier::Site | Tier::Wan => {
+                source.is_worth_waiting_for(now, BUSY_BEFORE_FAR)
+                    && !is_much_slower(&peers.snapshot(now, near), &peers.snapshot(now, node))
+            }
+            Tier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_PAUSED),
+        };
+        self.sources
+            .iter()
+            .filter(|(near, source)| source.tier < tier && is_preferred(near, source))
+            .map(|(near, _)| *near)
+            .collect()
+    }
+
+    /// Takes a neighbour's claim. Of two nodes that claim a segment at once, the lower id goes on.
+    pub(super) fn claimed(&mut self, now: Duration, node: NodeId, segments: Vec<u32>) {
+        if self.sources.tier(&node) != Some(Tier::Lan) {
+            return;
+        }
+        if node < self.me {
+            self.claims.retain_own(|own| !segments.contains(own));
+        }
+        self.claims.set(now, node, segments);
+        if self
+            .needed()
+            .any(|segment| self.claims.is_taken(now, segment))
+        {
+            self.deferred_at = now;
+        }
+    }
+
+    /// Repeats this node's claim, unless its neighbours would do better by themselves.
+    pub(super) fn renew_claim(&mut self, now: Duration, peers: &PeerTable) {
+        self.claims
+            .retain_own(|own| !self.chunks.held.contains(*own));
+        let Some(mut segments) = self.claims.take_due(now) else {
+            return;
+        };
+        segments.retain(|segment| self.is_on_its_way(now, *segment, peers));
+        self.claims.retain_own(|own| segments.contains(own));
+        if !segments.is_empty() {
+            self.actions.push(Action::Claim { segments });
+        }
+    }
+
+    fn is_on_its_way(&self, now: Duration, segment: u32, peers: &PeerTable) -> bool {
+        match self
+            .requests
+            .live
+            .values()
+            .find(|request| request.segment == segment)
+        {
+            Some(request) => {
+                peers
+                    .snapshot(now, &request.node)
+                    .link
+                    .silence(now, request.issued)
+                    < STALLED_AFTER
+            }
+            // A copy yields to all other downloads, so its next request may be far off.
+            None => self.urgency != Urgency::Copy && self.sources.offer(segment),
+        }
+    }
+}
+
+/// Whether a near source has a queue of over half a second, and a far one may be twice as fast.
+fn is_much_slower(near: &PeerSnapshot, far: &PeerSnapshot) -> bool {
+    let has_queue = near.goodput > 0 && near.outstanding > near.goodput / 2;
+    has_queue && (far.goodput == 0 || far.goodput / 2 > near.goodput)
+}
+
+/// How long a nearer source may have no free slot before the other is asked.
+const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
+const BUSY_BEFORE_PAUSED: Duration = Duration::from_secs(20);
