@@ -245,6 +245,13 @@ async fn a_peer_that_never_completes_a_manifest_does_not_prolong_a_download() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_download_resumes_whenever_the_stream_of_its_only_holder_breaks() {
+    let serving = vec![Serving::By(adversaries::changes_routes)];
+    let (client, holders, wanted) = holders(&noise("resumed", 4 << 20), serving).await;
+    assert!(client.fetch(&wanted).await.unwrap() == holders[0].frames(&wanted));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_peer_without_read_access_gets_nothing() {
     let (client, holders, wanted) =
         holders(&noise("secret", 1 << 20), vec![Serving::Honestly]).await;

@@ -233,6 +233,7 @@ impl Fetch {
             Event::Gained { node, segments } => self.gained(now, node, &segments),
             Event::Claimed { node, segments } => self.claimed(now, node, segments),
             Event::Gone { node } => self.lose(node, peers),
+            Event::Resuming => self.sourceless_since = None,
             Event::Arrived {
                 node,
                 request,

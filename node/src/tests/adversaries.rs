@@ -1,13 +1,16 @@
 //! Peers that answer, but not honestly.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
+use attic_p2p::fetch::NO_SOURCE_AFTER;
 use attic_p2p::wire::{Decoder, Frame, Have, Object};
 use attic_store::Store;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use crate::exchange::stream::greeting;
 use crate::tests::world::CLUSTER;
@@ -46,6 +49,30 @@ pub(super) fn floods(stream: BulkStream, store: Store) -> BoxFuture<'static, ()>
 /// Advertises chunks but never sends them.
 pub(super) fn withholds(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(lie(stream, store, |_, _| Vec::new()))
+}
+
+/// Is honest, but its first streams break: one at once, and two after some chunks. Two take longer
+/// to open than a download lasts without a source. Serves one test only.
+pub(super) fn changes_routes(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    static STREAMS: AtomicU32 = AtomicU32::new(0);
+    Box::pin(async move {
+        let number = STREAMS.fetch_add(1, Ordering::Relaxed);
+        match number {
+            0 => return,
+            1 | 2 => sleep(NO_SOURCE_AFTER + Duration::from_millis(500)).await,
+            _ => {}
+        }
+        let sent = AtomicU32::new(0);
+        let broken = CancellationToken::new();
+        let serving = serve(stream, store, |frames, req, chunk, _| {
+            if number <= 2 && sent.fetch_add(1, Ordering::Relaxed) >= 3 {
+                broken.cancel();
+                return Vec::new();
+            }
+            vec![data(req, chunk, frames[chunk as usize].clone())]
+        });
+        broken.run_until_cancelled(serving).await;
+    })
 }
 
 /// Sends the wrong manifest.

@@ -79,6 +79,8 @@ pub enum Event {
         /// The source.
         node: NodeId,
     },
+    /// A source whose stream broke is still connected, so it may be back soon.
+    Resuming,
     /// A chunk arrived and was verified; it counts even if the request is over.
     Arrived {
         /// The source.

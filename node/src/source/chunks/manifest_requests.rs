@@ -6,6 +6,7 @@ use std::time::Duration;
 use attic_p2p::fetch::{NO_SOURCE_AFTER, STALLED_AFTER, WAIT_MAX};
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::Links;
+use attic_p2p::progress::RATE_SPAN;
 use tokio::time::Instant;
 
 use crate::exchange::link::{Call, Response, ResponseBody};
@@ -128,6 +129,13 @@ impl ManifestRequests {
             *furthest = len;
             self.progressed_at = Instant::now();
             self.deferred_at = self.progressed_at;
+        }
+    }
+
+    /// Keeps waiting for a holder whose stream broke, unless nothing has come for long.
+    pub(super) fn defer(&mut self) {
+        if self.progressed_at.elapsed() < RATE_SPAN {
+            self.deferred_at = Instant::now();
         }
     }
 

@@ -54,6 +54,7 @@ impl Transfer for ChunkTransfer {
             download_changed: download.changes(),
             peers: BTreeMap::new(),
             downloaders: BTreeSet::new(),
+            broken: BTreeMap::new(),
             reuses: false,
             has_sought_base: false,
             is_reported: false,
@@ -78,6 +79,8 @@ struct ChunkSession {
     peers: BTreeMap<NodeId, Peer>,
     /// Peers that download the same NAR, or did.
     downloaders: BTreeSet<NodeId>,
+    /// When the stream of each holder broke that has not answered since.
+    broken: BTreeMap<NodeId, Instant>,
     /// Whether local chunks and the bucket may be used.
     reuses: bool,
     has_sought_base: bool,
@@ -137,6 +140,9 @@ impl ChunkSession {
                     self.add_downloaders(self.download.take_requesters());
                 }
                 () = sleep(NEXT_REQUEST_AFTER) => self.find_peers(),
+            }
+            if self.is_resuming() {
+                requests.defer();
             }
             if requests.have_failed() {
                 return Err(DownloadError::unavailable(FetchError::NoSource));
@@ -273,6 +279,9 @@ impl ChunkSession {
                 () = context.room.notified(), if is_idle => scheduler.room_freed(),
                 () = sleep_until(search_at) => {
                     self.find_peers();
+                    if self.is_resuming() {
+                        scheduler.step(Event::Resuming);
+                    }
                     self.find_base(scheduler).await;
                     search_at = Instant::now() + SEARCH_EVERY;
                 }
@@ -313,6 +322,13 @@ impl ChunkSession {
                 scheduler.step(Event::Claimed { node, segments });
             }
         }
+    }
+
+    /// A stream breaks when its link changes its route, and a new one waits for the next route.
+    fn is_resuming(&self) -> bool {
+        self.broken.iter().any(|(node, at)| {
+            at.elapsed() < RESUME_MAX && self.context.exchange.link_to(node).is_some()
+        })
     }
 
     fn are_holders_far(&self) -> bool {
@@ -457,6 +473,11 @@ impl ChunkSession {
             return;
         };
         peer.is_answered = true;
+        if peer.is_holder && matches!(response.body, ResponseBody::Gone) {
+            self.broken.entry(node).or_insert_with(Instant::now);
+        } else {
+            self.broken.remove(&node);
+        }
         let event = match (response.body, &mut peer.have) {
             // The scheduler would take it for progress.
             (ResponseBody::Have(have), Some(known)) if have == *known => return,
@@ -524,6 +545,8 @@ const BATCH_MAX: usize = 32;
 const INBOX_MAX: usize = 256;
 /// Maximum peers queried per NAR.
 const PEERS_MAX: usize = SOURCES_MAX;
+/// Longer than the network looks for another relay.
+const RESUME_MAX: Duration = Duration::from_secs(10);
 const RETRY_AFTER_NOTHING: Duration = Duration::from_millis(500);
 /// Maximum interval between searches for sources, which also retry failed links.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);

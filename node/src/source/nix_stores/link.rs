@@ -77,6 +77,11 @@ impl StoreLink {
         self.is_stalled(REQUEST_DEADLINE.max(self.patience()))
     }
 
+    /// Whether a request may have failed only because the link changed its route.
+    pub(super) fn is_worth_retrying(&self) -> bool {
+        self.context.is_connected(&self.node) && !self.is_older() && !self.is_asleep()
+    }
+
     fn is_stalled(&self, patience: Duration) -> bool {
         let since = self.requests.lock().unanswered_since;
         since.is_some_and(|since| {

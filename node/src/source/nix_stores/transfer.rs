@@ -236,6 +236,7 @@ impl PieceFetcher {
         };
         let started = Instant::now();
         let mut asked: Vec<NodeId> = Vec::new();
+        let mut retries = 0;
         let mut answers = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -249,6 +250,9 @@ impl PieceFetcher {
                     let is_working = started.elapsed() < STALL_MAX
                         || peer.link.window.has_delivered_within(STALL_MAX);
                     if reply == Some(StoreReply::Later) && is_working {
+                        self.put_last(node);
+                    } else if reply.is_none() && retries < RETRIES_MAX && peer.link.is_worth_retrying() {
+                        retries += 1;
                         self.put_last(node);
                     } else if let (Some(region), Some(StoreReply::Delta(delta))) = (region, &reply) {
                         // After a delta that does not decode, the member is asked without the base.
@@ -398,6 +402,8 @@ fn too_slow() -> DownloadError {
 
 /// Pieces that are fetched ahead of the download.
 const AHEAD: usize = 16;
+/// Failed requests for one piece, after which a connected member is given up.
+const RETRIES_MAX: u32 = 3;
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
 /// Members that share a line differ by less than this factor.
 const HEDGE_SPEEDUP: u32 = 4;
