@@ -1,7 +1,8 @@
 //! Decides which [`Source`] supplies a path that this node lacks: for a narinfo, a NAR or a repair.
 //!
 //! The order is in [`Resolver::sources`]. A narinfo is looked up in several sources at once, as Nix
-//! waits for every miss. A NAR is tried in one after the other.
+//! waits for every miss. A NAR is tried in one after the other. An upstream goes before far
+//! members if it delivers sooner.
 //!
 //! A busy node lets a client wait for its turn, and then answers [`ResolvedNar::Busy`]. It never
 //! reports a miss for that reason, since Nix would build the path.
@@ -26,6 +27,7 @@ use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadSpec, Key, NarEncoding, Purpose};
 use crate::metrics::Origin;
 use crate::source::bucket::BucketSource;
+use crate::source::far_members::FarMembers;
 use crate::source::nix_stores::NixStores;
 use crate::source::peers::PeerSource;
 use crate::source::upstream::Upstreams;
@@ -46,6 +48,7 @@ pub(crate) struct ClusterSources {
     pub(crate) peers: Arc<PeerSource>,
     pub(crate) bucket: Option<Arc<BucketSource>>,
     pub(crate) nix_stores: Arc<NixStores>,
+    pub(crate) far_members: FarMembers,
 }
 
 /// A source and its place in the order.
@@ -125,7 +128,15 @@ impl Resolver {
 
     /// Finds a path for its narinfo.
     pub(crate) async fn path(&self, cache: &Arc<Cache>, hash: StorePathHash) -> Option<RemotePath> {
-        find_path(&self.sources(cache, Some(hash)).await, cache, hash).await
+        let mut path = find_path(&self.sources(cache, Some(hash)).await, cache, hash).await?;
+        if let Some(upstream) = self.bypass(cache, &path).await {
+            path.nar = upstream.nar;
+        }
+        Some(path)
+    }
+
+    async fn bypass(&self, cache: &Arc<Cache>, path: &RemotePath) -> Option<RemotePath> {
+        self.cluster.get()?.far_members.bypass(cache, path).await
     }
 
     /// Like `path`, among the paths that were published in the cache.
@@ -175,8 +186,15 @@ impl Resolver {
                 if ranked.has_own_paths && has_tried_cache {
                     continue;
                 }
-                if let Some(path) = ranked.source.find_nar(query, scope).await {
-                    has_tried_cache |= ranked.has_own_paths;
+                let Some(path) = ranked.source.find_nar(query, scope).await else {
+                    continue;
+                };
+                has_tried_cache |= ranked.has_own_paths;
+                let upstream = match query.encoding {
+                    NarEncoding::Plain => self.bypass(&query.cache, &path).await,
+                    NarEncoding::Frames => None,
+                };
+                for path in upstream.into_iter().chain([path]) {
                     if failed == Some(path.nar.spec().key) {
                         continue;
                     }

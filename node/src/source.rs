@@ -25,6 +25,7 @@ pub(crate) mod bucket;
 pub(crate) mod chunks;
 pub(crate) mod cluster_path;
 pub(crate) mod deltas;
+pub(crate) mod far_members;
 pub(crate) mod nix_stores;
 pub(crate) mod peers;
 pub(crate) mod samples;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use attic_p2p::ids::NodeId;
 use futures::future::BoxFuture;
 
 use crate::download::active::Download;
@@ -16,6 +17,11 @@ pub(crate) trait RemoteNar: Send + Sync {
 
     /// Called once, on the first of the NARs that share a download.
     fn transfer(self: Arc<Self>) -> Box<dyn Transfer>;
+
+    /// The members that would send it.
+    fn members(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
 
     /// How the path enters its cache. Called when the NAR is stored.
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {

@@ -52,6 +52,7 @@ use crate::source::bucket::BucketSource;
 use crate::source::chunks::ChunkFetcher;
 use crate::source::chunks::holders::ClusterHolders;
 use crate::source::cluster_path::ClusterPaths;
+use crate::source::far_members::FarMembers;
 use crate::source::nix_stores::NixStores;
 use crate::source::peers::PeerSource;
 use crate::source::upstream::delegate::Delegates;
@@ -389,6 +390,11 @@ fn sources(
         peers: Arc::new(PeerSource { finder, paths }),
         bucket: bucket.map(Arc::new),
         nix_stores: Arc::new(nix_stores),
+        far_members: FarMembers {
+            context: context.clone(),
+            exchange: exchange.clone(),
+            upstreams: Arc::clone(&resolver.upstreams),
+        },
     };
     (Arc::new(sources), progress)
 }

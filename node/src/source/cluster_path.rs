@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use attic_p2p::ids::NodeId;
 use attic_p2p::record::PathRecord;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
@@ -115,6 +116,10 @@ impl RemoteNar for ClusterNar {
 
     fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
         self.paths.chunks.transfer(AnnouncedNar::of(&self.record))
+    }
+
+    fn members(&self) -> Vec<NodeId> {
+        self.paths.finder.holders(&self.record.info.nar_hash)
     }
 
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {

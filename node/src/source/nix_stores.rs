@@ -234,7 +234,7 @@ impl NixStores {
         }
     }
 
-    /// In an order that differs from path to path, which spreads small NARs over the members.
+    /// Nearest first. Among equals the order differs from path to path, which spreads small NARs.
     async fn candidates(
         &self,
         cache: CacheId,
@@ -254,7 +254,8 @@ impl NixStores {
             return Vec::new();
         }
         let context = self.context.clone();
-        let ranked = rank(hash.as_bytes(), nodes);
+        let mut ranked = rank(hash.as_bytes(), nodes);
+        ranked.sort_by_cached_key(|node| context.tier(node));
         let allowed = self.check_privacy(move || store_audience(&context, (cache, hash), ranked));
         let members = allowed.await.into_iter().map(|node| self.member(node));
         let usable = members.filter(|member| member.is_trusted() && !member.link.is_silent());
@@ -322,6 +323,10 @@ impl RemoteNar for NixStoreNar {
             bases,
             self.alternative.clone(),
         ))
+    }
+
+    fn members(&self) -> Vec<NodeId> {
+        self.members.iter().map(|member| member.link.node).collect()
     }
 
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {

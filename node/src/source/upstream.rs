@@ -10,8 +10,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use attic_store::StorePathHash;
+use attic_store::{PathInfo, StorePathHash};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
@@ -105,6 +106,28 @@ impl Upstreams {
             Some(known) if *known.info.path.hash() == hash => known,
             _ => self.lookups.path_with_nar(cache, hash, &query.nar).await?,
         };
+        Some(self.remote(cache, narinfo))
+    }
+
+    /// This build of a path, unless its upstream is known to take `time` or longer for it.
+    pub(crate) async fn path_sooner_than(
+        &self,
+        cache: &Arc<Cache>,
+        info: &PathInfo,
+        time: Duration,
+    ) -> Option<RemotePath> {
+        let is_sooner = |upstream: usize| {
+            let health = self.lookups.upstreams[upstream].health();
+            let expected = health.download_time(info.nar_size, 1).or(health.latency);
+            health.is_healthy() && expected.is_none_or(|expected| expected < time)
+        };
+        if !self.lookups.of(cache).into_iter().any(is_sooner) {
+            return None;
+        }
+        let narinfo = self.lookups.path(cache, *info.path.hash()).await?;
+        if narinfo.info.nar_hash != info.nar_hash || !is_sooner(narinfo.upstream) {
+            return None;
+        }
         Some(self.remote(cache, narinfo))
     }
 

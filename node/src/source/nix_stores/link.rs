@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
+use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::record::Abilities;
 use parking_lot::Mutex;
@@ -48,6 +49,10 @@ impl StoreLink {
     pub(super) fn is_older(&self) -> bool {
         let presence = self.context.view.directory().presence(self.node);
         presence.is_none_or(|presence| !presence.abilities.contains(Abilities::STORE_PATHS))
+    }
+
+    pub(super) fn tier(&self) -> Tier {
+        self.context.tier(&self.node).unwrap_or(Tier::Wan)
     }
 
     pub(super) fn round_trip(&self) -> Duration {

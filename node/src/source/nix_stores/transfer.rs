@@ -2,7 +2,7 @@
 //!
 //! Each piece goes to the first member with a free permit, so a faster one does more of the work. It
 //! is asked for twice only if another member is much faster, which none is when this node's own line
-//! is the slow part.
+//! is the slow part. A far member gets only the pieces that nearer ones are late with.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -240,7 +240,7 @@ impl PieceFetcher {
         let mut answers = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some((peer, permit)) = self.next_permit(asked.clone(), &piece) => {
+                Some((peer, permit)) = self.next_permit(asked.clone(), &piece, started) => {
                     asked.push(peer.link.node);
                     answers.push(self.ask(peer, permit, number));
                 }
@@ -275,6 +275,7 @@ impl PieceFetcher {
         &self,
         asked: Vec<NodeId>,
         piece: &Piece,
+        wanted_since: Instant,
     ) -> Option<(Arc<MemberStore>, Permit)> {
         let started = Instant::now();
         let mut sources = self.members.lock().clone();
@@ -282,10 +283,18 @@ impl PieceFetcher {
         sources.truncate(self.width);
         sources.sort_by_cached_key(|peer| peer.link.window.is_slow());
         let (asked, others): (Vec<_>, Vec<_>) = sources
-            .into_iter()
+            .iter()
+            .cloned()
             .partition(|peer| asked.contains(&peer.link.node));
         let is_worth_asking = |other: &MemberStore| {
             let overdue_after = HEDGE_AFTER.max(other.link.window.piece_time() * HEDGE_SPEEDUP);
+            let tier = other.link.tier();
+            let has_nearer = sources
+                .iter()
+                .any(|peer| peer.link.tier() < tier && !peer.link.is_silent());
+            if has_nearer && wanted_since.elapsed() < overdue_after {
+                return false;
+            }
             asked.iter().all(|peer| peer.link.is_silent()) || started.elapsed() >= overdue_after
         };
         let permits = others.into_iter().map(|peer| async {

@@ -1,15 +1,16 @@
-//! Reads an upstream's NAR through a member, so that the cluster downloads it once.
+//! Reads an upstream's NAR through a member, so that a local network downloads it once.
 //!
 //! Nodes that want the same NAR rank themselves for it. Each reads it from the highest-ranked node,
 //! its *delegate*, and the top node asks the upstream. Requests only go up in rank, so there are no
 //! cycles even if nodes see different peers. A node asks the upstream itself if its delegates fail,
-//! or take twice as long as that would.
+//! or take twice as long as that would. Far and paused members are no delegates.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
+use attic_p2p::fetch::Tier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
 use attic_store::PathInfo;
@@ -76,6 +77,7 @@ impl Delegates {
         let context = &self.context;
         let key = (cache, *info.path.hash());
         let mut nodes = context.audience(key, context.connected());
+        nodes.retain(|node| context.source_tier(node) == Some(Tier::Lan));
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let ranked = rank(info.nar_hash.as_bytes(), nodes).into_iter();

@@ -1,0 +1,71 @@
+//! Finds the NARs that an upstream delivers sooner than the far or paused members that have them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::fetch::Tier;
+use attic_p2p::ids::NodeId;
+use tokio::time::timeout;
+
+use crate::caches::Cache;
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::paths::eviction::is_upstream;
+use crate::download::spec::NarEncoding;
+use crate::exchange::Exchange;
+use crate::source::RemotePath;
+use crate::source::upstream::Upstreams;
+
+pub(crate) struct FarMembers {
+    pub(crate) context: ClusterContext,
+    pub(crate) exchange: Exchange,
+    pub(crate) upstreams: Arc<Upstreams>,
+}
+
+impl FarMembers {
+    /// The same build at an upstream, if that is the better source. Takes a second at most.
+    pub(crate) async fn bypass(&self, cache: &Arc<Cache>, path: &RemotePath) -> Option<RemotePath> {
+        if !self.upstreams.has_any_for(cache) {
+            return None;
+        }
+        let len = path
+            .nar
+            .spec()
+            .len(NarEncoding::Frames)
+            .unwrap_or(path.info.nar_size / COMPRESSION_RATIO);
+        let times: Option<Vec<Duration>> = path
+            .nar
+            .members()
+            .iter()
+            .map(|node| self.time_from(node, len))
+            .collect();
+        let time = times?.into_iter().min()?;
+        // An upstream learns nothing of the paths that it has not signed.
+        if !is_upstream(&self.context.local, cache, &path.info) {
+            return None;
+        }
+        let lookup = self.upstreams.path_sooner_than(cache, &path.info, time);
+        timeout(time.min(LOOKUP_MAX), lookup).await.ok()?
+    }
+
+    /// How long `len` bytes take from a member; `None` if it is near.
+    fn time_from(&self, node: &NodeId, len: u64) -> Option<Duration> {
+        match self.context.source_tier(node) {
+            Some(Tier::Lan | Tier::Origin) => None,
+            Some(Tier::Paused) | None => Some(Duration::MAX),
+            Some(Tier::Site | Tier::Wan) => {
+                let (speed, round_trip) = self.exchange.link_to(node).unwrap_or_default();
+                let rate = speed.rate().unwrap_or(RATE_UNKNOWN).max(1);
+                let transfer = Duration::from_millis(len.saturating_mul(1000) / rate);
+                Some(ROUND_TRIPS * round_trip.unwrap_or_default() + transfer)
+            }
+        }
+    }
+}
+
+/// Bytes a second until a link is measured: 50 Mbit/s.
+const RATE_UNKNOWN: u64 = 6_250_000;
+/// For the manifest, and for the chunks.
+const ROUND_TRIPS: u32 = 2;
+/// A guess for a NAR from a Nix store, whose compressed length is unknown.
+const COMPRESSION_RATIO: u64 = 2;
+const LOOKUP_MAX: Duration = Duration::from_secs(1);
