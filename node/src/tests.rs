@@ -29,6 +29,7 @@ mod member;
 mod names;
 mod parsers;
 mod pass_through;
+mod pause;
 mod private;
 mod provenance;
 mod quota;

@@ -24,6 +24,7 @@ mod long {
     mod copies;
     mod crowd;
     mod discovery;
+    mod far_holder;
     mod last_copies;
     mod losses;
     mod private;

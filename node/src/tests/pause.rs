@@ -1,0 +1,63 @@
+//! Paused members, none of which shares a Nix store.
+
+use serde_json::json;
+
+use crate::download::spec::Purpose;
+use crate::tests::member::Member;
+use crate::tests::world::{Fetcher, noise, until};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_member_serves_only_what_no_other_has() {
+    let laptop = Member::start().await;
+    let server = Member::start().await;
+    let reader = Member::start().await;
+    laptop.post("/cluster/init", json!({})).await;
+    laptop.admit(&server, "*", &["*"]).await;
+    laptop.admit(&reader, "*", &[]).await;
+    server.until_signer(laptop.cache_id("main")).await;
+    let (_, common) = laptop.publish("main", 1, noise("common", 2 << 20)).await;
+    server.publish("main", 2, noise("common", 2 << 20)).await;
+    let (_, sole) = laptop.publish("main", 3, noise("sole", 1000)).await;
+    laptop
+        .post("/nix-store", json!({ "pause": { "seconds": null } }))
+        .await;
+    let paused = laptop.cluster().context.me;
+    let cluster = reader.cluster();
+    until("the pause is known", || cluster.view.is_paused(paused)).await;
+
+    for (nar, holders) in [(common, 2), (sole, 1)] {
+        until("the holders are known", || {
+            cluster.finder.holders(&nar.nar).len() == holders
+        })
+        .await;
+        let download = Fetcher::of(&cluster).download(&nar, Purpose::Client);
+        download.verified().await.unwrap();
+        assert_eq!(
+            cluster.exchange.traffic().of(&paused).received > 0,
+            holders == 1
+        );
+    }
+    laptop.post("/nix-store", json!("resume")).await;
+    until("the pause is over", || !cluster.view.is_paused(paused)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_or_limited_member_is_spared_as_a_relay_unless_it_was_made_one() {
+    let hook = ("nix-store.pause-when", "true");
+    for (settings, expected) in [
+        (vec![], (false, false)),
+        (vec![hook], (true, true)),
+        (vec![("mesh.upload-rate-max", "1 MB")], (false, true)),
+        (vec![hook, ("mesh.relay-server", "true")], (true, false)),
+    ] {
+        let member = Member::with(&settings).await;
+        member.post("/cluster/init", json!({})).await;
+        let view = member.cluster().view.clone();
+        let is_announced = || {
+            view.directory().presence(view.me).is_some_and(|presence| {
+                (presence.is_paused, presence.is_spared_as_relay) == expected
+            })
+        };
+        until(&format!("the sign of life for {settings:?}"), is_announced).await;
+    }
+}
