@@ -24,8 +24,7 @@ mod watcher;
 
 pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let ui = &context.ui;
-    let mut pusher =
-        BatchPusher::new(context, &args.cache, &args.send, observer(ui, false, false))?;
+    let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer(ui, false, true))?;
     let checked = pusher.check_cache().await;
     checked.map_err(|error| error.of_push_to(&args.cache))?;
     let store = pusher.store.clone();

@@ -124,3 +124,17 @@ fn a_process_that_outlives_it_can_still_build() {
     until("the build", || !code().is_empty());
     assert_eq!(code(), "0\n");
 }
+
+#[test]
+fn a_refused_build_is_reported_once() {
+    let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
+    let script = build("refused").replace("echo >", "printf %2000000s x >");
+    let ran = node
+        .run(&["exec", "main", "--", "sh", "-c", &script])
+        .exits_with(1);
+    assert_eq!(
+        ran.stderr.matches("the node takes at most").count(),
+        1,
+        "{ran}"
+    );
+}
