@@ -144,7 +144,7 @@ fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
         return Ok(());
     }
     let row = |(path, entry): (&StorePath, &Entry)| {
-        let reason = entry.reason.clone().unwrap_or_default();
+        let reason = ui.advice(entry.reason.as_deref().unwrap_or_default());
         let failures = entry.failures.to_string();
         [date(entry.since), failures, path.to_string(), reason]
     };

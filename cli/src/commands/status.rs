@@ -107,6 +107,7 @@ impl Snapshot {
             status.problems.extend(doctor::build_once::misconfigured());
         }
         for problem in &mut status.problems {
+            problem.detail = context.ui.advice(&problem.detail);
             problem.remedy = context.ui.advice(&problem.remedy);
         }
         status.problems.sort_by_key(|problem| problem.severity);

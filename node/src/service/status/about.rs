@@ -34,6 +34,7 @@ pub(crate) async fn about(
             problem.detail.clear();
         }
         if service {
+            problem.detail = with_sudo(&problem.detail);
             problem.remedy = with_sudo(&problem.remedy);
         }
     }

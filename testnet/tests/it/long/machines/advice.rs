@@ -152,3 +152,26 @@ fn builds_that_wait_because_nix_shuts_the_pusher_out_are_reported() {
     follow(&machine, &shown, "systemctl restart");
     await_path(&machine, &path);
 }
+
+#[test]
+fn the_remedy_for_a_private_path_in_the_queue_works() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    let path = build(&machine, "held-back");
+    machine.root_ok(&format!(
+        "attic-node install --push main; attic-node cache create team --private
+        attic-node push team {path}; OUT_PATHS={path} attic-node hook"
+    ));
+    for command in ["attic-node queue list", "attic-node status"] {
+        until("the path to be held back", || {
+            machine.root(command).stdout.contains("publish it with")
+        });
+        machine.root(command).prints("`sudo attic-node push main");
+    }
+    follow(
+        &machine,
+        &machine.root("attic-node queue list"),
+        "push main",
+    );
+    await_path(&machine, &path);
+}
