@@ -24,6 +24,12 @@ pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
             count(reply.only_here, "NAR")
         ));
     }
+    if !reply.take_no_copies.is_empty() {
+        ui.hint(format_args!(
+            "these members take no paths, because their `mesh.copies` is \"own\": {}",
+            reply.take_no_copies.join(", ")
+        ));
+    }
     if reply.realisations_only_here > 0 {
         ui.warn(format_args!(
             "{} taken over by no member: Nix will build those derivations again",

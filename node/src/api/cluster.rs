@@ -195,7 +195,7 @@ pub struct LeaveRequest {
 
 /// Result of leaving. Paths stay, and shared caches become local; caches created by another node
 /// lose their signing key. They become shared again if this node rejoins.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveReply {
     /// Paths that only this node kept and another member took over.
     pub handed_off: u64,
@@ -209,6 +209,9 @@ pub struct LeaveReply {
     /// Build logs that no member has taken over.
     #[serde(default, skip_serializing_if = "is_default")]
     pub logs_only_here: u64,
+    /// If paths are only here: the names of the connected members with `mesh.copies = "own"`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub take_no_copies: Vec<String>,
 }
 
 /// The cluster, as this node sees it.

@@ -171,8 +171,13 @@ async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
         return Err(CliError::Incomplete(message.to_owned()));
     }
     if reply.only_here > 0 {
-        let message = "some paths have reached no member: check that one is up while jobs end";
-        return Err(CliError::Incomplete(message.to_owned()));
+        let remedy = if reply.take_no_copies.is_empty() {
+            "check that one is up while jobs end"
+        } else {
+            "set `mesh.copies` to \"some\" or \"all\" on one that is up while jobs end"
+        };
+        let message = format!("some paths have reached no member: {remedy}");
+        return Err(CliError::Incomplete(message));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::revocation::Subject;
-use attic_p2p::record::Record;
+use attic_p2p::record::{CopyPolicy, Record};
 
 use crate::api::ErrorKind;
 use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
@@ -91,13 +91,33 @@ pub(crate) async fn leave(
         .retention
         .blocking(|retention| retention.announce_touches(|_, _| true));
     log_failure(reads.await);
+    let take_no_copies = match handed_over.left {
+        0 => Vec::new(),
+        _ => members_without_copies(&cluster),
+    };
     detach(services, cluster).await?;
     Ok(LeaveReply {
+        take_no_copies,
         logs_only_here: logs as u64,
         realisations_only_here: (untaken.len() - logs) as u64,
         handed_off: handed_over.handed_off,
         only_here: handed_over.left,
     })
+}
+
+fn members_without_copies(cluster: &Cluster) -> Vec<String> {
+    let mut members = cluster.context.connected();
+    members.retain(|node| {
+        let presence = cluster
+            .view
+            .with_directory(|directory| directory.presence(*node));
+        presence
+            .is_some_and(|presence| presence.policy == CopyPolicy::Own && !presence.is_temporary)
+    });
+    members
+        .into_iter()
+        .map(|node| cluster.name_of(node))
+        .collect()
 }
 
 /// Ends the membership, and makes the shared caches local. The caller holds the membership lock.

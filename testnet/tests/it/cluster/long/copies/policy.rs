@@ -97,4 +97,14 @@ fn a_copy_whose_packs_have_vanished_is_made_again() {
     assert_serves(&cluster[1], &upload);
 }
 
+#[test]
+fn leave_names_the_setting_for_which_members_refuse_its_paths() {
+    let cluster = office(&[(WRITER, OWN), (WRITER, SOME)]);
+    let upload = Upload::random(&mut Seed::for_test("copies-refused"), "path", 1_000);
+    cluster[1].publish("main", &upload);
+    cluster[1]
+        .run_ok(&["leave", "--no-confirm"])
+        .prints("`mesh.copies` is \"own\"");
+}
+
 const CAP: &str = "[store]\nsize-cap = \"16 MiB\"\npack-size = \"1 MiB\"\n";
