@@ -77,10 +77,6 @@ async fn conclude(
     args: &JoinArgs,
 ) -> Result<()> {
     let ui = &context.ui;
-    let renamed = match joined {
-        Joined::Now(reply) => &reply.renamed[..],
-        Joined::Before(..) => &[],
-    };
     let caches = match joined {
         Joined::Now(reply) => reply.caches.clone(),
         Joined::Before(cluster, _) => caches_of(client, cluster),
@@ -89,7 +85,7 @@ async fn conclude(
         Joined::Now(reply) if args.json.json => ui.json(reply)?,
         Joined::Before(cluster, redeemed) if args.json.json => ui.json(&json!({
             "cluster": cluster.cluster.to_string(), "name": cluster.name, "caches": caches,
-            "renamed": [], "dropped": [], "ticket": redeemed,
+            "renamed": redeemed.renamed, "dropped": redeemed.dropped, "ticket": redeemed,
         }))?,
         _ => {}
     }
@@ -97,7 +93,7 @@ async fn conclude(
     if !args.json.json {
         show_progress(ui, client, joined).await?;
     }
-    let refreshed = refresh(ui, client, renamed).await;
+    let refreshed = refresh(ui, client, joined.renamed()).await;
     if !args.json.json {
         show_caches(ui, client, caches).await?;
     }

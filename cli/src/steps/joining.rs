@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 use attic_node_core::api::admins::RedeemReply;
 use attic_node_core::api::cluster::JOIN_INCOMPLETE;
 use attic_node_core::api::{
-    ClusterView, ErrorKind, JoinReply, JoinRequest, PeerState, PeerView, ticket_cluster,
+    ClusterView, ErrorKind, JoinReply, JoinRequest, PeerState, PeerView, RenamedCache,
+    ticket_cluster,
 };
+use attic_store::CacheName;
 use tokio::time::sleep;
 
 use crate::client::Client;
@@ -21,6 +23,27 @@ pub(crate) enum Joined {
 }
 
 impl Joined {
+    pub(crate) fn renamed(&self) -> &[RenamedCache] {
+        match self {
+            Joined::Now(reply) => &reply.renamed,
+            Joined::Before(_, redeemed) => &redeemed.renamed,
+        }
+    }
+
+    fn dropped(&self) -> &[CacheName] {
+        match self {
+            Joined::Now(reply) => &reply.dropped,
+            Joined::Before(_, redeemed) => &redeemed.dropped,
+        }
+    }
+
+    fn is_shared(&self, name: &CacheName) -> bool {
+        match self {
+            Joined::Now(reply) => reply.caches.iter().any(|cache| cache.name == *name),
+            Joined::Before(cluster, _) => cluster.caches.iter().any(|cache| cache.name == *name),
+        }
+    }
+
     /// Fails if the node does not have the cluster's caches yet.
     pub(crate) fn check_complete(&self) -> Result<()> {
         if matches!(self, Joined::Now(reply) if reply.incomplete) {
@@ -88,24 +111,17 @@ pub(crate) async fn for_install(ui: &Ui, client: &Client, request: &JoinRequest)
 }
 
 pub(crate) fn show_joined(ui: &Ui, joined: &Joined) {
-    let reply = match joined {
-        Joined::Now(reply) => reply,
-        Joined::Before(cluster, redeemed) => return show_redeemed(ui, &cluster.name, redeemed),
-    };
-    ui.note(format_args!(
-        "✅ Joined cluster \"{}\", admitted by {}",
-        reply.name, reply.admitted_by
-    ));
-    if reply.new_identity {
-        ui.note("This node was revoked permanently: it has another id now");
+    match joined {
+        Joined::Now(reply) => show_admitted(ui, reply),
+        Joined::Before(cluster, redeemed) => show_redeemed(ui, &cluster.name, redeemed),
     }
-    for cache in &reply.dropped {
+    for cache in joined.dropped() {
         ui.note(format_args!(
             "Cache \"{cache}\" had no paths; the cluster's cache replaces it, with another key"
         ));
     }
-    for cache in &reply.renamed {
-        if reply.caches.iter().any(|shared| shared.name == cache.to) {
+    for cache in joined.renamed() {
+        if joined.is_shared(&cache.to) {
             ui.note(format_args!(
                 "The cluster's cache \"{}\" is \"{}\" now",
                 cache.from, cache.to
@@ -116,6 +132,16 @@ pub(crate) fn show_joined(ui: &Ui, joined: &Joined) {
             "your cache \"{}\" is \"{}\" now; the cluster has one of its name",
             cache.from, cache.to
         ));
+    }
+}
+
+fn show_admitted(ui: &Ui, reply: &JoinReply) {
+    ui.note(format_args!(
+        "✅ Joined cluster \"{}\", admitted by {}",
+        reply.name, reply.admitted_by
+    ));
+    if reply.new_identity {
+        ui.note("This node was revoked permanently: it has another id now");
     }
     for cache in &reply.caches {
         if let Some(founded) = &cache.founded_as {

@@ -54,6 +54,12 @@ pub struct RedeemReply {
     pub changed: bool,
     /// Set if the node's rights still differ from the ticket's.
     pub ignored_because: Option<String>,
+    /// The caches that were renamed by a join whose end no client has seen.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub renamed: Vec<RenamedCache>,
+    /// The empty caches that such a join has replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dropped: Vec<CacheName>,
 }
 
 /// The contents of a backup file. They include the cluster key, so there is no `Debug`.

@@ -56,8 +56,14 @@ pub(crate) async fn wait(
     let mut fetched_before = 0;
     let mut progressed_at = Instant::now();
     loop {
-        match &*states.borrow_and_update() {
-            JoinState::Complete(changes) => return Ok(Some(changes.clone())),
+        let state = states.borrow_and_update().clone();
+        match state {
+            JoinState::Complete(changes) => {
+                cluster
+                    .join_state
+                    .send_replace(JoinState::Complete(NameChanges::default()));
+                return Ok(Some(changes));
+            }
             JoinState::Failing(cause) => {
                 let message = format!("adopt the cluster's caches: {cause}; the node keeps trying");
                 return Err(Failure::new(ErrorKind::Internal, message));

@@ -87,9 +87,13 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
             "this node is in another cluster",
         ));
     }
-    first_sync::require(services, &cluster).await?;
+    let changes = first_sync::require(services, &cluster).await?;
     let terms = ticket.terms();
-    let mut reply = RedeemReply::default();
+    let mut reply = RedeemReply {
+        renamed: changes.renamed,
+        dropped: changes.dropped,
+        ..RedeemReply::default()
+    };
     let is_in_force = || {
         cluster
             .members

@@ -9,7 +9,7 @@ pub(crate) enum JoinState {
     Syncing,
     /// The logs are here, but the caches cannot be adopted for this reason.
     Failing(String),
-    /// The changes are empty if the join ended before this process began.
+    /// The changes are empty once a client has got them, or if the join ended before this process began.
     Complete(NameChanges),
 }
 

@@ -38,8 +38,12 @@ fn a_node_can_leave_in_the_middle_of_a_join() {
 #[test]
 fn a_join_that_is_interrupted_ends_with_the_clusters_main() {
     let (mut cluster, ticket) = interrupted_join();
+    let own = Upload::random(&mut Seed::for_test("own main"), "own", 20);
+    cluster[1].publish("main", &own);
     cluster.network().heal(1);
-    cluster.join(1, &ticket).succeeds();
+    let renamed = "your cache \"main\" is \"main-local\" now";
+    cluster.join(1, &ticket).succeeds().prints(renamed);
+    assert!(!cluster.join(1, &ticket).succeeds().stderr.contains(renamed));
     assert_eq!(cluster[1].public_key("main"), cluster[0].public_key("main"));
     assert_eq!(cluster[1].view().paths, 1_500);
 }
