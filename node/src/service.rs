@@ -3,7 +3,6 @@
 //! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::api::builds::BuildsStatus;
 use crate::api::failure::Failure;
@@ -86,7 +86,7 @@ pub(crate) struct Services {
     /// Listen addresses; set once bound.
     pub(crate) addresses: OnceLock<Vec<String>>,
     /// Whether the start is complete, and the stop has not begun.
-    running: AtomicBool,
+    running: watch::Sender<bool>,
 }
 
 impl Services {
@@ -141,7 +141,7 @@ impl Services {
             unapplied: Mutex::default(),
             started_at: unix_now(),
             addresses: OnceLock::new(),
-            running: AtomicBool::new(false),
+            running: watch::Sender::new(false),
             local,
         }
     }
@@ -152,7 +152,8 @@ impl Services {
             .cluster
             .get()
             .is_none_or(|cluster| cluster.finder.has_synced());
-        self.running.load(Ordering::Acquire) && !self.cluster.is_starting() && has_synced
+        let is_running = *self.running.borrow();
+        is_running && !self.cluster.is_starting() && has_synced
     }
 
     /// Makes requests wait until `set_cluster` is called, for a few seconds at most.
@@ -238,7 +239,7 @@ impl Services {
 
     /// `/readyz` fails unless this is set.
     pub(crate) fn set_running(&self, is_running: bool) {
-        self.running.store(is_running, Ordering::Release);
+        self.running.send_replace(is_running);
     }
 
     /// Runs `work` on a blocking thread. Dropping the future does not stop it.

@@ -32,6 +32,17 @@ pub trait Gate: Send + Sync + 'static {
     ///
     /// **Errors**: the reason for refusal. The connection is closed.
     fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), Refusal>;
+
+    /// Whether this node has yet to be admitted itself. After it has admitted a dialer, the two swap
+    /// roles and exchange the messages again.
+    fn is_newcomer(&self) -> bool {
+        false
+    }
+
+    /// Whether the listener's message asks to swap roles. It then does not reach [`Gate::accept`].
+    fn is_from_newcomer(&self, _reply: &[u8]) -> bool {
+        false
+    }
 }
 
 /// A listener's response to a dialer.

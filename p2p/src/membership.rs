@@ -42,6 +42,7 @@ pub mod gate;
 pub mod genesis;
 pub mod hello;
 pub mod invite;
+pub mod newcomer;
 pub(crate) mod refusal;
 pub mod revocation;
 pub mod rights;

@@ -13,6 +13,9 @@
 //!           ← reply (u16 length, bytes)
 //!   1       (one byte: accepted) →
 //! ```
+//!
+//! If the listener is a newcomer, the last byte is left out. All three messages follow in the other
+//! direction instead.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -128,18 +131,14 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
             let socket = meter.clone().tap(socket);
             let (peer, mut channel) = self.noise.upgrade_inbound(socket, info).await?;
             let remote = node_of(&peer)?;
-            let hello = receive(&mut channel).await?;
-            let answer = self.gate.respond(remote, &hello).await;
-            send(&mut channel, &answer.reply).await?;
-            if !answer.admit {
-                // The dialer reads the reply before it sees the end.
-                channel.close().await?;
-                return Err(UpgradeError::Denied);
-            }
-            let mut verdict = [0];
-            channel.read_exact(&mut verdict).await?;
-            if verdict != [ACCEPTED] {
-                return Err(UpgradeError::NotAccepted);
+            let gate = &*self.gate;
+            answer_hello(gate, remote, &mut channel).await?;
+            if gate.is_newcomer() {
+                send(&mut channel, &gate.hello(remote)).await?;
+                let reply = receive(&mut channel).await?;
+                accept_reply(gate, remote, &reply, &mut channel).await?;
+            } else {
+                expect_accepted(&mut channel).await?;
             }
             meter.report_to(self.links.to(remote));
             Ok((peer, channel))
@@ -158,16 +157,55 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgra
             let socket = meter.clone().tap(socket);
             let (peer, mut channel) = self.noise.upgrade_outbound(socket, info).await?;
             let remote = node_of(&peer)?;
-            send(&mut channel, &self.gate.hello(remote)).await?;
+            let gate = &*self.gate;
+            send(&mut channel, &gate.hello(remote)).await?;
             let reply = receive(&mut channel).await?;
-            let accepted = self.gate.accept(remote, &reply);
-            accepted.map_err(UpgradeError::Refused)?;
-            channel.write_all(&[ACCEPTED]).await?;
-            channel.flush().await?;
+            if gate.is_from_newcomer(&reply) {
+                answer_hello(gate, remote, &mut channel).await?;
+                expect_accepted(&mut channel).await?;
+            } else {
+                accept_reply(gate, remote, &reply, &mut channel).await?;
+            }
             meter.report_to(self.links.to(remote));
             Ok((peer, channel))
         })
     }
+}
+
+async fn answer_hello<C: AsyncRead + AsyncWrite + Unpin>(
+    gate: &dyn Gate,
+    remote: NodeId,
+    channel: &mut C,
+) -> Result<(), UpgradeError> {
+    let hello = receive(channel).await?;
+    let answer = gate.respond(remote, &hello).await;
+    send(channel, &answer.reply).await?;
+    if !answer.admit {
+        // The remote reads the reply before it sees the end.
+        channel.close().await?;
+        return Err(UpgradeError::Denied);
+    }
+    Ok(())
+}
+
+async fn accept_reply<C: AsyncWrite + Unpin>(
+    gate: &dyn Gate,
+    remote: NodeId,
+    reply: &[u8],
+    channel: &mut C,
+) -> Result<(), UpgradeError> {
+    gate.accept(remote, reply).map_err(UpgradeError::Refused)?;
+    channel.write_all(&[ACCEPTED]).await?;
+    Ok(channel.flush().await?)
+}
+
+async fn expect_accepted<C: AsyncRead + Unpin>(channel: &mut C) -> Result<(), UpgradeError> {
+    let mut verdict = [0];
+    channel.read_exact(&mut verdict).await?;
+    if verdict != [ACCEPTED] {
+        return Err(UpgradeError::NotAccepted);
+    }
+    Ok(())
 }
 
 /// The upgrade within its deadline. A panic in it, or in the gate, is an error of this connection.
@@ -215,11 +253,11 @@ pub(crate) enum UpgradeError {
     /// Either side refused an outbound connection.
     #[error("{0}")]
     Refused(Refusal),
-    /// Our gate refused a dialer and sent the reason.
-    #[error("the dialer is not admitted")]
+    /// Our gate refused a hello and sent the reason.
+    #[error("the remote is not admitted")]
     Denied,
-    /// The dialer refused us.
-    #[error("the dialer did not accept the answer")]
+    /// The remote refused our reply.
+    #[error("the remote did not accept the answer")]
     NotAccepted,
     #[error("message of {0} bytes is too long")]
     Length(usize),

@@ -60,14 +60,19 @@ pub(crate) async fn join(ui: &Ui, client: &Client, request: &JoinRequest) -> Res
         .follow(join_or_redeem(client, request), || client.progress());
     // The log of a CI job shows no bar.
     let print_lines = async {
+        let mut step = String::new();
         loop {
             sleep(LINE_EVERY).await;
-            match client.progress().await.filter(|at| at.total > 0) {
-                Some(at) => ui.note(format_args!(
+            match client.progress().await.filter(|at| !at.step.is_empty()) {
+                Some(at) if at.total > 0 => ui.note(format_args!(
                     "{}: {} of {} segments",
                     at.step, at.done, at.total
                 )),
-                None => ui.note("Waiting for a member of the cluster"),
+                Some(at) if at.step != step => {
+                    step = at.step;
+                    ui.note(&step);
+                }
+                _ => ui.note("Waiting for a member of the cluster"),
             }
         }
     };

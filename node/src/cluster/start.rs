@@ -267,7 +267,7 @@ fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox)
 }
 
 /// One socket per family: dual-stack behaviour differs between systems.
-fn listen_addresses(address: SocketAddr) -> Vec<Multiaddr> {
+pub(crate) fn listen_addresses(address: SocketAddr) -> Vec<Multiaddr> {
     let has_ipv6 = cfg!(target_os = "macos") || Path::new("/proc/net/if_inet6").exists();
     let at = |ip: IpAddr| format!("{}/tcp/{}", Multiaddr::from(ip), address.port());
     let any_ipv4 = at(Ipv4Addr::UNSPECIFIED.into());

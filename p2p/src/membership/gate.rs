@@ -337,7 +337,7 @@ pub enum RefusedBy {
 
 /// The transport gate of a member or joining node.
 pub struct MemberGate<S> {
-    state: S,
+    pub(super) state: S,
 }
 
 impl<S: GateState> MemberGate<S> {
@@ -458,5 +458,9 @@ impl<S: GateState> Gate for MemberGate<S> {
             self.state.refused(remote, &refusal, by);
             gate::Refusal::new(refusal)
         })
+    }
+
+    fn is_from_newcomer(&self, reply: &[u8]) -> bool {
+        Reply::decode(reply) == Ok(Reply::Refused(Refusal::NotJoined))
     }
 }

@@ -14,6 +14,7 @@ use attic_p2p::membership::gate::{
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::{Admission, Credential, Hello, Join, Refusal, Reply};
 use attic_p2p::membership::invite::{Invite, InviteKey, Invites, Terms};
+use attic_p2p::membership::newcomer::NewcomerGate;
 use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
@@ -300,6 +301,31 @@ fn a_counted_ticket_makes_a_member_who_then_is_let_in_everywhere() {
     assert_eq!(certificate.node, node(NEWCOMER));
     assert_eq!(certificate.scopes, Scopes::read_all());
     assert_eq!(meet(&newcomer, &Handle::member(MEMBER)), Ok(()));
+}
+
+#[test]
+fn a_newcomer_swaps_roles_only_with_a_member() {
+    let own = by_cluster(holder(MEMBER), NOW);
+    let by_other_key = Signed::new(own.value().clone(), &ClusterKey::from_seed([7; 32]));
+    let hellos = [
+        (showing(own), true),
+        (showing(by_other_key), false),
+        (showing(by_cluster(holder(ISSUER), NOW)), false),
+        (proving(&invite_key(), MEMBER, NEWCOMER), false),
+    ];
+    let member = MemberGate::new(Handle::member(MEMBER));
+    for newcomer in [Handle::newcomer(NEWCOMER), with_open_ticket(NEWCOMER)] {
+        let gate = NewcomerGate::new(newcomer);
+        for (hello, swaps) in &hellos {
+            let answer = gate
+                .respond(node(MEMBER), &hello.encode())
+                .now_or_never()
+                .unwrap();
+            assert_eq!(answer.admit, *swaps, "{hello:?}");
+            assert_eq!(member.is_from_newcomer(&answer.reply), *swaps);
+            assert!(!gate.is_from_newcomer(&answer.reply));
+        }
+    }
 }
 
 #[test]

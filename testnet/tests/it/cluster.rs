@@ -28,6 +28,7 @@ mod long {
     mod last_copies;
     mod losses;
     mod private;
+    mod public;
     mod remove;
     mod renewal;
     mod retention;

@@ -148,6 +148,10 @@ impl<G: Gate> Gate for CloneGate<G> {
         self.clones.receive(remote, reply);
         Ok(())
     }
+
+    fn is_from_newcomer(&self, reply: &[u8]) -> bool {
+        self.inner.is_from_newcomer(reply)
+    }
 }
 
 /// Puts the current addresses that other machines can dial first. Returns whether one is new.

@@ -1,7 +1,8 @@
 //! Redeems a ticket for credentials at a member that admits this node.
 //!
 //! The newcomer dials the ticket's addresses from a temporary network with no listeners. Admission
-//! happens in the handshake, so a successful dial makes the node a member.
+//! happens in the handshake, so a successful dial makes the node a member. A newcomer that reaches
+//! nobody can listen as well, for a member that dials it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +11,9 @@ use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::address::Address;
-use attic_p2p::membership::gate::{MemberGate, Membership};
+use attic_p2p::membership::gate::Membership;
 use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::newcomer::NewcomerGate;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::ticket::{Ticket, TicketError};
 use attic_p2p::network::{DialError, Network, NetworkOptions, StartError};
@@ -43,18 +45,9 @@ pub(crate) async fn request_admission(
     files: &ClusterFiles,
     ticket: &Ticket,
 ) -> Result<Admitted, JoinError> {
-    ticket.check(now())?;
-    let sealing_key = OpeningKey::of(identity).sealing_key();
-    let own = ticket.certify(identity.node_id(), sealing_key, now(), random());
-    let membership = own.map_or_else(
-        || Membership::Joining(ticket.key().clone()),
-        Membership::Member,
-    );
-    let genesis = ticket.genesis().clone();
+    let members = newcomer(identity, files, ticket)?;
     let addresses = ticket.addresses();
-    let members = Members::new(identity, files.clone(), genesis.clone(), membership, None);
-    let members = Arc::new(members);
-    let gate = MemberGate::new(Admission(Arc::clone(&members)));
+    let gate = NewcomerGate::new(Admission(Arc::clone(&members)));
     let through_relays = |address: &Address| address.multiaddr().contains("/p2p-circuit");
     let options = NetworkOptions {
         // A relay address in the ticket implies that the relay is needed.
@@ -66,16 +59,90 @@ pub(crate) async fn request_admission(
     let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
     let asked = dial_all(&network, &members, addresses).await;
     network.shutdown().await;
-    let by = asked?;
+    admitted(&members, ticket, asked?)
+}
+
+/// Listens for [`LISTEN_FOR`] until a member dials this node and lets it in. Meanwhile it repeats
+/// [`request_admission`], since the ticket's nodes may only be late. As safe to drop as that.
+pub(crate) async fn await_admission(
+    identity: &Identity,
+    files: &ClusterFiles,
+    ticket: &Ticket,
+    listen: &[Multiaddr],
+) -> Result<Admitted, JoinError> {
+    let members = newcomer(identity, files, ticket)?;
+    let gate = NewcomerGate::new(Admission(Arc::clone(&members)));
+    let options = NetworkOptions {
+        listen: listen.to_vec(),
+        seed: u64::from_le_bytes(random()),
+        ..NetworkOptions::default()
+    };
+    let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
+    let redial = async {
+        loop {
+            sleep(REDIAL_AFTER).await;
+            match request_admission(identity, files, ticket).await {
+                Err(JoinError::Nobody(_) | JoinError::Unclear(_)) => {}
+                outcome => return outcome,
+            }
+        }
+    };
+    let outcome = tokio::select! {
+        by = await_member(&network, &members) => by.and_then(|by| admitted(&members, ticket, by)),
+        outcome = redial => outcome,
+    };
+    // The member sees its connection close, and dials again at once.
+    network.shutdown().await;
+    outcome
+}
+
+async fn await_member(network: &Network, members: &Members) -> Result<NodeId, JoinError> {
+    let deadline = Instant::now() + LISTEN_FOR;
+    let mut error = JoinError::NotDialed;
+    while Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+        if let Some(peer) = network.peers().first() {
+            return Ok(peer.node);
+        }
+        for (_, refusal) in members.refusals() {
+            error = match refusal {
+                // The node that printed the ticket may still dial.
+                Refusal::NotAnIssuer { .. } => JoinError::DialedByOther,
+                Refusal::TicketUnknown | Refusal::Unavailable => JoinError::Refused(refusal),
+                _ => return Err(JoinError::Refused(refusal)),
+            };
+        }
+    }
+    Err(error)
+}
+
+fn newcomer(
+    identity: &Identity,
+    files: &ClusterFiles,
+    ticket: &Ticket,
+) -> Result<Arc<Members>, JoinError> {
+    ticket.check(now())?;
+    let sealing_key = OpeningKey::of(identity).sealing_key();
+    let own = ticket.certify(identity.node_id(), sealing_key, now(), random());
+    let membership = own.map_or_else(
+        || Membership::Joining(ticket.key().clone()),
+        Membership::Member,
+    );
+    let genesis = ticket.genesis().clone();
+    let members = Members::new(identity, files.clone(), genesis, membership, None);
+    Ok(Arc::new(members))
+}
+
+fn admitted(members: &Members, ticket: &Ticket, by: NodeId) -> Result<Admitted, JoinError> {
     let malformed = JoinError::Refused(Refusal::Malformed);
     Ok(Admitted {
         credentials: Credentials {
-            genesis,
+            genesis: members.genesis(),
             certificate: members.certificate().ok_or(malformed)?,
             cluster_key: None,
         },
         by,
-        addresses: addresses.iter().filter_map(dialable).collect(),
+        addresses: ticket.addresses().iter().filter_map(dialable).collect(),
     })
 }
 
@@ -167,6 +234,11 @@ fn dialable(address: &Address) -> Option<Multiaddr> {
     with_peer_id(address.multiaddr(), &address.node())
 }
 
+/// Longer than a member pauses between two dials of an address in `mesh.bootstrap`.
+pub(crate) const LISTEN_FOR: Duration = Duration::from_secs(60);
+const REDIAL_AFTER: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Delay before the next address is dialed as well.
 const HEAD_START: Duration = Duration::from_secs(1);
 
@@ -196,6 +268,12 @@ pub(crate) enum JoinError {
     /// Holds each address that was tried, with its error.
     #[error("no member of the cluster answers at {}", .0.join(", "))]
     Nobody(Vec<String>),
+    #[error("no member has connected")]
+    NotDialed,
+    #[error(
+        "a member has connected, but only the node that printed this ticket admits with it: name this machine in `mesh.bootstrap` there, or use a ticket from `attic-node invite --open`"
+    )]
+    DialedByOther,
     #[error(transparent)]
     Network(#[from] StartError),
 }

@@ -6,12 +6,13 @@ use std::net::IpAddr;
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::PeerInfo;
+use attic_p2p::network::{PeerInfo, is_public};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::with_peer_id;
+use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, Rank};
 
 /// The address at which each node was last reached.
@@ -93,6 +94,25 @@ pub(crate) fn addresses_of_all(context: &ClusterContext) -> Vec<(NodeId, Multiad
     let last = all.len().min(Ticket::ADDRESSES_MAX - 1);
     all.splice(last..last, own);
     all
+}
+
+/// The address at which a member in another network could dial this machine, if it listened.
+pub(crate) fn outside_address(config: &ClusterConfig) -> Option<Multiaddr> {
+    let listen = config.listen.filter(|listen| listen.port() != 0)?;
+    if let Some(announced) = parse_all(&config.announce).into_iter().next() {
+        return Some(announced);
+    }
+    let is_bound = |ip: &IpAddr| {
+        let has_family = listen.is_ipv6() || ip.is_ipv4();
+        *ip == listen.ip() || (listen.ip().is_unspecified() && has_family)
+    };
+    let (ip, _) = interfaces::ranks()
+        .into_iter()
+        .filter(|(ip, _)| is_bound(ip) && is_public(&Multiaddr::from(*ip)))
+        .min_by_key(|(_, rank)| *rank)?;
+    format!("{}/tcp/{}", Multiaddr::from(ip), listen.port())
+        .parse()
+        .ok()
 }
 
 /// Skips invalid addresses.

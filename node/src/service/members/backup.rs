@@ -114,7 +114,7 @@ async fn join(services: &Arc<Services>, backup: &Backup) -> Result<(), Failure> 
                 not_after: now().plus(TICKET_LIFETIME),
             };
             let ticket = open_ticket(&backup.key, genesis.clone(), terms, addresses.to_vec());
-            match enter(services, ticket.map_err(Failure::internal)?, false).await {
+            match enter(services, &ticket.map_err(Failure::internal)?, false, None).await {
                 Err(failure) if failure.kind == ErrorKind::NobodyReached => {
                     failures.push(failure.message)
                 }

@@ -15,7 +15,7 @@ use crate::pasted;
 use crate::service::Services;
 use crate::service::caches::manage::{create_cache, patch_cache, replace_key};
 use crate::service::errors::ticket_failure;
-use crate::service::members::joining::enter;
+use crate::service::members::joining::enter_or_wait;
 use crate::service::state::join_state::JoinState;
 use crate::sys::data_dir::{Secrecy, read_file, read_secret, replace_file};
 use crate::sys::log::chain;
@@ -62,7 +62,7 @@ impl Declared {
         }
         let faults = match self.join_once().await {
             // Caches made now would take the names of the cluster's.
-            Err(cause) => vec![format!("mesh.ticket-file: {cause}")],
+            Err(cause) => ticket_faults(&cause),
             Ok(())
                 if self
                     .0
@@ -75,12 +75,17 @@ impl Declared {
             }
             Ok(()) => self.0.blocking(|services| apply_caches(services)).await,
         };
+        let is_applied = faults.is_empty();
+        self.report(faults);
+        is_applied
+    }
+
+    fn report(&self, faults: Vec<String>) {
         let mut known = self.0.unapplied.lock();
         for cause in faults.iter().filter(|cause| !known.contains(cause)) {
             tracing::warn!(cause, "the configuration is not applied in full");
         }
         *known = faults;
-        known.is_empty()
     }
 
     /// A ticket is used once, so that `leave` lasts.
@@ -103,7 +108,8 @@ impl Declared {
             let ticket = ticket
                 .parse()
                 .map_err(|error| ticket_failure(error).message)?;
-            let entered = enter(services, ticket, false)
+            let report = |cause: &str| self.report(ticket_faults(cause));
+            let entered = enter_or_wait(services, &ticket, false, report)
                 .await
                 .map_err(|failure| failure.message)?;
             tracing::info!(
@@ -135,6 +141,10 @@ pub(crate) fn close_private_caches(local: &Local) -> Result<(), CacheError> {
         }
     }
     Ok(())
+}
+
+fn ticket_faults(cause: &str) -> Vec<String> {
+    vec![format!("mesh.ticket-file: {cause}")]
 }
 
 fn read_ticket(file: &Path) -> Result<String, String> {

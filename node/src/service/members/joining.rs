@@ -2,23 +2,28 @@
 
 use std::sync::Arc;
 
+use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::hello::Refusal;
-use attic_p2p::membership::ticket::Ticket;
+use attic_p2p::membership::ticket::{Ticket, TicketKind};
 
 use crate::api::ErrorKind;
 use crate::api::cluster::{JoinReply, JoinRequest, JoinedCache};
 use crate::api::failure::Failure;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::membership::join::{Admitted, JoinError, request_admission};
-use crate::cluster::start::Occasion;
+use crate::cluster::membership::join::{
+    Admitted, JoinError, LISTEN_FOR, await_admission, request_admission,
+};
+use crate::cluster::network::addresses::outside_address;
+use crate::cluster::start::{Occasion, listen_addresses};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
 use crate::service::members::first_sync;
 use crate::service::members::membership::start;
 use crate::service::state::join_state::NameChanges;
+use crate::sys::log::chain;
 use crate::sys::task::{joined, spawn};
 
 /// Joins the ticket's cluster, and waits for its caches.
@@ -31,7 +36,7 @@ pub(crate) async fn join(
         cluster,
         admitted_by,
         new_identity,
-    } = enter(services, ticket, request.temporary).await?;
+    } = enter_or_wait(services, &ticket, request.temporary, |_| {}).await?;
     let changes = first_sync::wait(services, &cluster).await?;
     let incomplete = changes.is_none();
     let NameChanges { renamed, dropped } = changes.unwrap_or_default();
@@ -53,11 +58,52 @@ pub(crate) struct Entered {
     new_identity: bool,
 }
 
-/// Makes this node a member. Its [`first_sync`] goes on in the background.
+/// Like [`enter`]. If nobody answers and members could dial this machine, waits for one to do so.
+/// Before that, `on_wait` gets the message with which the wait would fail.
+pub(crate) async fn enter_or_wait(
+    services: &Arc<Services>,
+    ticket: &Ticket,
+    is_temporary: bool,
+    on_wait: impl FnOnce(&str),
+) -> Result<Entered, Failure> {
+    let mut nobody = match enter(services, ticket, is_temporary, None).await {
+        Err(failure) if failure.kind == ErrorKind::NobodyReached => failure,
+        entered => return entered,
+    };
+    let (needed, dialer) = match ticket.kind() {
+        TicketKind::Open(_) => (NEEDS_PUBLIC_MEMBER, "a member"),
+        TicketKind::Counted(_) => (NEEDS_OPEN_TICKET, "the node that printed the ticket"),
+    };
+    nobody.message += &format!(". {needed}");
+    if is_temporary {
+        return Err(nobody);
+    }
+    let config = &services.local.config.cluster;
+    let Some(address) = outside_address(config) else {
+        return Err(nobody);
+    };
+    let remedy = format!("add \"{address}\" to `mesh.bootstrap` on {dialer}, and restart it");
+    nobody.message +=
+        &format!(". Or let the cluster connect to this machine while it joins: {remedy}");
+    on_wait(&nobody.message);
+    let _step = services.progress.begin(format!(
+        "No member answers. Waiting {} s for one to connect: {remedy}",
+        LISTEN_FOR.as_secs()
+    ));
+    let listen = config.listen.map(listen_addresses);
+    match enter(services, ticket, is_temporary, listen.as_deref()).await {
+        Err(failure) if failure.kind == ErrorKind::NobodyReached => Err(nobody),
+        entered => entered,
+    }
+}
+
+/// Makes this node a member. Its [`first_sync`] goes on in the background. With `listen`, it waits
+/// there for a member to dial.
 pub(crate) async fn enter(
     services: &Arc<Services>,
-    ticket: Ticket,
+    ticket: &Ticket,
     is_temporary: bool,
+    listen: Option<&[Multiaddr]>,
 ) -> Result<Entered, Failure> {
     let membership = Arc::clone(&services.membership).lock_owned().await;
     if let Some(cluster) = services.cluster.get() {
@@ -70,12 +116,12 @@ pub(crate) async fn enter(
     }
     let files = ClusterFiles::new(&services.local.data);
     let mut identity = services.local.identity();
-    let mut admitted = request_admission(&identity, &files, &ticket).await;
+    let mut admitted = admission(services, &identity, ticket, listen).await;
     let is_revoked = matches!(&admitted, Err(JoinError::Refused(Refusal::Revoked)));
     if is_revoked {
         // A key is revoked permanently, but the ticket can admit this node under a new one.
         identity = Identity::generate();
-        admitted = request_admission(&identity, &files, &ticket).await;
+        admitted = admission(services, &identity, ticket, listen).await;
     }
     let admitted = admitted.map_err(join_failure)?;
     let Admitted {
@@ -109,6 +155,23 @@ pub(crate) async fn enter(
     })
 }
 
+async fn admission(
+    services: &Services,
+    identity: &Identity,
+    ticket: &Ticket,
+    listen: Option<&[Multiaddr]>,
+) -> Result<Admitted, JoinError> {
+    let files = ClusterFiles::new(&services.local.data);
+    let Some(listen) = listen else {
+        return request_admission(identity, &files, ticket).await;
+    };
+    let mut running = services.running.subscribe();
+    tokio::select! {
+        admitted = await_admission(identity, &files, ticket, listen) => admitted,
+        _ = running.wait_for(|is_running| !is_running) => Err(JoinError::NotDialed),
+    }
+}
+
 fn joined_caches(services: &Services, cluster: &Cluster) -> Vec<JoinedCache> {
     let known = cluster.view.caches();
     let snapshot = services.local.caches.snapshot();
@@ -140,10 +203,17 @@ fn join_failure(error: JoinError) -> Failure {
             Failure::new(ErrorKind::TicketUsedUp, why)
         }
         JoinError::Refused(refusal @ Refusal::Revoked) => Failure::new(ErrorKind::Revoked, refusal),
-        JoinError::Refused(_) | JoinError::Unclear(_) => {
+        JoinError::Refused(_) | JoinError::Unclear(_) | JoinError::DialedByOther => {
             Failure::new(ErrorKind::NotAdmitted, error)
         }
-        JoinError::Nobody(_) => Failure::new(ErrorKind::NobodyReached, error),
-        JoinError::Network(_) => Failure::internal(error),
+        JoinError::Nobody(_) | JoinError::NotDialed => {
+            Failure::new(ErrorKind::NobodyReached, error)
+        }
+        JoinError::Network(_) => Failure::new(ErrorKind::Internal, chain(&error)),
     }
 }
+
+const NEEDS_OPEN_TICKET: &str = "Only the node that printed this ticket admits with it. From another \
+    network, use a ticket from `attic-node invite --open`, or from an administrator within reach";
+const NEEDS_PUBLIC_MEMBER: &str = "From another network, use a ticket that was printed after a member \
+    with a public address had joined";

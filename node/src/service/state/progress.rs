@@ -8,11 +8,11 @@ use crate::api::insight::Progress;
 pub(crate) struct ProgressBoard(Mutex<Progress>);
 
 /// Clears the board when it is dropped.
-pub(crate) struct Step<'a>(&'a ProgressBoard, &'static str);
+pub(crate) struct Step<'a>(&'a ProgressBoard, String);
 
 impl ProgressBoard {
-    pub(crate) fn begin(&self, step: &'static str) -> Step<'_> {
-        let step = Step(self, step);
+    pub(crate) fn begin(&self, step: impl Into<String>) -> Step<'_> {
+        let step = Step(self, step.into());
         step.reached(0, 0);
         step
     }
@@ -24,9 +24,9 @@ impl ProgressBoard {
 
 impl Step<'_> {
     pub(crate) fn reached(&self, done: u64, total: u64) {
-        let Step(ProgressBoard(shown), step) = *self;
+        let Step(ProgressBoard(shown), step) = self;
         *shown.lock() = Progress {
-            step: step.to_owned(),
+            step: step.clone(),
             done,
             total,
         };

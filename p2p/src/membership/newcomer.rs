@@ -1,0 +1,52 @@
+//! The gate of a node that holds a ticket, and that no member has admitted yet.
+//!
+//! It dials as a member does. If it is dialed, it checks the dialer's certificate against the ticket's
+//! cluster, and answers [`Refusal::NotJoined`]. The two then swap roles, so the ticket meets the usual
+//! checks, and only a member sees its proof. An older member takes the answer as a refusal.
+
+use futures::future::{BoxFuture, ready};
+
+use crate::gate::{self, Gate, GateResponse};
+use crate::ids::NodeId;
+use crate::membership::gate::{GateState, MemberGate, check_hello};
+use crate::membership::hello::{Credential, Hello, Refusal, Reply};
+
+/// Asks for admission, whichever side has dialed. Never admits another newcomer.
+pub struct NewcomerGate<S>(MemberGate<S>);
+
+impl<S: GateState> NewcomerGate<S> {
+    /// The gate of the node with this state.
+    pub fn new(state: S) -> NewcomerGate<S> {
+        NewcomerGate(MemberGate::new(state))
+    }
+
+    fn require_member(&self, remote: NodeId, hello: &[u8]) -> Result<(), Refusal> {
+        let hello = Hello::decode(hello)?;
+        if !matches!(hello.credential, Credential::Member(_)) {
+            return Err(Refusal::NotAMember);
+        }
+        let state = &self.0.state;
+        check_hello(&state.view(), state.now(), remote, &hello).map(drop)
+    }
+}
+
+impl<S: GateState> Gate for NewcomerGate<S> {
+    fn hello(&self, remote: NodeId) -> Vec<u8> {
+        self.0.hello(remote)
+    }
+
+    fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
+        let checked = self.require_member(remote, hello);
+        let admit = checked.is_ok();
+        let reply = Reply::Refused(checked.err().unwrap_or(Refusal::NotJoined)).encode();
+        Box::pin(ready(GateResponse { reply, admit }))
+    }
+
+    fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), gate::Refusal> {
+        self.0.accept(remote, reply)
+    }
+
+    fn is_newcomer(&self) -> bool {
+        true
+    }
+}

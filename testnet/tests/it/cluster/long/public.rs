@@ -1,0 +1,89 @@
+//! A public machine, and members behind routers that it cannot dial.
+
+use testnet::cluster::Cluster;
+use testnet::program::until;
+use testnet::sys::{temp_dir, write_private};
+
+fn hub_address(cluster: &Cluster) -> String {
+    format!("/ip4/{}/tcp/7746", cluster.sites().outer_address(HUB))
+}
+
+fn restart_hub(cluster: &mut Cluster, more: &str) {
+    let address = hub_address(cluster);
+    cluster[HUB].configure(&format!("[mesh]\nannounce = [{address:?}]\n{more}"));
+    cluster[HUB].crash_and_restart();
+}
+
+fn name_hub_on_desk(cluster: &mut Cluster) {
+    let address = hub_address(cluster);
+    cluster[DESK].configure(&format!("[mesh]\nbootstrap = [{address:?}]"));
+    cluster[DESK].crash_and_restart();
+}
+
+#[test]
+fn a_public_machine_says_what_it_waits_for_and_joins_when_it_is_dialed() {
+    let mut cluster = Cluster::in_sites(2, "");
+    restart_hub(&mut cluster, "");
+    let join = cluster[HUB]
+        .cli()
+        .start(&["join", &cluster.invite(DESK, &[])]);
+    join.wait_for_stderr(&format!(
+        "add {:?} to `mesh.bootstrap`",
+        hub_address(&cluster)
+    ));
+    name_hub_on_desk(&mut cluster);
+    join.wait().succeeds();
+    assert_eq!(
+        cluster[HUB].public_key("main"),
+        cluster[DESK].public_key("main")
+    );
+}
+
+#[test]
+fn a_node_with_a_ticket_file_waits_to_be_dialed_and_can_stop_meanwhile() {
+    let mut cluster = Cluster::in_sites(2, "");
+    let dir = temp_dir();
+    let file = dir.path().join("ticket");
+    write_private(&file, &cluster.invite(DESK, &["--open"]));
+    restart_hub(&mut cluster, &format!("ticket-file = {file:?}"));
+    until("the wait to be reported", || {
+        cluster[HUB]
+            .run(&["status"])
+            .stdout
+            .contains("mesh.bootstrap")
+    });
+    assert!(cluster[HUB].stop().success());
+    assert!(!cluster[HUB].log().contains("did not finish in time"));
+    cluster[HUB].start_again();
+    name_hub_on_desk(&mut cluster);
+    cluster.wait_connected(&[HUB, DESK]);
+}
+
+#[test]
+fn a_member_that_dials_refuses_a_withdrawn_ticket() {
+    let mut cluster = Cluster::in_sites(2, "");
+    restart_hub(&mut cluster, "");
+    name_hub_on_desk(&mut cluster);
+    let ticket = cluster.invite(DESK, &["--open"]);
+    cluster[DESK].run_ok(&["ticket", "revoke", &ticket, "--no-confirm"]);
+    cluster
+        .join(HUB, &ticket)
+        .fails()
+        .prints("ticket is revoked");
+    assert!(cluster[HUB].status().cluster.is_none());
+}
+
+#[test]
+fn a_machine_that_cannot_be_dialed_does_not_wait() {
+    let mut cluster = Cluster::in_sites(3, "");
+    restart_hub(&mut cluster, "listen = \"off\"");
+    let ticket = cluster.invite(DESK, &[]);
+    for node in [HUB, LAPTOP] {
+        let failed = cluster.join(node, &ticket).fails().prints("invite --open");
+        assert!(!failed.stderr.contains("mesh.bootstrap"), "{failed}");
+    }
+}
+
+const HUB: usize = 0;
+const DESK: usize = 1;
+const LAPTOP: usize = 2;
