@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use attic_node_core::api::cluster::ticket_public_addresses;
 use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, InviteRequest};
 
@@ -27,6 +28,7 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     let client = context.client()?;
     let reply = client.invite(&request).await?;
     explain(ui, &request);
+    explain_reach(ui, &request, &reply.ticket);
 
     show_port(ui, &client).await;
     // A new cluster does not list the node's caches yet.
@@ -64,6 +66,20 @@ fn explain(ui: &Ui, request: &InviteRequest) {
         "sudo attic-node install TICKET, or for a node in the foreground, attic-node join TICKET",
     );
     ui.note("With the module for NixOS or nix-darwin: `mesh.ticket-file`, or sudo attic-node join TICKET");
+}
+
+fn explain_reach(ui: &Ui, request: &InviteRequest, ticket: &str) {
+    let public = ticket_public_addresses(ticket);
+    if request.uses.is_some() {
+        ui.note("The other machine must reach this one. If it cannot, as from home, add --open, or invite on an administrator within its reach");
+    } else if public.is_empty() {
+        ui.note("The ticket names no public address. To join from home or hosted CI, first add a member that has one, then print a new ticket");
+    } else {
+        ui.note(format_args!(
+            "From other networks, machines join at {}",
+            public.join(" or ")
+        ));
+    }
 }
 
 /// The patterns that match no cache, and so may be misspelt.

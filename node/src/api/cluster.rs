@@ -32,6 +32,7 @@ use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 
 use attic_p2p::membership::Role as MemberRole;
 use attic_p2p::membership::ticket::Ticket;
+use attic_p2p::network::is_public;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
@@ -120,6 +121,17 @@ pub fn ticket_cluster(text: &str) -> Result<ClusterId, String> {
     let ticket = text.trim().parse::<Ticket>();
     let cluster = ticket.map(|ticket| ticket.genesis().cluster_id());
     cluster.map_err(|error| error.to_string())
+}
+
+/// The addresses in a ticket that are outside private networks. Empty for a text that is no ticket.
+pub fn ticket_public_addresses(text: &str) -> Vec<String> {
+    let ticket = text.trim().parse::<Ticket>();
+    ticket
+        .iter()
+        .flat_map(Ticket::addresses)
+        .map(|address| address.multiaddr().to_owned())
+        .filter(|address| address.parse().is_ok_and(|address| is_public(&address)))
+        .collect()
 }
 
 /// Whether a ticket lets its holder write `cache`. False for a text that is no ticket.

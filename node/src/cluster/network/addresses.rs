@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use attic_p2p::Multiaddr;
+use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{PeerInfo, is_public};
@@ -78,22 +79,85 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     reachable(announced.into_iter().chain(others).collect())
 }
 
-/// This node's best address, a direct and a relayed address of each peer, and this node's other
-/// addresses. Any of these nodes can admit the holder of an open ticket.
-pub(crate) fn addresses_of_all(context: &ClusterContext) -> Vec<(NodeId, Multiaddr)> {
+/// This node's best address, those of other members, and this node's other addresses. Any of these
+/// nodes can admit the holder of an open ticket. Members that outsiders can reach come first.
+pub(crate) fn addresses_of_all(
+    context: &ClusterContext,
+    book: &AddressBook,
+) -> Vec<(NodeId, Multiaddr)> {
+    let mut others = Vec::new();
+    for peer in context.network.peers() {
+        let (circuits, direct): (Vec<_>, _) = addresses_of(&peer).into_iter().partition(is_circuit);
+        let best = direct
+            .into_iter()
+            .min_by_key(|address| Exposure::of(&peer, address));
+        for address in best.into_iter().chain(circuits.into_iter().next()) {
+            others.push((Exposure::of(&peer, &address), peer.node, address));
+        }
+    }
+    others.retain(|(_, node, _)| !context.view.is_temporary(*node));
+    // The public member may be restarting.
+    let away = context.view.members().into_iter().find_map(|member| {
+        let node = member.node;
+        if context.answers(&node) || context.view.is_temporary(node) {
+            return None;
+        }
+        let address = book.addresses.lock().get(&node).cloned()?;
+        looks_public(&address).then_some((Exposure::Away, node, address))
+    });
+    others.extend(away);
+    others.sort_by_key(|(exposure, ..)| *exposure);
+
     let mut own = own_addresses(context)
         .into_iter()
         .map(|address| (context.me, address));
     let mut all = Vec::from_iter(own.next());
-    for peer in context.network.peers() {
-        let (circuits, direct): (Vec<_>, _) = addresses_of(&peer).into_iter().partition(is_circuit);
-        let both = direct.first().into_iter().chain(circuits.first());
-        all.extend(both.map(|address| (peer.node, address.clone())));
-    }
+    all.extend(others.into_iter().map(|(_, node, address)| (node, address)));
     // The second address may be the only one in the newcomer's network, so it gets a place.
     let last = all.len().min(Ticket::ADDRESSES_MAX - 1);
     all.splice(last..last, own);
     all
+}
+
+/// How likely an address can be dialed from another network, the most likely first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Exposure {
+    /// It is public, and this node has dialed it from afar.
+    PublicFromAfar,
+    PublicDialed,
+    Public,
+    /// It is public, but its member is not connected.
+    Away,
+    /// This node has dialed it from afar, as through a VPN.
+    FromAfar,
+    Local,
+    /// Its member is connected through a relay, so it has not worked from here.
+    Failed,
+}
+
+impl Exposure {
+    fn of(peer: &PeerInfo, address: &Multiaddr) -> Exposure {
+        let is_dialed = peer.is_dialable && peer.addresses.first() == Some(address);
+        let is_from_afar = is_dialed && peer.tier != Tier::Lan;
+        if peer.relay.is_some() {
+            Exposure::Failed
+        } else if is_from_afar && is_public(address) {
+            Exposure::PublicFromAfar
+        } else if is_from_afar {
+            Exposure::FromAfar
+        } else if !looks_public(address) {
+            Exposure::Local
+        } else if is_dialed {
+            Exposure::PublicDialed
+        } else {
+            Exposure::Public
+        }
+    }
+}
+
+/// An IPv6 address proves nothing: machines behind a router's firewall have public ones too.
+fn looks_public(address: &Multiaddr) -> bool {
+    is_public(address) && !is_circuit(address) && ip_of(address).is_none_or(|ip| ip.is_ipv4())
 }
 
 /// The address at which a member in another network could dial this machine, if it listened.

@@ -23,7 +23,7 @@ use crate::service::members::joining::enter;
 use crate::service::status::overview::is_shut_out;
 
 pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
-    let mut known = addresses_of_all(&cluster.context);
+    let mut known = addresses_of_all(&cluster.context, &cluster.addresses);
     known.extend(cluster.addresses.all());
     let mut addresses: Vec<Address> = Vec::new();
     for (node, address) in known {

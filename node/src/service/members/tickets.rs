@@ -61,7 +61,7 @@ pub(crate) async fn invite(
         Some(_) => own.map(|address| (cluster.context.me, address)).collect(),
         None => {
             wait_for_introductions(&cluster).await;
-            addresses_of_all(&cluster.context)
+            addresses_of_all(&cluster.context, &cluster.addresses)
         }
     };
     if let Some(named) = public_address(services, &cluster) {

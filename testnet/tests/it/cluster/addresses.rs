@@ -45,6 +45,23 @@ fn a_ticket_names_the_reachable_address_among_many_bridges() {
     }
 }
 
+#[test]
+fn an_open_ticket_names_the_public_member_among_many() {
+    let mut cluster = Cluster::joined(5);
+    let invite = ["invite", "--open"];
+    cluster[0].run_ok(&invite).prints("names no public address");
+    // Peers are listed by id, and a ticket has room for three.
+    let hub = (1..5)
+        .max_by_key(|node| cluster[*node].view().node)
+        .unwrap();
+    let address = "/ip4/203.0.113.7/tcp/7746";
+    add_interface(&cluster, hub, "wan", "203.0.113.7/24");
+    cluster[hub].crash_and_restart();
+    until("a ticket to name the hub", || {
+        cluster[0].run_ok(&invite).stderr.contains(address)
+    });
+}
+
 /// As on a VPN. The members that have stayed know no address at which the third one is.
 #[test]
 fn without_multicast_members_meet_again_after_all_restart_and_one_moves() {
