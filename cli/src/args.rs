@@ -221,7 +221,8 @@ pub(crate) enum Verb {
     ///
     /// BEHIND: batches of changes that this node has yet to get from the peer. LACKS: those that the
     /// peer has yet to get. Both are 0 when the two agree. STRIKES: how often the peer was banned for
-    /// misbehaviour; one expires every hour. Nodes choose their own names.
+    /// misbehaviour; one expires every hour. ROUTE: direct, through a member that relays, or out of
+    /// reach although another member sees it. Nodes choose their own names.
     Peers(JsonArgs),
     /// Permanently remove a node from the cluster
     ///

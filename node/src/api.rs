@@ -51,7 +51,7 @@ pub use self::cluster::{
     ClusterCache, ClusterCreated, ClusterId, ClusterInit, ClusterStatus, ClusterView, CopiesLack,
     Direction, InviteReply, InviteRequest, JoinReply, JoinRequest, JoinedCache, LeaveReply,
     LeaveRequest, LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache,
-    Reporter, RevokeReply, Revoked, Role, ticket_cluster,
+    Reporter, RevokeReply, Revoked, Role, Route, ticket_cluster,
 };
 pub use self::error_kind::ErrorKind;
 

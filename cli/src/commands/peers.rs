@@ -15,7 +15,7 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     }
     let head = [
         "NAME", "STATE", "ROLE", "VERSION", "RTT", "SENT", "RECEIVED", "BEHIND", "LACKS",
-        "STRIKES", "ADDRESS", "PEER", "NOTE",
+        "STRIKES", "ROUTE", "ADDRESS", "PEER", "NOTE",
     ];
     let (left, members): (Vec<_>, Vec<_>) = peers
         .iter()
@@ -33,7 +33,7 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     Ok(())
 }
 
-fn row(peer: &PeerView) -> [String; 13] {
+fn row(peer: &PeerView) -> [String; 14] {
     let unknown = || "-".to_owned();
     [
         peer.name.clone().unwrap_or_else(unknown),
@@ -47,6 +47,7 @@ fn row(peer: &PeerView) -> [String; 13] {
         peer.behind.map_or_else(unknown, |count| count.to_string()),
         peer.lacks.map_or_else(unknown, |count| count.to_string()),
         peer.strikes.to_string(),
+        peer.route_text().unwrap_or_else(unknown),
         peer.address.clone().unwrap_or_else(unknown),
         peer.node.to_string(),
         note(peer),
@@ -74,6 +75,10 @@ fn note(peer: &PeerView) -> String {
         (peer.admin, "administrator"),
         (!peer.admin && !peer.write.is_empty(), &writes),
         (peer.pending, "has not taken up its new rights"),
+        (
+            peer.needs_upgrade,
+            "needs an upgrade to carry paths through a relay",
+        ),
         (!state.is_empty(), &state),
     ];
     notes

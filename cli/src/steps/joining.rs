@@ -187,7 +187,11 @@ pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
             if connected.insert(peer.node) {
                 newest = Instant::now();
                 let address = peer.address.as_deref().unwrap_or("unknown address");
-                ui.note(format_args!("🔗 {} at {address}", display_name(peer)));
+                let place = match &peer.via_name {
+                    Some(relay) => format!("through {relay}"),
+                    None => format!("at {address}"),
+                };
+                ui.note(format_args!("🔗 {} {place}", display_name(peer)));
             }
         }
         let all = !peers.is_empty() && peers.iter().all(is_connected);

@@ -439,6 +439,18 @@ pub struct PeerView {
     /// The side that opened the connection; absent if not connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direction: Option<Direction>,
+    /// How this node reaches it; absent if it is away for all that this node knows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub route: Option<Route>,
+    /// The id of its relay, or of a peer that sees it while it is out of reach.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<String>,
+    /// The name of that member, or else its id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via_name: Option<String>,
+    /// Whether it is relayed, and too old to exchange paths that way.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub needs_upgrade: bool,
     /// The peer's role.
     pub role: Role,
     /// Caches that it may read, as name patterns.
@@ -492,6 +504,30 @@ pub struct PeerView {
     pub state: PeerState,
     /// When the peer's certificate expires.
     pub certificate_expires: u64,
+}
+
+impl PeerView {
+    /// The route in words.
+    pub fn route_text(&self) -> Option<String> {
+        let via = self.via_name.as_deref().unwrap_or("a member");
+        Some(match self.route? {
+            Route::Direct => "direct".to_owned(),
+            Route::Relayed => format!("through {via}"),
+            Route::OutOfReach => format!("out of reach, seen by {via}"),
+        })
+    }
+}
+
+/// The way to another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Route {
+    /// Without a relay.
+    Direct,
+    /// Through another member.
+    Relayed,
+    /// There is none, although a peer is connected to it.
+    OutOfReach,
 }
 
 /// The state of another member.

@@ -13,6 +13,15 @@ const withDetails = (text, ...details) => h("div", {}, text, ...details.map((it)
 /** @param {string[]} patterns */
 const caches = (patterns) => (patterns.includes("*") ? "all" : patterns.join(", ") || "nothing");
 
+/** @param {Peer} peer */
+function route(peer) {
+  if (peer.route === "relayed") return `through ${peer.via_name}`;
+  if (peer.route === "out_of_reach") return `out of reach, seen by ${peer.via_name}`;
+  const [, , host, , port] = peer.address?.split("/") ?? [];
+  const address = host && (peer.direction === "inbound" ? host : `${host}:${port}`);
+  return peer.route === "direct" ? `direct, ${address}` : address;
+}
+
 /** @param {string[]} names @param {string} program */
 const rotations = (names, program) =>
   names.length > 0 && h("div", {}, prose("It may know the signing keys of these caches. Quarantine what it may have pushed, then replace them and end each old key:"),
@@ -67,12 +76,12 @@ function members(program) {
   /** @param {Peer} peer @param {boolean} mayChange */
   const row = (peer, mayChange) => {
     const name = peer.name ?? peer.node;
-    const [, , host, , port] = peer.address?.split("/") ?? [];
     const state = h("span", { class: `dot ${TONES[peer.state]}` }, peer.is_self ? "this machine" : peer.state);
     const seen = peer.state !== "connected" && peer.last_seen ? `last seen ${date(peer.last_seen)}` : null;
     return {
       Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, peer.node.slice(-6)), `version ${peer.version ?? "unknown"}`),
-      State: h("div", {}, state, withDetails("", host && (peer.direction === "inbound" ? host : `${host}:${port}`), seen, peer.reason)),
+      State: h("div", {}, state, withDetails("", route(peer), seen, peer.reason,
+        peer.needs_upgrade && "needs an upgrade to carry paths through a relay")),
       Rights: withDetails(`${peer.admin ? "administrator" : peer.role}${peer.pending ? " (pending)" : ""}`,
         !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}`),
       Traffic: !peer.is_self && withDetails("", `${bytes(peer.sent_bytes)} sent`, `${bytes(peer.received_bytes)} received`),
@@ -115,7 +124,7 @@ function invitation(about) {
       uses: 1,
     });
     update(result,
-      prose("Run this on the new machine within 7 days. It works once; treat it like a password."),
+      prose("Run this on the new machine within 7 days, in a network from which it reaches this one. It works once; treat it like a password."),
       snippet(`sudo attic-node install ${ticket}`));
   };
   return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite), result);

@@ -59,6 +59,9 @@ interface Peer {
   version?: string;
   state: string;
   reason?: string;
+  route?: "direct" | "relayed" | "out_of_reach";
+  via_name?: string;
+  needs_upgrade?: boolean;
   role: string;
   read: string[];
   write: string[];

@@ -27,6 +27,7 @@ pub(crate) fn problems(
         bucket(status),
         absent_members(peers).filter(|_| shut_out.is_none()),
         shut_out,
+        relayed_older_members(peers),
         cluster.and_then(lapsing),
         cluster.and_then(single_admin),
         cluster.and_then(announcing),
@@ -235,7 +236,10 @@ fn absent_members(peers: &[PeerView]) -> Option<Problem> {
         .filter_map(|peer| {
             let name = peer.name.clone().unwrap_or_else(|| peer.node.to_string());
             match &peer.state {
-                PeerState::Away { reason: None } => Some(name),
+                PeerState::Away { reason: None } => Some(match peer.route_text() {
+                    Some(route) => format!("{name} ({route})"),
+                    None => name,
+                }),
                 PeerState::Away {
                     reason: Some(reason),
                 }
@@ -262,6 +266,16 @@ fn absent_members(peers: &[PeerView]) -> Option<Problem> {
     };
     let remedy = "If such a machine is on, check that its node runs and that firewalls pass its `mesh.listen`, by default TCP port 7746.";
     Some(severity.of(title, absent.join(", "), remedy))
+}
+
+fn relayed_older_members(peers: &[PeerView]) -> Option<Problem> {
+    let names: Vec<String> = peers
+        .iter()
+        .filter(|peer| peer.needs_upgrade)
+        .map(|peer| peer.name.clone().unwrap_or_else(|| peer.node.to_string()))
+        .collect();
+    let title = "Some members are too old to exchange paths through a relay";
+    (!names.is_empty()).then(|| Notice.of(title, names.join(", "), "Upgrade attic-node on them."))
 }
 
 fn bucket(status: &Status) -> Option<Problem> {

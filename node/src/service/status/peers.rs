@@ -10,7 +10,7 @@ use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::{BanInfo, Direction as NetworkDirection, PeerInfo};
 
-use crate::api::cluster::{Direction, PeerState, PeerView, Role};
+use crate::api::cluster::{Direction, PeerState, PeerView, Role, Route};
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
 use crate::cluster::network::names::{NodeLabel, agent};
@@ -96,25 +96,8 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         .map(|certificate| certificate.not_after)
         .max(member.map(|certificate| certificate.not_after));
     let end = end.unwrap_or(UnixTime(0));
-    let (state, since) = match (peer, entries.ban, entries.left_at) {
-        (Some(peer), _, _) => {
-            let connected = peer.since.elapsed().as_secs();
-            (PeerState::Connected, unix_now().saturating_sub(connected))
-        }
-        (None, Some(ban), _) => {
-            let left = ban.until.saturating_duration_since(Instant::now());
-            let state = PeerState::Banned {
-                banned_until: unix_now() + left.as_secs(),
-                reason: ban.why.clone(),
-            };
-            (state, started_at)
-        }
-        (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
-        (None, None, None) => {
-            let reason = away_reason(cluster, node, member);
-            (PeerState::Away { reason }, started_at)
-        }
-    };
+    let (state, since) = state(cluster, node, entries, started_at);
+    let (route, via) = route(cluster, node, peer, &state);
     let address = peer.and_then(|peer| peer.addresses.first().map(ToString::to_string));
     PeerView {
         node,
@@ -125,6 +108,10 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
             NetworkDirection::Inbound => Direction::Inbound,
             NetworkDirection::Outbound => Direction::Outbound,
         }),
+        route,
+        via: via.map(|via| via.to_string()),
+        via_name: via.map(|via| cluster.name_of(via)),
+        needs_upgrade: peer.is_some_and(|peer| !peer.carries_paths),
         role: member
             .map(|certificate| certificate.role)
             .or(met.map(|certificate| certificate.role))
@@ -151,6 +138,47 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         log_too_long: cluster.view.is_too_long(node),
         state,
         certificate_expires: end.0,
+    }
+}
+
+/// The state, and when it began.
+fn state(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> (PeerState, u64) {
+    match (entries.peer, entries.ban, entries.left_at) {
+        (Some(peer), _, _) => {
+            let connected = peer.since.elapsed().as_secs();
+            (PeerState::Connected, unix_now().saturating_sub(connected))
+        }
+        (None, Some(ban), _) => {
+            let left = ban.until.saturating_duration_since(Instant::now());
+            let state = PeerState::Banned {
+                banned_until: unix_now() + left.as_secs(),
+                reason: ban.why.clone(),
+            };
+            (state, started_at)
+        }
+        (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
+        (None, None, None) => {
+            let reason = away_reason(cluster, node, entries.member.as_ref());
+            (PeerState::Away { reason }, started_at)
+        }
+    }
+}
+
+/// The route, and the member that relays or sees the node.
+fn route(
+    cluster: &Cluster,
+    node: NodeId,
+    peer: Option<&PeerInfo>,
+    state: &PeerState,
+) -> (Option<Route>, Option<NodeId>) {
+    match (peer, state) {
+        (Some(peer), _) if peer.relay.is_some() => (Some(Route::Relayed), peer.relay),
+        (Some(_), _) => (Some(Route::Direct), None),
+        (None, PeerState::Away { reason: None }) => {
+            let seen_by = cluster.context.seen_by(&node);
+            (seen_by.and(Some(Route::OutOfReach)), seen_by)
+        }
+        (None, _) => (None, None),
     }
 }
 

@@ -1,5 +1,6 @@
 //! A public machine, and members behind routers that it cannot dial.
 
+use attic_node_core::api::Route;
 use testnet::cluster::Cluster;
 use testnet::program::until;
 use testnet::sys::{temp_dir, write_private};
@@ -82,6 +83,46 @@ fn a_machine_that_cannot_be_dialed_does_not_wait() {
         let failed = cluster.join(node, &ticket).fails().prints("invite --open");
         assert!(!failed.stderr.contains("mesh.bootstrap"), "{failed}");
     }
+}
+
+/// The desk and the laptop reach only the hub, which has `settings`.
+fn around_hub(settings: &str) -> Cluster {
+    let mut cluster = Cluster::in_sites(3, "[mesh]\nhole-punching = false\nreplicas = 1");
+    restart_hub(&mut cluster, &format!("name = \"hub\"\n{settings}"));
+    cluster.admit(DESK, &["--write", "main"]);
+    cluster.admit(LAPTOP, &[]);
+    cluster
+}
+
+#[track_caller]
+fn wait_for_route_to_desk(cluster: &Cluster, route: Route) {
+    let desk = cluster[DESK].id();
+    let hub = Some(cluster[HUB].id());
+    until("the route to the desk", || {
+        cluster
+            .peer(LAPTOP, &desk)
+            .is_some_and(|peer| peer.route == Some(route) && peer.via == hub)
+    });
+}
+
+#[test]
+fn peers_names_the_relay() {
+    let cluster = around_hub("");
+    wait_for_route_to_desk(&cluster, Route::Relayed);
+    cluster[LAPTOP]
+        .run_ok(&["peers"])
+        .prints(" direct ")
+        .prints(" through hub ")
+        .prints("p2p-circuit");
+}
+
+#[test]
+fn a_member_that_nobody_relays_is_out_of_reach() {
+    let cluster = around_hub("relay-server = false");
+    wait_for_route_to_desk(&cluster, Route::OutOfReach);
+    cluster[LAPTOP]
+        .run_ok(&["peers"])
+        .prints("out of reach, seen by hub");
 }
 
 const HUB: usize = 0;
