@@ -266,6 +266,9 @@ impl Client {
                 return Err(ClientError::BadResponse(call.describe(), None));
             }
             body.extend_from_slice(&piece);
+            if status.is_success() && call.enough_len.is_some_and(|len| body.len() >= len) {
+                break;
+            }
         }
         if status.is_success() && !is_web_page(response.headers()) {
             return Ok(body.freeze());
@@ -320,6 +323,8 @@ struct Call {
     repeatable: bool,
     fails_fast: bool,
     idle_timeout: Option<Duration>,
+    /// The rest of the response is dropped once so many bytes have come.
+    enough_len: Option<usize>,
     /// A small request sent before each retry. The large one is not resent while this fails.
     probe: Option<Box<Call>>,
 }
@@ -335,6 +340,7 @@ impl Call {
             repeatable: true,
             fails_fast: false,
             idle_timeout: Some(IDLE_TIMEOUT),
+            enough_len: None,
             probe: None,
         }
     }

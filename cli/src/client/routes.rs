@@ -212,6 +212,23 @@ impl Client {
         Ok(self.call(call).await?.body)
     }
 
+    /// Fetches the first bytes of a path's NAR, as Nix would. Tries once.
+    pub(crate) async fn probe_nar(&self, name: &CacheName, hash: &StorePathHash) -> Result<()> {
+        let narinfo = self.narinfo(name, hash).await?;
+        let Some(url) = narinfo.lines().find_map(|line| line.strip_prefix("URL: ")) else {
+            return Err(ClientError::BadResponse(
+                format!("GET {hash}.narinfo"),
+                None,
+            ));
+        };
+        let call = Call {
+            prefix: "/",
+            enough_len: Some(4096),
+            ..Call::new(Method::GET, &format!("{name}/{url}"))
+        };
+        self.attempt(&call).await.map(drop)
+    }
+
     /// One page of the paths that the node holds, ordered by hash part.
     pub(crate) async fn paths(&self, name: &CacheName, query: &str) -> Result<PathPage> {
         let path = format!("caches/{name}/paths{query}");

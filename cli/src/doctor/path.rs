@@ -15,7 +15,7 @@ use attic_store::{StoreDir, StorePath};
 use crate::client::Client;
 use crate::doctor::nix::put_in_force;
 use crate::exit::{CliError, Result};
-use crate::format::{count, span};
+use crate::format::{chain, count, span};
 use crate::machine::caches::substituter;
 use crate::nix::derivation::allows_substitutes;
 use crate::nix::effect::Settings;
@@ -70,6 +70,16 @@ impl Search<'_> {
                 return Ok((None, problems));
             }
         };
+        if let Err(error) = self.client.probe_nar(&cache.name, path.hash()).await {
+            let title = format!(
+                "\"{}\" lists {}, but cannot fetch it from {}",
+                cache.name,
+                path.name(),
+                served.from
+            );
+            let remedy = "See `attic-node status` and `attic-node peers`, or push it again.";
+            return Ok((None, vec![Error.of(title, chain(&error), remedy)]));
+        }
         derivation = derivation.or_else(|| served.info.deriver.clone());
         let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
         problems.extend(self.untrusted(cache, path).await);
@@ -360,7 +370,13 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
                 offer => withheld(member, "On that machine", what, offer),
             });
         }
-        if !diagnosis.absent_holders.is_empty() {
+        if !diagnosis.unreachable_holders.is_empty() {
+            found.push(Error.of(
+                format!("The members that have {what} are out of reach"),
+                diagnosis.unreachable_holders.join(", "),
+                "Both ends need a current version, and a member that both reach and that relays. See `attic-node peers`.",
+            ));
+        } else if !diagnosis.absent_holders.is_empty() {
             let title = format!("The members that have {what} are away");
             found.push(Error.of(
                 title,

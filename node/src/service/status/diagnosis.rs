@@ -90,8 +90,12 @@ async fn ask_members(
     let holders = record
         .iter()
         .flat_map(|record| cluster.view.holders(&record.info.nar_hash));
-    let absent = holders.filter(|node| !cluster.context.is_connected(node));
-    diagnosis.absent_holders = absent.map(|node| cluster.name_of(node)).collect();
+    for node in holders.filter(|node| !cluster.context.is_connected(node)) {
+        diagnosis.absent_holders.push(cluster.name_of(node));
+        diagnosis
+            .unreachable_holders
+            .extend(out_of_reach(cluster, node));
+    }
     diagnosis.removed = removed;
     let audience = &audience;
     let ask = |node: NodeId| async move {
@@ -119,9 +123,25 @@ async fn ask_members(
             Some(Reply::Store(StoreReply::Explanation(offer))) => {
                 diagnosis.stores.push((cluster.name_of(node), offer))
             }
-            _ => diagnosis.unasked.push(cluster.name_of(node)),
+            _ => diagnosis
+                .unasked
+                .push(out_of_reach(cluster, node).unwrap_or_else(|| cluster.name_of(node))),
         }
     }
+}
+
+/// The name of a member that is on but exchanges no paths with this node, with the reason.
+fn out_of_reach(cluster: &Cluster, node: NodeId) -> Option<String> {
+    let context = &cluster.context;
+    if context.is_connected(&node) {
+        return None;
+    }
+    let reason = if context.answers(&node) {
+        "needs an upgrade to carry paths through a relay".to_owned()
+    } else {
+        format!("seen by {}", cluster.name_of(context.seen_by(&node)?))
+    };
+    Some(format!("{} ({reason})", cluster.name_of(node)))
 }
 
 fn in_words(origin: Origin) -> &'static str {

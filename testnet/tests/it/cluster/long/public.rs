@@ -2,6 +2,7 @@
 
 use attic_node_core::api::Route;
 use testnet::cluster::Cluster;
+use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::sys::{temp_dir, write_private};
 
@@ -123,6 +124,36 @@ fn a_member_that_nobody_relays_is_out_of_reach() {
     cluster[LAPTOP]
         .run_ok(&["peers"])
         .prints("out of reach, seen by hub");
+    let path = push_on_desk(&cluster, "out-of-reach");
+    cluster[LAPTOP]
+        .run(&["doctor", &path])
+        .fails()
+        .prints("are out of reach");
+}
+
+#[test]
+fn doctor_says_serves_only_of_a_path_whose_bytes_come() {
+    let cluster = around_hub("");
+    wait_for_route_to_desk(&cluster, Route::Relayed);
+    let path = push_on_desk(&cluster, "doctor-fetches");
+    cluster[DESK].freeze();
+    let failed = cluster[LAPTOP].run(&["doctor", &path]).fails();
+    assert!(!failed.stdout.contains(" serves "), "{failed}");
+    cluster[DESK].thaw();
+    until("the path to be served", || {
+        cluster[LAPTOP]
+            .run(&["doctor", &path])
+            .stdout
+            .contains(" serves ")
+    });
+}
+
+fn push_on_desk(cluster: &Cluster, name: &str) -> String {
+    let path = random_path(name, 100_000);
+    cluster.wait_writable(DESK, "main");
+    cluster[DESK].push(&[&path]).succeeds();
+    cluster.wait_listed(1);
+    path
 }
 
 const HUB: usize = 0;

@@ -110,7 +110,7 @@ fn doctor_says_why_a_path_does_not_come() {
         printed(builder.root("attic-node invite"))
     ));
     let path = build(&builder, "wanted");
-    let says = |text: &str| {
+    let says_of = |path: &str, text: &str| {
         until(text, || {
             colleague
                 .user(&format!("attic-node doctor {path}"))
@@ -118,6 +118,7 @@ fn doctor_says_why_a_path_does_not_come() {
                 .contains(text)
         })
     };
+    let says = |text: &str| says_of(&path, text);
     says("does not share its Nix store");
     shows(
         builder.user("attic-node doctor ./result").exits_with(1),
@@ -135,8 +136,12 @@ fn doctor_says_why_a_path_does_not_come() {
         .fails();
     builder.root_ok(&format!("attic-node push main {path}"));
     says("Nix remembers a miss for wanted");
-    builder.root_ok("systemctl stop attic-node");
-    says("The members that have wanted are away");
+    // `doctor` has fetched that path, so this takes another.
+    let other = build(&builder, "other");
+    builder.root_ok(&format!(
+        "attic-node push main {other}; systemctl stop attic-node"
+    ));
+    says_of(&other, "The members that have other are away");
 }
 
 #[test]
