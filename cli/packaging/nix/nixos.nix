@@ -17,7 +17,7 @@ in
 {
   imports = [ ./common.nix ];
 
-  options.services.attic-node.openFirewall = lib.mkEnableOption "the ports on which members find and reach this node";
+  options.services.attic-node.openFirewall = lib.mkEnableOption "the ports on which members find and reach this node without a relay";
 
   config = lib.mkIf cfg.enable {
     assertions = [{
