@@ -9,7 +9,7 @@ use attic_node_core::api::{PeerState, PeerView};
 use rustix::process::geteuid;
 
 pub use self::network::{Family, Network};
-pub use self::sites::Sites;
+pub use self::sites::{Nat, Site, Sites};
 use crate::netns::{Namespace, Place};
 use crate::nix::NixClient;
 use crate::node::TestNode;
@@ -55,11 +55,11 @@ impl Cluster {
         Cluster::on(hosts, count, config)
     }
 
-    /// `count` ready, unjoined nodes with this configuration: the first public, each other behind
-    /// its own NAT ([`Sites`]). Needs root and `nft`.
+    /// No nodes yet: [`add_at`](Cluster::add_at) starts them with this configuration, in
+    /// [`Sites`]. Needs root and `nft`.
     #[track_caller]
-    pub fn in_sites(count: usize, config: &str) -> Cluster {
-        Cluster::on(Hosts::Sites(Sites::new()), count, config)
+    pub fn in_sites(config: &str) -> Cluster {
+        Cluster::on(Hosts::Sites(Sites::new()), 0, config)
     }
 
     /// Like [`with_config`](Cluster::with_config), on an existing network.
@@ -124,10 +124,7 @@ impl Cluster {
                 let host = network.add_host();
                 TestNode::on_host(network.place(host), &self.config, &[])
             }
-            Hosts::Sites(sites) => {
-                let host = sites.add_host();
-                TestNode::on_host(sites.place(host), &self.config, &[])
-            }
+            Hosts::Sites(_) => return self.add_at(Site::Public),
             Hosts::Loopback([a, b, c]) => {
                 let part = u8::try_from(number + 1).expect("at most 255 nodes on loopback");
                 let listen = format!("{a}.{b}.{c}.{part}:{PEER_PORT}");
@@ -141,6 +138,14 @@ impl Cluster {
         };
         self.nodes.push(node);
         number
+    }
+
+    /// Adds a node at a site, in no cluster yet, and gives its number.
+    #[track_caller]
+    pub fn add_at(&mut self, site: Site) -> usize {
+        let place = self.sites().add_host(site);
+        self.nodes.push(TestNode::on_host(place, &self.config, &[]));
+        self.nodes.len() - 1
     }
 
     /// The number of nodes, running or not.
@@ -273,8 +278,8 @@ impl Cluster {
 
     /// The sites in which the nodes are. Panics if they are not in any.
     #[track_caller]
-    pub fn sites(&self) -> &Sites {
-        match &self.hosts {
+    pub fn sites(&mut self) -> &mut Sites {
+        match &mut self.hosts {
             Hosts::Sites(sites) => sites,
             Hosts::Namespaces(_) | Hosts::Loopback { .. } => panic!("no sites"),
         }

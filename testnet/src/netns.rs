@@ -54,6 +54,23 @@ impl Namespace {
         program::run(command.args(["-n", &self.name]).args(words.split(' '))).succeeds();
     }
 
+    #[track_caller]
+    pub(crate) fn add_bridge(&self, name: &str) {
+        let options = "type bridge stp_state 0 forward_delay 0 mcast_snooping 0";
+        self.ip(&format!("link add {name} {options}"));
+        self.ip(&format!("link set {name} up"));
+    }
+
+    /// Limits the rate at which an interface sends. `None` lifts the limit.
+    #[track_caller]
+    pub(crate) fn limit(&self, interface: &str, bytes_per_second: Option<u64>) {
+        let queue = bytes_per_second.map_or("pfifo".to_owned(), |rate| {
+            let burst = BURST_MIN.max(rate / BURSTS_PER_SECOND);
+            format!("tbf rate {rate}bps burst {burst} latency 50ms")
+        });
+        self.run("tc", &format!("qdisc replace dev {interface} root {queue}"));
+    }
+
     /// Lays a cable from a new `interface` to a new `port` of a bridge in `switch`.
     #[track_caller]
     pub(crate) fn plug_into(&self, interface: &str, switch: &Namespace, port: &str, bridge: &str) {
@@ -160,3 +177,7 @@ fn remove(name: &str) {
 /// The state directory of `ip netns`.
 const DIRECTORY: &str = "/run/netns";
 const PREFIX: &str = "attic-";
+/// The largest packet that the kernel hands to an interface at once.
+const BURST_MIN: u64 = 64 << 10;
+/// Timers of the kernel may be as coarse as this.
+const BURSTS_PER_SECOND: u64 = 100;

@@ -130,14 +130,8 @@ impl Network {
     /// Limits a host's bandwidth in each direction. `None` lifts the limit.
     #[track_caller]
     pub fn limit(&self, host: usize, bytes_per_second: Option<u64>) {
-        let queue = bytes_per_second.map_or("pfifo".to_owned(), |rate| {
-            let burst = BURST_MIN.max(rate / BURSTS_PER_SECOND);
-            format!("tbf rate {rate}bps burst {burst} latency 50ms")
-        });
-        for (namespace, interface) in [(&*self.hosts[host], "eth0"), (&*self.switch, &*port(host))]
-        {
-            namespace.run("tc", &format!("qdisc replace dev {interface} root {queue}"));
-        }
+        self.hosts[host].limit("eth0", bytes_per_second);
+        self.switch.limit(&port(host), bytes_per_second);
     }
 
     /// Puts a long line between a host and the switch, once. [`heal`](Network::heal) and
@@ -148,7 +142,7 @@ impl Network {
         let ends = [near.clone(), far.clone()];
         let line = DelayLine::new(&self.switch, ends, round_trip / 2, loss_percent);
         self.lines.push(line);
-        self.add_bridge(&bridge);
+        self.switch.add_bridge(&bridge);
         self.switch.ip(&format!("link set {near} master {COMMON}"));
         self.switch.ip(&format!("link set {far} master {bridge}"));
         self.set_port(host, &format!("master {bridge}"));
@@ -161,15 +155,9 @@ impl Network {
 
     fn ensure_bridges(&mut self, wanted: usize) {
         for number in self.bridges..wanted {
-            self.add_bridge(&format!("lan{number}"));
+            self.switch.add_bridge(&format!("lan{number}"));
             self.bridges += 1;
         }
-    }
-
-    fn add_bridge(&self, name: &str) {
-        let options = "type bridge stp_state 0 forward_delay 0 mcast_snooping 0";
-        self.switch.ip(&format!("link add {name} {options}"));
-        self.switch.ip(&format!("link set {name} up"));
     }
 }
 
@@ -208,7 +196,3 @@ fn has_ipv6() -> bool {
 /// The bridge for hosts outside any partition group.
 const COMMON: &str = "lan0";
 const HOSTS_MAX: usize = 250;
-/// The largest packet that the kernel hands to an interface at once.
-const BURST_MIN: u64 = 64 << 10;
-/// Timers of the kernel may be as coarse as this.
-const BURSTS_PER_SECOND: u64 = 100;

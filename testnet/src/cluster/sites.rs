@@ -1,133 +1,230 @@
-//! Sites behind NAT routers, and one public host.
+//! Sites behind NAT routers, and public hosts between them.
 
 use std::io::Write;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tempfile::NamedTempFile;
 
-use crate::netns::{Namespace, Place};
+use super::delay::DelayLine;
+use crate::netns::{Namespace, Place, remove_leftovers};
 use crate::program;
 
-/// Host 0 is public at 10.88.0.1. Every other host is at 192.168.1.2 behind its own router, as in
-/// home networks. Needs root and `nft`.
+/// A small internet, joined to nothing else. Needs root and `nft`.
 ///
-/// Routers masquerade outbound traffic, preserving ports if possible, and silently drop inbound
-/// traffic other than replies.
+/// Public hosts and routers are in 198.51.100.0/24, and the LAN of router `i` is 192.168.`i`.0/24.
+/// Routers silently drop inbound traffic other than replies, and so does the internet with packets
+/// for private addresses.
 #[derive(Debug)]
 pub struct Sites {
-    hosts: Vec<Arc<Namespace>>,
-    /// `routers[i]` serves host `i + 1`.
-    routers: Vec<Arc<Namespace>>,
-    /// Holds the bridge that the routers and host 0 are plugged into.
-    between: Namespace,
+    hosts: Vec<Host>,
+    routers: Vec<Router>,
+    /// Holds all bridges, and the other end of each cable.
+    switch: Arc<Namespace>,
+}
+
+/// Where a host is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Site {
+    /// At an address that all can reach.
+    Public,
+    /// In the LAN of this router.
+    Behind(u8),
+}
+
+/// How a router chooses the outer port of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Nat {
+    /// The inner port, if it is free. Holes can be punched between two such routers.
+    KeepsPorts,
+    /// No hole can be punched.
+    RandomPorts,
+}
+
+#[derive(Debug)]
+struct Host {
+    namespace: Arc<Namespace>,
+    site: Site,
+}
+
+#[derive(Debug)]
+struct Router {
+    namespace: Arc<Namespace>,
+    _line: DelayLine,
 }
 
 impl Sites {
     #[track_caller]
     pub(super) fn new() -> Sites {
-        let between = Namespace::new("between");
-        between.ip(&format!("link add {BRIDGE} type bridge stp_state 0"));
-        between.ip(&format!("link set {BRIDGE} up"));
+        remove_leftovers();
+        let switch = Arc::new(Namespace::new("internet"));
+        switch.add_bridge(INTERNET);
+        Place::inside(&switch).sysctl("net/ipv4/ip_forward", "0");
+        let gateway = Site::Public.gateway();
+        switch.ip(&format!("addr add {gateway}/24 dev {INTERNET}"));
         Sites {
             hosts: Vec::new(),
             routers: Vec::new(),
-            between,
+            switch,
         }
     }
 
-    /// Adds a host and returns its number. The first is public; each later host gets a site.
+    /// Adds a router with an empty LAN.
     #[track_caller]
-    pub fn add_host(&mut self) -> usize {
+    pub fn add_site(&mut self, nat: Nat) -> Site {
+        let number = u8::try_from(self.routers.len()).expect("few sites");
+        let site = Site::Behind(number);
+        let router = Arc::new(Namespace::new(&format!("r{number}")));
+        Place::inside(&router).sysctl("net/ipv4/ip_forward", "1");
+        add_rules(&router, &nat.rules());
+
+        let [near, far, uplink, wan, lan] =
+            ["near", "far", "uplink", "wan", "lan"].map(|name| format!("{name}{number}"));
+        let line = DelayLine::new(&self.switch, [near.clone(), far.clone()], LINE_DELAY, 0);
+        self.switch.add_bridge(&uplink);
+        self.switch.ip(&format!("link set {near} master {uplink}"));
+        self.switch.ip(&format!("link set {far} master {INTERNET}"));
+        router.plug_into("wan", &self.switch, &wan, &uplink);
+        set_address(&router, "wan", router_address(number));
+        router.ip(&format!("route add default via {}", Site::Public.gateway()));
+
+        self.switch.add_bridge(&site.bridge());
+        router.plug_into("lan", &self.switch, &lan, &site.bridge());
+        set_address(&router, "lan", site.gateway());
+        self.routers.push(Router {
+            namespace: router,
+            _line: line,
+        });
+        site
+    }
+
+    /// Adds a host, and returns the place for running its programs.
+    #[track_caller]
+    pub(super) fn add_host(&mut self, site: Site) -> Place {
         let number = self.hosts.len();
-        let host = Arc::new(Namespace::new(&format!("s{number}")));
-        if number == 0 {
-            self.plug_in(&host, "eth0", outer_part(0));
-        } else {
-            let router = Arc::new(Namespace::new(&format!("r{number}")));
-            self.plug_in(&router, "wan", outer_part(number));
-            Place::inside(&router).sysctl("net/ipv4/ip_forward", "1");
-            set_rules(&router, RULES);
-            let peer = format!("peer name eth0 netns {}", host.name());
-            router.ip(&format!("link add lan type veth {peer}"));
-            router.ip("addr add 192.168.1.1/24 dev lan");
-            router.ip("link set lan up");
-            host.ip("addr add 192.168.1.2/24 dev eth0");
-            host.ip("link set eth0 up");
-            host.ip("route add default via 192.168.1.1");
-            self.routers.push(router);
-        }
-        self.hosts.push(host);
-        number
+        let namespace = Arc::new(Namespace::new(&format!("s{number}")));
+        namespace.plug_into("eth0", &self.switch, &port(number), &site.bridge());
+        let place = Place::inside(&namespace);
+        self.hosts.push(Host { namespace, site });
+        self.move_host(number, site);
+        place
     }
 
-    /// The place for running a host's programs.
-    pub fn place(&self, host: usize) -> Place {
-        Place::inside(&self.hosts[host])
-    }
-
-    /// Forwards the port for peers on a host's router.
+    /// Takes a host's address away, and gives it one at `site`.
     #[track_caller]
-    pub fn forward(&self, host: usize) {
-        set_rules(&self.routers[host - 1], FORWARDING);
+    pub fn move_host(&mut self, host: usize, site: Site) {
+        self.hosts[host].site = site;
+        let namespace = &self.hosts[host].namespace;
+        namespace.ip("-4 addr flush dev eth0");
+        self.switch
+            .ip(&format!("link set {} master {}", port(host), site.bridge()));
+        set_address(namespace, "eth0", site.host_address(host));
+        namespace.ip(&format!("route add default via {}", site.gateway()));
     }
 
-    /// Address of a host as the others see it.
-    pub fn outer_address(&self, host: usize) -> IpAddr {
-        Ipv4Addr::new(10, 88, 0, outer_part(host)).into()
-    }
-
+    /// Limits the rate at which a host receives. `None` lifts the limit.
     #[track_caller]
-    fn plug_in(&self, namespace: &Namespace, interface: &str, part: u8) {
-        namespace.plug_into(interface, &self.between, &format!("port{part}"), BRIDGE);
-        namespace.ip(&format!("addr add 10.88.0.{part}/24 dev {interface}"));
-        namespace.ip(&format!("link set {interface} up"));
+    pub fn limit_downloads(&self, host: usize, bytes_per_second: Option<u64>) {
+        self.switch.limit(&port(host), bytes_per_second);
+    }
+
+    /// Has a host's router forward the port for peers to it. Returns the router's public address.
+    #[track_caller]
+    pub fn forward(&self, host: usize) -> Ipv4Addr {
+        let site = self.hosts[host].site;
+        let Site::Behind(router) = site else {
+            panic!("host {host} has no router");
+        };
+        let inner = site.host_address(host);
+        let rule =
+            format!("add rule ip site arriving iifname wan tcp dport 7746 dnat to {inner}\n");
+        add_rules(&self.routers[usize::from(router)].namespace, &rule);
+        router_address(router)
     }
 }
 
-fn outer_part(host: usize) -> u8 {
-    match host {
-        0 => 1,
-        site => u8::try_from(site + 10).expect("few sites"),
+impl Site {
+    fn bridge(self) -> String {
+        match self {
+            Site::Public => INTERNET.to_owned(),
+            Site::Behind(router) => format!("site{router}"),
+        }
     }
+
+    fn gateway(self) -> Ipv4Addr {
+        self.address(254)
+    }
+
+    fn host_address(self, host: usize) -> Ipv4Addr {
+        assert!(host + 1 < usize::from(FIRST_ROUTER), "too many hosts");
+        self.address(host as u8 + 1)
+    }
+
+    fn address(self, last: u8) -> Ipv4Addr {
+        match self {
+            Site::Public => Ipv4Addr::new(198, 51, 100, last),
+            Site::Behind(router) => Ipv4Addr::new(192, 168, router, last),
+        }
+    }
+}
+
+impl Nat {
+    fn rules(self) -> String {
+        let flags = match self {
+            Nat::KeepsPorts => "",
+            Nat::RandomPorts => "fully-random",
+        };
+        format!("{CHAINS}add rule ip site leaving oifname wan masquerade {flags}\n")
+    }
+}
+
+fn router_address(router: u8) -> Ipv4Addr {
+    Site::Public.address(FIRST_ROUTER + router)
+}
+
+fn port(host: usize) -> String {
+    format!("port{host}")
 }
 
 #[track_caller]
-fn set_rules(router: &Arc<Namespace>, rules: &str) {
+fn set_address(namespace: &Namespace, interface: &str, address: Ipv4Addr) {
+    namespace.ip(&format!("addr add {address}/24 dev {interface}"));
+    namespace.ip(&format!("link set {interface} up"));
+}
+
+#[track_caller]
+fn add_rules(router: &Arc<Namespace>, rules: &str) {
     let mut file = NamedTempFile::new().expect("make a file");
     file.write_all(rules.as_bytes()).expect("write rules");
     let mut nft = Place::inside(router).command("nft");
     program::run(nft.arg("-f").arg(file.path())).succeeds();
 }
 
-const BRIDGE: &str = "between";
+/// The bridge of public hosts and routers.
+const INTERNET: &str = "internet";
+/// The last byte of its public address.
+const FIRST_ROUTER: u8 = 128;
+/// In each direction. Without it, nodes would take all their peers for neighbours on a LAN.
+const LINE_DELAY: Duration = Duration::from_millis(5);
 
-const RULES: &str = "
+const CHAINS: &str = "
 table ip site {
+    chain arriving {
+        type nat hook prerouting priority -100
+    }
     chain leaving {
         type nat hook postrouting priority 100
-        oifname \"wan\" masquerade
     }
     chain to_the_router {
         type filter hook input priority 0; policy drop
-        iifname != \"wan\" accept
+        iifname != wan accept
         ct state established,related accept
     }
     chain through_it {
         type filter hook forward priority 0; policy drop
-        iifname != \"wan\" accept
+        iifname != wan accept
         ct state established,related accept
-    }
-}
-";
-
-const FORWARDING: &str = "
-table ip site {
-    chain arriving {
-        type nat hook prerouting priority -100
-        iifname \"wan\" tcp dport 7746 dnat to 192.168.1.2
-    }
-    chain through_it {
         ct status dnat accept
     }
 }

@@ -1,140 +1,218 @@
-//! Two sites behind NAT, and a relay between them.
+//! Teams with sites behind routers. Copies are off, so a path comes from its first holder.
 
 use std::fs;
-use std::time::{Duration, Instant};
 
-use data_encoding::BASE32_NOPAD;
-use testnet::cluster::Cluster;
-use testnet::nix::random_path;
-use testnet::program::{soon, until};
+use attic_node_core::api::Route;
+use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
+use testnet::nix::{KeyPair, NixClient, random_path};
+use testnet::program::{self, soon, until};
 
-use crate::cluster::realise;
-use crate::support::narinfo_status;
+use crate::cluster::{all_answer, all_keep_answering, realise, spread};
+use crate::support::chroot_store_with;
 
-/// A public relay, and a node in each of two sites that can reach only the relay. Replication is
-/// off.
-fn sites(more: &str) -> Cluster {
-    let settings = |rest: &str| format!("[mesh]\nreplicas = 1\nmdns = false\n{rest}\n{more}\n");
-    let mut cluster = Cluster::in_sites(3, &settings(""));
-    let relay = format!("/ip4/10.88.0.1/tcp/7746/p2p/{}", cluster[0].id());
-    for node in 0..3 {
-        cluster[node].configure(&match node {
-            0 => settings("relay-server = true\nrelay-client = true"),
-            _ => settings(&format!("relays = [\"{relay}\"]")),
-        });
-        cluster[node].stop();
-        cluster[node].start_again();
-    }
-    let ticket = cluster.invite(0, &["--write", "*"]);
-    cluster.join(1, &ticket).succeeds();
-    // An open ticket lists the other members and their addresses.
-    let ticket = soon("a ticket with a relayed address", || {
-        let ticket = cluster.invite(0, &["--open", "--write", "*"]);
-        mentions(&ticket, "/p2p-circuit").then_some(ticket)
-    });
-    cluster.join(2, &ticket).succeeds();
-    cluster.wait_connected(&[0, 1, 2]);
-    for node in 0..3 {
-        cluster.wait_writable(node, "main");
-    }
-    cluster
+/// A public hub, a desk in an office, and a laptop at home that can punch no hole. None has a
+/// network setting.
+struct Team {
+    cluster: Cluster,
+    office: Site,
 }
 
-/// Whether a ticket has some text in it.
-fn mentions(ticket: &str, text: &str) -> bool {
-    let digits = ticket
-        .strip_prefix("attic1")
-        .expect("a ticket has a prefix");
-    let bytes = BASE32_NOPAD.decode(digits.to_ascii_uppercase().as_bytes());
-    let bytes = bytes.expect("a ticket is in base 32");
-    bytes
-        .windows(text.len())
-        .any(|window| window == text.as_bytes())
-}
+const HUB: usize = 0;
+const DESK: usize = 1;
+const LAPTOP: usize = 2;
+const SECOND_HUB: usize = 3;
 
-/// Whether the second site reaches the first through the relay only.
-fn is_relayed(cluster: &Cluster) -> bool {
-    let peer = cluster.peer(2, &cluster[1].id());
-    let address = peer.and_then(|peer| peer.address);
-    address.is_none_or(|address| address.contains("p2p-circuit"))
+impl Team {
+    fn unjoined(config: &str) -> Team {
+        let mut cluster = Cluster::in_sites(config);
+        let office = cluster.sites().add_site(Nat::KeepsPorts);
+        let home = cluster.sites().add_site(Nat::RandomPorts);
+        for site in [Site::Public, office, home] {
+            cluster.add_at(site);
+        }
+        Team { cluster, office }
+    }
 }
 
 #[test]
-fn nat_two_sites_meet_through_a_relay_and_bytes_take_the_way_round() {
-    let cluster = sites("");
-    assert!(is_relayed(&cluster), "{:?}", cluster.peers(2));
-    until("the box to count what it carries", || {
-        let carried = cluster[0].metric("attic_node_mesh_circuits_carried");
-        carried >= Some(1.0)
-    });
-    let pushed = random_path("nat-relay", 8 << 20);
-    cluster[1].push(&[&pushed]).succeeds();
-    until("the other site to know the path", || {
-        narinfo_status(&cluster[2], &pushed) == 200
-    });
-    // The circuit carries no bulk: nothing of the path can have come through it.
-    let other = || cluster[2].metric("attic_node_mesh_bulk_received_bytes");
-    assert_eq!(other(), Some(0.0));
-    // A node that reaches both sites can pass the data on.
-    realise(&cluster, 0, &[&pushed]);
-    realise(&cluster, 2, &[&pushed]);
-    assert!(other() >= Some(1.0));
-    let relayed = is_relayed(&cluster);
-    assert!(relayed, "hole punching is off");
+fn a_download_from_a_cache_outlives_its_relay() {
+    let mut cluster = Team::unjoined(ONE_COPY).cluster;
+    cluster.add_at(Site::Public);
+    let mut cluster = cluster.join_all();
+    let path = spread(&cluster, DESK, &[LAPTOP], "sites-pushed", LONG_LEN);
+    let nix = cluster.nix(LAPTOP, "main");
+    kill_relay_during_download(&mut cluster, nix, &path);
+
+    let back = spread(&cluster, LAPTOP, &[DESK], "sites-back", SHORT_LEN);
+    realise(&cluster, DESK, &[&back]);
 }
 
-/// Whether a hole can be punched depends on the routers. These keep ports where they can, as most do;
-/// the outcome is printed.
 #[test]
-fn nat_sites_that_may_punch_holes_exchange_what_they_have() {
-    let cluster = sites("hole-punching = true");
-    let pushed = random_path("nat-punch", 8 << 20);
-    cluster[1].push(&[&pushed]).succeeds();
-    let start = Instant::now();
-    until("the other site to know the path", || {
-        narinfo_status(&cluster[2], &pushed) == 200
-    });
-    while is_relayed(&cluster) && start.elapsed() < PUNCH_MAX {
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    let punched = !is_relayed(&cluster);
-    eprintln!("hole punched: {punched}");
-    if punched {
-        let counted = |node: usize| cluster[node].metric("attic_node_mesh_holes_punched");
-        until("a node to count the hole", || {
-            counted(1) >= Some(1.0) || counted(2) >= Some(1.0)
-        });
+fn a_download_from_a_nix_store_outlives_its_relay() {
+    let path = random_path("sites-shared", LONG_LEN);
+    let store = chroot_store_with(&[&path]);
+    let key = KeyPair::generate("public-1");
+    store.sign(&path, &key);
+    let config = format!("[nix-store]\npublic-keys = [{:?}]\n", key.public);
+    let mut cluster = Team::unjoined(&config).cluster;
+    cluster.add_at(Site::Public);
+    let root = store.physical("/");
+    cluster[DESK].configure(&format!("{config}share = true\nroot = {root:?}\n"));
+    cluster[DESK].stop();
+    cluster[DESK].start_again();
+    let mut cluster = cluster.join_all();
+    all_answer(&cluster, &[LAPTOP], &path, 200);
+    let nix = cluster.nix(LAPTOP, "main").trusting(&key.public);
+    kill_relay_during_download(&mut cluster, nix, &path);
+}
+
+/// The laptop's Nix must get the desk's path at its first attempt.
+fn kill_relay_during_download(cluster: &mut Cluster, nix: NixClient, path: &str) {
+    cluster.sites().limit_downloads(LAPTOP, Some(SLOW_RATE));
+    let nix = nix.set("download-attempts", "1");
+    let download = program::start(&mut nix.command("nix-store", &["--realise", path]));
+    until("the download to begin", || received_from_desk(cluster) > 0);
+
+    let relay = relay_to_desk(cluster);
+    let (used, other) = if relay == cluster[HUB].id() {
+        (HUB, SECOND_HUB)
     } else {
-        realise(&cluster, 0, &[&pushed]);
+        (SECOND_HUB, HUB)
+    };
+    assert_eq!(relay, cluster[used].id());
+    let stored = cluster[other].pack_bytes();
+    cluster[used].kill();
+    assert!(
+        received_from_desk(cluster) < LONG_LEN / 2,
+        "killed too late"
+    );
+    cluster.sites().limit_downloads(LAPTOP, None);
+
+    download.wait().succeeds();
+    assert!(nix.has(path));
+    nix.verify_store();
+    assert_eq!(relay_to_desk(cluster), cluster[other].id());
+    assert!(received_from_desk(cluster) >= LONG_LEN);
+    assert!(cluster[other].cluster_metric("circuits_carried") >= 1.0);
+    assert_eq!(
+        cluster[other].pack_bytes(),
+        stored,
+        "a relay stores nothing"
+    );
+}
+
+/// The desks listen on the same port, which their router can keep for only one of them.
+#[test]
+fn each_desk_behind_one_router_gets_a_direct_link() {
+    let mut cluster = Cluster::in_sites(ONE_COPY);
+    let office = cluster.sites().add_site(Nat::KeepsPorts);
+    let home = cluster.sites().add_site(Nat::KeepsPorts);
+    let hub = cluster.add_at(Site::Public);
+    let desks = [office; 3].map(|site| cluster.add_at(site));
+    let laptop = cluster.add_at(home);
+    let mut cluster = cluster.join_all();
+    for desk in desks {
+        wait_for_route(&cluster, laptop, desk, Route::Direct);
     }
-    realise(&cluster, 2, &[&pushed]);
-    assert!(cluster[2].metric("attic_node_mesh_bulk_received_bytes") >= Some(1.0));
+    let holes = |node: usize| cluster[node].cluster_metric("holes_punched");
+    until("a node to count a hole", || {
+        (0..cluster.size()).any(|node| holes(node) >= 1.0)
+    });
+
+    cluster[hub].kill();
+    for desk in desks {
+        let name = format!("sites-desk{desk}");
+        let path = spread(&cluster, desk, &[laptop], &name, SHORT_LEN);
+        realise(&cluster, laptop, &[&path]);
+    }
+}
+
+#[test]
+fn a_laptop_fetches_again_in_each_new_network() {
+    let Team { cluster, office } = Team::unjoined(ONE_COPY);
+    let mut cluster = cluster.join_all();
+    let cafe = cluster.sites().add_site(Nat::RandomPorts);
+    for (name, site, route) in [
+        ("sites-cafe", cafe, Route::Relayed),
+        ("sites-office", office, Route::Direct),
+        ("sites-cafe-again", cafe, Route::Relayed),
+    ] {
+        cluster.sites().move_host(LAPTOP, site);
+        let path = spread(&cluster, DESK, &[LAPTOP], name, SHORT_LEN);
+        wait_for_route(&cluster, LAPTOP, DESK, route);
+        realise(&cluster, LAPTOP, &[&path]);
+    }
+}
+
+#[test]
+fn a_revoked_node_gets_nothing_from_or_through_a_relay() {
+    let mut cluster = Team::unjoined(ONE_COPY).cluster.join_all();
+    let at_hub = spread(&cluster, HUB, &[LAPTOP], "sites-at-hub", SHORT_LEN);
+    let at_desk = spread(&cluster, DESK, &[LAPTOP], "sites-at-desk", SHORT_LEN);
+    let allowed = spread(&cluster, DESK, &[LAPTOP], "sites-allowed", SHORT_LEN);
+    realise(&cluster, LAPTOP, &[&allowed]);
+    assert_eq!(relay_to_desk(&cluster), cluster[HUB].id());
+
+    cluster[HUB].run_ok(&["revoke", &cluster[LAPTOP].id(), "--no-confirm"]);
+    cluster.wait_connected(&[HUB, DESK]);
+    cluster.wait_connected(&[LAPTOP]);
+    let circuits = cluster[HUB].cluster_metric("circuits_carried");
+    let later = spread(&cluster, DESK, &[HUB], "sites-later", SHORT_LEN);
+    let assert_gets_nothing = |cluster: &Cluster| {
+        all_keep_answering(cluster, &[LAPTOP], &later, 404);
+        for path in [&at_hub, &at_desk] {
+            cluster.nix(LAPTOP, "main").realise(&[path]).fails();
+        }
+        assert!(cluster.connected(LAPTOP).is_empty());
+        assert_eq!(cluster[HUB].cluster_metric("circuits_carried"), circuits);
+    };
+    assert_gets_nothing(&cluster);
+    cluster[LAPTOP].crash_and_restart();
+    assert_gets_nothing(&cluster);
 }
 
 /// AutoNAT confirms the external address of a node with a forwarded port, and none for the other
 /// site's node.
 #[test]
-fn nat_a_forwarded_port_is_found_by_asking_others() {
-    let cluster = Cluster::in_sites(3, "[mesh]\nmdns = false\nautonat = true\n");
-    cluster.sites().forward(1);
-    let ticket = cluster.invite(0, &["--write", "*", "--uses", "2"]);
-    for node in [1, 2] {
-        cluster.join(node, &ticket).succeeds();
-        cluster.wait_among(&[0, node]);
-    }
-    let confirmed = |node: usize| cluster[node].metric("attic_node_mesh_addresses_confirmed");
-    until("the address to be tried", || confirmed(1) >= Some(1.0));
+fn a_forwarded_port_is_found_by_asking_others() {
+    let mut cluster = Team::unjoined("[mesh]\nautonat = true\n").cluster;
+    let outer = format!("/ip4/{}/tcp/7746", cluster.sites().forward(DESK));
+    let cluster = cluster.join_all();
+    let confirmed = |node: usize| cluster[node].cluster_metric("addresses_confirmed");
+    until("the address to be tried", || confirmed(DESK) >= 1.0);
     // The probing peer remembers the address.
-    let outer = format!("/ip4/{}/tcp/7746", cluster.sites().outer_address(1));
-    let file = cluster[0].data_dir().join("cluster/peers");
-    soon("the address to be remembered", || {
-        let text = fs::read_to_string(&file).ok()?;
-        text.contains(&outer).then_some(())
+    let file = cluster[HUB].data_dir().join("cluster/peers");
+    until("the address to be remembered", || {
+        fs::read_to_string(&file).is_ok_and(|text| text.contains(&outer))
     });
-    assert_eq!(confirmed(2), Some(0.0));
-    cluster.wait_among(&[0, 1]);
-    cluster.wait_among(&[0, 2]);
+    assert_eq!(confirmed(LAPTOP), 0.0);
+    cluster.wait_connected(&[HUB, DESK, LAPTOP]);
 }
 
-/// Three tries, and what they take on a busy machine.
-const PUNCH_MAX: Duration = Duration::from_secs(30);
+#[track_caller]
+fn wait_for_route(cluster: &Cluster, from: usize, to: usize, route: Route) {
+    let id = cluster[to].id();
+    until(
+        &format!("the route from {from} to {to} to be {route:?}"),
+        || cluster.peer(from, &id).and_then(|peer| peer.route) == Some(route),
+    );
+}
+
+/// The id of the member through which the laptop reaches the desk.
+#[track_caller]
+fn relay_to_desk(cluster: &Cluster) -> String {
+    soon("the laptop to reach the desk through a relay", || {
+        let desk = cluster.peer(LAPTOP, &cluster[DESK].id());
+        desk.filter(|desk| desk.route == Some(Route::Relayed))?.via
+    })
+}
+
+fn received_from_desk(cluster: &Cluster) -> usize {
+    let desk = cluster.peer(LAPTOP, &cluster[DESK].id());
+    desk.expect("the desk is a member").received_bytes as usize
+}
+
+const SHORT_LEN: usize = 1 << 20;
+const LONG_LEN: usize = 16 << 20;
+/// Bytes per second. A long path would take a minute.
+const SLOW_RATE: u64 = 256 << 10;
