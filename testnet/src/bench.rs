@@ -40,10 +40,10 @@ pub enum Subject {
     Nar,
     /// Narinfo hits on 16 connections, requests per second
     Narinfo,
-    /// Real Nix fetches a closure by each route, against nginx on the same link. Variables choose
-    /// other cases: `ATTIC_NODE_BENCH_ROUTES` (some of warm,cache,store,far,upstream; by default all
-    /// but warm), `ATTIC_NODE_BENCH_CORPUS` (S, L1), `ATTIC_NODE_BENCH_NIX` (system, newer) and
-    /// `ATTIC_NODE_BENCH_RTT_MS`
+    /// Real Nix fetches a closure by each route, against nginx on the same link, or if relayed against
+    /// a direct link. Variables choose other cases: `ATTIC_NODE_BENCH_ROUTES` (some of
+    /// warm,cache,store,far,upstream,relayed; by default all but warm), `ATTIC_NODE_BENCH_CORPUS`
+    /// (S, L1), `ATTIC_NODE_BENCH_NIX` (system, newer) and `ATTIC_NODE_BENCH_RTT_MS`
     Closure,
     /// Real Nix has a closure and fetches its security update from a member 30 ms away, against nginx
     /// on the same link of 20 Mbit/s (`ATTIC_NODE_BENCH_MBIT`); not among `all`

@@ -45,6 +45,24 @@ impl Link {
         link
     }
 
+    /// Like [`long`](Link::long), with a third host halfway: the hub.
+    pub fn past_hub(mbit: u64, round_trip: Duration) -> Link {
+        let mut link = Link::lan();
+        assert_eq!(link.network.add_host(), HUB);
+        for host in [NEAR, FAR] {
+            link.network.limit(host, Some(GIGABIT * mbit / 1000));
+            link.network.delay(host, round_trip / 2, 0);
+        }
+        link
+    }
+
+    /// Like [`past_hub`](Link::past_hub), but the two ends reach only the hub.
+    pub fn through_hub(mbit: u64, round_trip: Duration) -> Link {
+        let link = Link::past_hub(mbit, round_trip);
+        link.network.separate(NEAR, FAR);
+        link
+    }
+
     fn new(bytes_per_second: u64) -> Link {
         let mut network = Network::new();
         assert_eq!([network.add_host(), network.add_host()], [NEAR, FAR]);
@@ -120,6 +138,28 @@ impl Link {
         receiver
     }
 
+    /// A receiver, a member whose cache has the closure of `root`, and a node on the hub.
+    pub fn cache_beyond_hub(&self, root: &str, path_count: usize) -> [TestNode; 3] {
+        let [receiver, member, hub] = [NEAR, FAR, HUB].map(|host| self.node(host, ""));
+        let ticket = hub
+            .run_ok(&["invite", "--write", "*", "--uses", "2"])
+            .stdout;
+        member.run_ok(&["join", ticket.trim()]);
+        until("the member to be handed the key", || {
+            member.view().caches.iter().any(|cache| cache.writable)
+        });
+        member.push(&[root]).succeeds();
+        receiver.run_ok(&["join", ticket.trim()]);
+        until(
+            "the receiver to reach the member and list its paths",
+            || {
+                let view = receiver.view();
+                view.connected == 2 && view.paths == path_count as u64
+            },
+        );
+        [receiver, member, hub]
+    }
+
     /// A receiver, and a member that shares what `key` has signed in `store`. The receiver has the
     /// filter of that store.
     pub fn share_store(&self, store: &NixClient, key: &KeyPair) -> [TestNode; 2] {
@@ -186,6 +226,7 @@ impl Display for Line {
 pub(crate) const GIGABIT: u64 = 125_000_000;
 const NEAR: usize = 0;
 const FAR: usize = 1;
+const HUB: usize = 2;
 /// Columns of `/proc/net/dev`.
 const RECEIVED_BYTES: usize = 0;
 const SENT_BYTES: usize = 8;

@@ -1,5 +1,5 @@
 //! How long a person waits for a closure: real Nix fetches it into an empty store, through a node
-//! and from nginx on the same link in turns.
+//! and from nginx on the same link in turns. A relayed link is compared with a direct one instead.
 
 use std::collections::BTreeMap;
 
@@ -31,17 +31,23 @@ pub(super) fn closure(repeat: u32) -> Vec<Row> {
     rows
 }
 
-/// A fetch from nginx, and the one through a node that followed it.
+enum Baseline {
+    Nginx(Nginx),
+    /// The same nodes on a link that needs no relay.
+    Direct(Link),
+}
+
+/// A fetch for the baseline, and the one by the route that followed it.
 struct Round {
-    nginx_seconds: f64,
+    baseline_seconds: f64,
     seconds: f64,
-    /// The receiver's, then the member's if there is one.
+    /// The receiver's, then the member's and the relay's if there are any.
     nodes: Vec<Usage>,
 }
 
 impl Round {
     fn ratio(&self) -> f64 {
-        self.seconds / self.nginx_seconds
+        self.seconds / self.baseline_seconds
     }
 }
 
@@ -50,25 +56,38 @@ fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
     let link = match case.route {
         Route::Warm | Route::Cache | Route::Store => Link::lan(),
         Route::Far | Route::Upstream => Link::long(200, case.round_trip),
+        Route::Relayed => Link::through_hub(RELAYED_MBIT, case.round_trip),
     };
-    let nginx = match case.route {
-        Route::Warm => link.serve_locally(&origin.static_cache("none")),
-        Route::Cache | Route::Store => link.serve_http(&origin.static_cache("zstd")),
-        Route::Far | Route::Upstream => link.serve_https(&origin.static_cache("zstd")),
+    let baseline = match case.route {
+        Route::Warm => Baseline::Nginx(link.serve_locally(&origin.static_cache("none"))),
+        Route::Cache | Route::Store => {
+            Baseline::Nginx(link.serve_http(&origin.static_cache("zstd")))
+        }
+        Route::Far | Route::Upstream => {
+            Baseline::Nginx(link.serve_https(&origin.static_cache("zstd")))
+        }
+        Route::Relayed => Baseline::Direct(Link::past_hub(RELAYED_MBIT, case.round_trip)),
     };
     let fetch = Fetch {
         nix: case.nix,
         root: &origin.root,
         link: &link,
     };
+    let through_nodes = |link: &Link| {
+        let nodes = start_nodes(case.route, origin, link, &baseline);
+        Fetch { link, ..fetch }.through(&nodes, &origin.key.public)
+    };
     let round = |number| {
-        let nginx_seconds = fetch.time(&nginx.url(), &origin.key.public);
-        let nodes = start_nodes(case.route, origin, &link, &nginx);
-        let (seconds, nodes) = fetch.through(&nodes, &origin.key.public);
-        let times = format!("{seconds:.2} s, nginx {nginx_seconds:.2} s");
+        let baseline_seconds = match &baseline {
+            Baseline::Nginx(nginx) => fetch.time(&nginx.url(), &origin.key.public),
+            Baseline::Direct(direct) => through_nodes(direct).0,
+        };
+        let (seconds, nodes) = through_nodes(&link);
+        let name = case.route.baseline();
+        let times = format!("{seconds:.2} s, {name} {baseline_seconds:.2} s");
         progress(&format!("{case}, {number} of {repeat}: {times}"));
         Round {
-            nginx_seconds,
+            baseline_seconds,
             seconds,
             nodes,
         }
@@ -79,7 +98,7 @@ fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
 }
 
 /// New nodes, the receiver first, ready for Nix to fetch by this route.
-fn start_nodes(route: Route, origin: &Origin, link: &Link, nginx: &Nginx) -> Vec<TestNode> {
+fn start_nodes(route: Route, origin: &Origin, link: &Link, baseline: &Baseline) -> Vec<TestNode> {
     match route {
         Route::Warm => {
             let receiver = link.receiver("");
@@ -92,7 +111,13 @@ fn start_nodes(route: Route, origin: &Origin, link: &Link, nginx: &Nginx) -> Vec
             vec![link.receiver_of_cache(&member, origin.path_count), member]
         }
         Route::Store => link.share_store(&origin.store, &origin.key).into(),
+        Route::Relayed => link
+            .cache_beyond_hub(&origin.root, origin.path_count)
+            .into(),
         Route::Upstream => {
+            let Baseline::Nginx(nginx) = baseline else {
+                unreachable!("an upstream is its own baseline");
+            };
             let url = nginx.url();
             let keys = format!("public-keys = [{:?}]\n", origin.key.public);
             vec![link.receiver(&format!("[[upstream]]\nurl = {url:?}\n{keys}"))]
@@ -102,14 +127,19 @@ fn start_nodes(route: Route, origin: &Origin, link: &Link, nginx: &Nginx) -> Vec
 
 fn row(case: &Case, round: &Round) -> Row {
     let mut row = Row::new(case.to_string(), round.seconds, "s");
-    for (name, usage) in ["receiver", "member"].into_iter().zip(&round.nodes) {
+    for (name, usage) in ["receiver", "member", "relay"]
+        .into_iter()
+        .zip(&round.nodes)
+    {
         row = row
             .detail(&format!("CPU of the {name}"), usage.cpu_seconds, "s")
             .detail(&format!("peak of the {name}"), usage.peak_mib, "MiB");
     }
-    let row = row.against("nginx", round.nginx_seconds);
+    let row = row.against(case.route.baseline(), round.baseline_seconds);
     match case.goal() {
         Some(ratio) => row.at_most(ratio),
         None => row,
     }
 }
+
+const RELAYED_MBIT: u64 = 50;

@@ -121,6 +121,15 @@ impl Network {
         }
     }
 
+    /// Keeps two hosts from reaching each other for good. Both still reach all others, over IPv4.
+    #[track_caller]
+    pub fn separate(&self, a: usize, b: usize) {
+        for (host, other) in [(a, b), (b, a)] {
+            self.take_addresses(host, Family::Six);
+            self.hosts[host].ip(&format!("route add blackhole {}", self.address(other)));
+        }
+    }
+
     /// Undoes every [`cut`](Network::cut) and [`partition`](Network::partition).
     #[track_caller]
     pub fn heal_all(&self) {

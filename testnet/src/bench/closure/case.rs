@@ -32,10 +32,12 @@ pub(super) enum Route {
     Far,
     /// At an upstream behind the long line.
     Upstream,
+    /// In the cache of a member that it reaches only through a relay.
+    Relayed,
 }
 
-/// Route, round trip in milliseconds, corpus, Nix, and the goal as a multiple of nginx's time.
-const GOALS: [(Route, u64, &str, Nix, f64); 12] = [
+/// Route, round trip in milliseconds, corpus, Nix, and the goal as a multiple of the baseline.
+const GOALS: [(Route, u64, &str, Nix, f64); 13] = [
     (Route::Cache, 0, "S", Nix::Newer, 1.3),
     (Route::Cache, 0, "S", Nix::System, 1.2),
     (Route::Cache, 0, "L1", Nix::Newer, 1.4),
@@ -47,6 +49,7 @@ const GOALS: [(Route, u64, &str, Nix, f64); 12] = [
     (Route::Upstream, 30, "S", Nix::Newer, 1.0),
     (Route::Upstream, 30, "S", Nix::System, 0.5),
     (Route::Upstream, 100, "S", Nix::Newer, 0.8),
+    (Route::Relayed, 30, "S", Nix::Newer, 1.2),
     (Route::Warm, 0, "L1", Nix::System, 1.05),
 ];
 
@@ -63,7 +66,7 @@ impl Case {
         cases
     }
 
-    /// The highest wanted ratio to nginx's time, if the table has this case.
+    /// The highest wanted ratio to the baseline, if the table has this case.
     pub(super) fn goal(&self) -> Option<f64> {
         goals().find_map(|(case, goal)| (case == *self).then_some(goal))
     }
@@ -88,17 +91,33 @@ impl Display for Case {
             Route::Cache => write!(f, "a member's cache, 1 Gbit/s"),
             Route::Store => write!(f, "a member's /nix/store, 1 Gbit/s"),
             Route::Far => write!(f, "a member {far} ms away, 200 Mbit/s"),
+            Route::Relayed => write!(f, "a relayed member {far} ms away, 50 Mbit/s"),
             Route::Upstream => write!(f, "an upstream {far} ms away, 200 Mbit/s"),
         }
     }
 }
 
 impl Route {
+    /// What the route's time is compared with.
+    pub(super) fn baseline(self) -> &'static str {
+        if self == Route::Relayed {
+            "direct"
+        } else {
+            "nginx"
+        }
+    }
+
     pub(super) fn selected() -> Vec<Route> {
         let Ok(names) = env::var("ATTIC_NODE_BENCH_ROUTES") else {
-            return vec![Route::Cache, Route::Store, Route::Far, Route::Upstream];
+            return vec![
+                Route::Cache,
+                Route::Store,
+                Route::Far,
+                Route::Upstream,
+                Route::Relayed,
+            ];
         };
-        let hint = "the routes are warm, cache, store, far and upstream";
+        let hint = "the routes are warm, cache, store, far, upstream and relayed";
         let parse = |name| Route::from_str(name, false).expect(hint);
         names.split(',').map(parse).collect()
     }

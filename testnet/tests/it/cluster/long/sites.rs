@@ -1,14 +1,16 @@
 //! Teams with sites behind routers. Copies are off, so a path comes from its first holder.
 
 use std::fs;
+use std::time::Duration;
 
-use attic_node_core::api::Route;
+use attic_node_core::api::{PeerView, Route};
 use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
+use testnet::link::Link;
 use testnet::nix::{KeyPair, NixClient, random_path};
 use testnet::program::{self, soon, until};
 
 use crate::cluster::{all_answer, all_keep_answering, realise, spread};
-use crate::support::chroot_store_with;
+use crate::support::{chroot_store_with, fetch_verified};
 
 /// A public hub, a desk in an office, and a laptop at home that can punch no hole. None has a
 /// network setting.
@@ -169,6 +171,28 @@ fn a_revoked_node_gets_nothing_from_or_through_a_relay() {
     assert_gets_nothing(&cluster);
     cluster[LAPTOP].crash_and_restart();
     assert_gets_nothing(&cluster);
+}
+
+/// `bench closure` compares these two links.
+#[test]
+fn a_hub_relays_only_if_there_is_no_way_past_it() {
+    let path = random_path("sites-hub", SHORT_LEN);
+    let round_trip = Duration::from_millis(30);
+    for (link, route) in [
+        (Link::past_hub(50, round_trip), Route::Direct),
+        (Link::through_hub(50, round_trip), Route::Relayed),
+    ] {
+        let [receiver, member, _hub] = link.cache_beyond_hub(&path, 1);
+        fetch_verified(&NixClient::fresh(&receiver, "main"), &[&path]);
+        let id = member.id();
+        let sender = soon(&format!("the route to be {route:?}"), || {
+            let peers: Vec<PeerView> = receiver.api_get("peers");
+            peers
+                .into_iter()
+                .find(|peer| peer.node.to_string() == id && peer.route == Some(route))
+        });
+        assert!(sender.received_bytes >= SHORT_LEN as u64);
+    }
 }
 
 /// AutoNAT confirms the external address of a node with a forwarded port, and none for the other
