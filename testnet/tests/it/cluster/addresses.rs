@@ -65,7 +65,7 @@ fn an_open_ticket_names_the_public_member_among_many() {
 /// As on a VPN. The members that have stayed know no address at which the third one is.
 #[test]
 fn without_multicast_members_meet_again_after_all_restart_and_one_moves() {
-    let mut cluster = Cluster::joined_with_config(3, "[mesh]\nmdns = false");
+    let mut cluster = Cluster::joined_with_config(3, "[mesh]\nmdns = false\nrelay-client = false");
     for moved in [0, 2] {
         for node in 0..3 {
             cluster[node].stop();

@@ -128,7 +128,7 @@ fn static_peers_are_connected_and_remembered() {
 /// Without mDNS, nodes discover each other through a common peer, which may then go down.
 #[test]
 fn members_exchange_addresses() {
-    let mut cluster = Cluster::with_config(4, "[mesh]\nmdns = false\n");
+    let mut cluster = Cluster::with_config(4, "[mesh]\nmdns = false\nrelay-client = false\n");
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "3"]);
     for node in [1, 2, 3] {
         cluster.join(node, &ticket).succeeds();
@@ -223,7 +223,7 @@ fn a_stranger_is_refused_and_given_nothing() {
 /// A node that gets other addresses is found there.
 #[test]
 fn a_node_is_found_at_its_new_address() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = Cluster::joined_with_config(3, "[mesh]\nrelay-client = false");
     cluster.network().move_host(1);
     eventually("the others to see the new address", NOTICED_MAX, || {
         let moved = [0, 2].into_iter().all(|node| {
