@@ -188,7 +188,7 @@ impl Permit {
         let wanted = DELAY_WANTED + 4 * round_trip;
         let is_half_full = 2 * pieces.bytes_in_flight() >= pieces.limit;
         if took < wanted && is_half_full {
-            pieces.limit = (pieces.limit + len).min(pieces.limit_max);
+            pieces.limit = (pieces.limit + GROWTH * len).min(pieces.limit_max);
         } else if took > 2 * wanted {
             pieces.limit = (pieces.limit - len).max(pieces.limit_min);
         }
@@ -204,6 +204,8 @@ impl Drop for Permit {
 
 /// Leaves some of the requests that the network allows to one peer for look-ups and logs.
 pub(super) const PIECES_MAX: u64 = 12;
+/// A piece takes two round trips, in which TCP's slow start quadruples its own window.
+const GROWTH: u64 = 3;
 const DELAY_WANTED: Duration = Duration::from_millis(100);
 /// A shorter piece hardly delays the others.
 const SHORT_LEN: u64 = 64 << 10;
@@ -220,6 +222,22 @@ mod tests {
     use futures::{FutureExt, StreamExt};
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_prompt_answer_makes_room_for_four_pieces() {
+        let window = Arc::new(Window::default());
+        let piece = Piece {
+            precedence: Precedence::new(|| true),
+            number: 0,
+            len: PIECE_LEN,
+        };
+        let take = || window.permit(piece.clone(), 1..=PIECES_MAX).now_or_never();
+        let first = take().expect("room for one piece");
+        assert!(take().is_none());
+        first.answered(PIECE_LEN, Duration::from_secs(60));
+        let permits: Vec<_> = std::iter::from_fn(take).collect();
+        assert_eq!(permits.len(), 4);
+    }
 
     #[tokio::test]
     async fn awaited_downloads_take_turns_before_those_that_are_ahead() {
