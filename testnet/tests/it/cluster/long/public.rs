@@ -1,38 +1,39 @@
 //! A public machine, and members behind routers that it cannot dial.
 
 use attic_node_core::api::Route;
-use testnet::cluster::Cluster;
+use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
 use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::sys::{temp_dir, write_private};
 
-fn hub_address(cluster: &Cluster) -> String {
-    format!("/ip4/{}/tcp/7746", cluster.sites().outer_address(HUB))
+/// `count` nodes in no cluster. Each but the hub is behind a router of its own.
+fn hub_and_sites(count: usize) -> Cluster {
+    let mut cluster = Cluster::in_sites(ONE_COPY);
+    cluster.add_at(Site::Public);
+    for _ in 1..count {
+        let site = cluster.sites().add_site(Nat::RandomPorts);
+        cluster.add_at(site);
+    }
+    cluster
 }
 
-fn restart_hub(cluster: &mut Cluster, more: &str) {
-    let address = hub_address(cluster);
-    cluster[HUB].configure(&format!("[mesh]\nannounce = [{address:?}]\n{more}"));
+fn restart_hub(cluster: &mut Cluster, settings: &str) {
+    cluster[HUB].configure(&format!("[mesh]\n{settings}"));
     cluster[HUB].crash_and_restart();
 }
 
 fn name_hub_on_desk(cluster: &mut Cluster) {
-    let address = hub_address(cluster);
-    cluster[DESK].configure(&format!("[mesh]\nbootstrap = [{address:?}]"));
+    cluster[DESK].configure(&format!("[mesh]\nbootstrap = [{HUB_ADDRESS:?}]"));
     cluster[DESK].crash_and_restart();
 }
 
 #[test]
 fn a_public_machine_says_what_it_waits_for_and_joins_when_it_is_dialed() {
-    let mut cluster = Cluster::in_sites(2, "");
-    restart_hub(&mut cluster, "");
+    let mut cluster = hub_and_sites(2);
     let join = cluster[HUB]
         .cli()
         .start(&["join", &cluster.invite(DESK, &[])]);
-    join.wait_for_stderr(&format!(
-        "add {:?} to `mesh.bootstrap`",
-        hub_address(&cluster)
-    ));
+    join.wait_for_stderr(&format!("add {HUB_ADDRESS:?} to `mesh.bootstrap`"));
     name_hub_on_desk(&mut cluster);
     join.wait().succeeds();
     assert_eq!(
@@ -43,7 +44,7 @@ fn a_public_machine_says_what_it_waits_for_and_joins_when_it_is_dialed() {
 
 #[test]
 fn a_node_with_a_ticket_file_waits_to_be_dialed_and_can_stop_meanwhile() {
-    let mut cluster = Cluster::in_sites(2, "");
+    let mut cluster = hub_and_sites(2);
     let dir = temp_dir();
     let file = dir.path().join("ticket");
     write_private(&file, &cluster.invite(DESK, &["--open"]));
@@ -63,8 +64,7 @@ fn a_node_with_a_ticket_file_waits_to_be_dialed_and_can_stop_meanwhile() {
 
 #[test]
 fn a_member_that_dials_refuses_a_withdrawn_ticket() {
-    let mut cluster = Cluster::in_sites(2, "");
-    restart_hub(&mut cluster, "");
+    let mut cluster = hub_and_sites(2);
     name_hub_on_desk(&mut cluster);
     let ticket = cluster.invite(DESK, &["--open"]);
     cluster[DESK].run_ok(&["ticket", "revoke", &ticket, "--no-confirm"]);
@@ -77,7 +77,7 @@ fn a_member_that_dials_refuses_a_withdrawn_ticket() {
 
 #[test]
 fn a_machine_that_cannot_be_dialed_does_not_wait() {
-    let mut cluster = Cluster::in_sites(3, "");
+    let mut cluster = hub_and_sites(3);
     restart_hub(&mut cluster, "listen = \"off\"");
     let ticket = cluster.invite(DESK, &[]);
     for node in [HUB, LAPTOP] {
@@ -88,7 +88,7 @@ fn a_machine_that_cannot_be_dialed_does_not_wait() {
 
 /// The desk and the laptop reach only the hub, which has `settings`.
 fn around_hub(settings: &str) -> Cluster {
-    let mut cluster = Cluster::in_sites(3, "[mesh]\nhole-punching = false\nreplicas = 1");
+    let mut cluster = hub_and_sites(3);
     restart_hub(&mut cluster, &format!("name = \"hub\"\n{settings}"));
     cluster.admit(DESK, &["--write", "main"]);
     cluster.admit(LAPTOP, &[]);
@@ -159,3 +159,4 @@ fn push_on_desk(cluster: &Cluster, name: &str) -> String {
 const HUB: usize = 0;
 const DESK: usize = 1;
 const LAPTOP: usize = 2;
+const HUB_ADDRESS: &str = "/ip4/198.51.100.1/tcp/7746";
