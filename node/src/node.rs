@@ -204,6 +204,7 @@ impl Node {
         // Remove this first: once the port is closed, another process may take it.
         let address_removed = remove_file(&self.data.address());
         self.services.set_running(false);
+        self.services.end_join_waits();
         self.services.resolver.upstreams.close();
         // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);

@@ -3,6 +3,7 @@
 //! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::api::builds::BuildsStatus;
 use crate::api::failure::Failure;
@@ -80,13 +81,15 @@ pub(crate) struct Services {
     pub(crate) recently_announced: Mutex<Recent<(u32, StorePathHash), ()>>,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: Arc<tokio::sync::Mutex<()>>,
+    /// Ends the waits of the joins that have begun so far.
+    join_waits: Mutex<CancellationToken>,
     /// Why parts of the configuration are not applied yet.
     unapplied: Mutex<Vec<String>>,
     pub(crate) started_at: u64,
     /// Listen addresses; set once bound.
     pub(crate) addresses: OnceLock<Vec<String>>,
     /// Whether the start is complete, and the stop has not begun.
-    running: watch::Sender<bool>,
+    running: AtomicBool,
 }
 
 impl Services {
@@ -138,10 +141,11 @@ impl Services {
                 weight_max: ANNOUNCED_MAX,
             })),
             membership: Arc::default(),
+            join_waits: Mutex::default(),
             unapplied: Mutex::default(),
             started_at: unix_now(),
             addresses: OnceLock::new(),
-            running: watch::Sender::new(false),
+            running: AtomicBool::new(false),
             local,
         }
     }
@@ -152,8 +156,7 @@ impl Services {
             .cluster
             .get()
             .is_none_or(|cluster| cluster.finder.has_synced());
-        let is_running = *self.running.borrow();
-        is_running && !self.cluster.is_starting() && has_synced
+        self.running.load(Ordering::Acquire) && !self.cluster.is_starting() && has_synced
     }
 
     /// Makes requests wait until `set_cluster` is called, for a few seconds at most.
@@ -239,7 +242,13 @@ impl Services {
 
     /// `/readyz` fails unless this is set.
     pub(crate) fn set_running(&self, is_running: bool) {
-        self.running.send_replace(is_running);
+        self.running.store(is_running, Ordering::Release);
+    }
+
+    /// A join that waits to be dialed holds `membership`, even when its client is gone. It gives way
+    /// to a later command, and to the node's stop.
+    pub(crate) fn end_join_waits(&self) {
+        std::mem::take(&mut *self.join_waits.lock()).cancel();
     }
 
     /// Runs `work` on a blocking thread. Dropping the future does not stop it.

@@ -22,6 +22,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::members::{Admission, Members, now};
@@ -69,6 +70,7 @@ pub(crate) async fn await_admission(
     files: &ClusterFiles,
     ticket: &Ticket,
     listen: &[Multiaddr],
+    ended: &CancellationToken,
 ) -> Result<Admitted, JoinError> {
     let members = newcomer(identity, files, ticket)?;
     let gate = NewcomerGate::new(Admission(Arc::clone(&members)));
@@ -90,6 +92,7 @@ pub(crate) async fn await_admission(
     let outcome = tokio::select! {
         by = await_member(&network, &members) => by.and_then(|by| admitted(&members, ticket, by)),
         outcome = redial => outcome,
+        () = ended.cancelled() => Err(JoinError::NotDialed),
     };
     // The member sees its connection close, and dials again at once.
     network.shutdown().await;

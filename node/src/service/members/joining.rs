@@ -7,6 +7,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
+use tokio_util::sync::CancellationToken;
 
 use crate::api::ErrorKind;
 use crate::api::cluster::{JoinReply, JoinRequest, JoinedCache};
@@ -32,6 +33,7 @@ pub(crate) async fn join(
     request: &JoinRequest,
 ) -> Result<JoinReply, Failure> {
     let ticket = request.ticket.trim().parse().map_err(ticket_failure)?;
+    services.end_join_waits();
     let Entered {
         cluster,
         admitted_by,
@@ -58,6 +60,12 @@ pub(crate) struct Entered {
     new_identity: bool,
 }
 
+/// A wait for a member to dial this node.
+pub(crate) struct Wait {
+    listen: Vec<Multiaddr>,
+    ended: CancellationToken,
+}
+
 /// Like [`enter`]. If nobody answers and members could dial this machine, waits for one to do so.
 /// Before that, `on_wait` gets the message with which the wait would fail.
 pub(crate) async fn enter_or_wait(
@@ -66,6 +74,7 @@ pub(crate) async fn enter_or_wait(
     is_temporary: bool,
     on_wait: impl FnOnce(&str),
 ) -> Result<Entered, Failure> {
+    let ended = services.join_waits.lock().clone();
     let mut nobody = match enter(services, ticket, is_temporary, None).await {
         Err(failure) if failure.kind == ErrorKind::NobodyReached => failure,
         entered => return entered,
@@ -90,20 +99,20 @@ pub(crate) async fn enter_or_wait(
         "No member answers. Waiting {} s for one to connect: {remedy}",
         LISTEN_FOR.as_secs()
     ));
-    let listen = config.listen.map(listen_addresses);
-    match enter(services, ticket, is_temporary, listen.as_deref()).await {
+    let listen = config.listen.map(listen_addresses).unwrap_or_default();
+    let wait = Wait { listen, ended };
+    match enter(services, ticket, is_temporary, Some(&wait)).await {
         Err(failure) if failure.kind == ErrorKind::NobodyReached => Err(nobody),
         entered => entered,
     }
 }
 
-/// Makes this node a member. Its [`first_sync`] goes on in the background. With `listen`, it waits
-/// there for a member to dial.
+/// Makes this node a member. Its [`first_sync`] goes on in the background.
 pub(crate) async fn enter(
     services: &Arc<Services>,
     ticket: &Ticket,
     is_temporary: bool,
-    listen: Option<&[Multiaddr]>,
+    wait: Option<&Wait>,
 ) -> Result<Entered, Failure> {
     let membership = Arc::clone(&services.membership).lock_owned().await;
     if let Some(cluster) = services.cluster.get() {
@@ -116,12 +125,12 @@ pub(crate) async fn enter(
     }
     let files = ClusterFiles::new(&services.local.data);
     let mut identity = services.local.identity();
-    let mut admitted = admission(services, &identity, ticket, listen).await;
+    let mut admitted = admission(services, &identity, ticket, wait).await;
     let is_revoked = matches!(&admitted, Err(JoinError::Refused(Refusal::Revoked)));
     if is_revoked {
         // A key is revoked permanently, but the ticket can admit this node under a new one.
         identity = Identity::generate();
-        admitted = admission(services, &identity, ticket, listen).await;
+        admitted = admission(services, &identity, ticket, wait).await;
     }
     let admitted = admitted.map_err(join_failure)?;
     let Admitted {
@@ -159,17 +168,13 @@ async fn admission(
     services: &Services,
     identity: &Identity,
     ticket: &Ticket,
-    listen: Option<&[Multiaddr]>,
+    wait: Option<&Wait>,
 ) -> Result<Admitted, JoinError> {
     let files = ClusterFiles::new(&services.local.data);
-    let Some(listen) = listen else {
+    let Some(wait) = wait else {
         return request_admission(identity, &files, ticket).await;
     };
-    let mut running = services.running.subscribe();
-    tokio::select! {
-        admitted = await_admission(identity, &files, ticket, listen) => admitted,
-        _ = running.wait_for(|is_running| !is_running) => Err(JoinError::NotDialed),
-    }
+    await_admission(identity, &files, ticket, &wait.listen, &wait.ended).await
 }
 
 fn joined_caches(services: &Services, cluster: &Cluster) -> Vec<JoinedCache> {

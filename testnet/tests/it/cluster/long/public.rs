@@ -63,6 +63,23 @@ fn a_node_with_a_ticket_file_waits_to_be_dialed_and_can_stop_meanwhile() {
 }
 
 #[test]
+fn a_join_that_waits_gives_way_to_the_next() {
+    let mut cluster = hub_and_sites(2);
+    let join = || {
+        cluster[HUB]
+            .cli()
+            .start(&["join", &cluster.invite(DESK, &[])])
+    };
+    let first = join();
+    first.wait_for_stderr("mesh.bootstrap");
+    let second = join();
+    second.wait_for_stderr("mesh.bootstrap");
+    name_hub_on_desk(&mut cluster);
+    first.wait().fails();
+    second.wait().succeeds().prints("Joined cluster");
+}
+
+#[test]
 fn a_member_that_dials_refuses_a_withdrawn_ticket() {
     let mut cluster = hub_and_sites(2);
     name_hub_on_desk(&mut cluster);
