@@ -322,6 +322,10 @@ impl Cluster {
         // A sync outlives its task, and must not write to the logs after the stop.
         let view = self.view.clone();
         blocking(move || view.sync_due()).await;
+        if let Some(text) = self.names.take_unwritten(&[]) {
+            let files = self.members.files.clone();
+            log_failure(blocking(move || files.write_list(NAMES, &text)).await);
+        }
     }
 }
 

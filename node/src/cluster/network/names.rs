@@ -17,7 +17,7 @@ use crate::sys::clock::unix_now;
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     labels: Mutex<BTreeMap<NodeId, NodeLabel>>,
-    /// The current contents of the file.
+    /// The contents of the file, without the times of the peers that were connected.
     written: Mutex<String>,
 }
 
@@ -51,19 +51,24 @@ impl Names {
         }
     }
 
-    /// Returns the new file contents if they changed, and marks them as written.
-    pub(crate) fn take_unwritten(&self) -> Option<String> {
+    /// Returns the new file contents if they changed, and marks them as written. The times of
+    /// `connected` peers alone are no change, so an idle node writes nothing.
+    pub(crate) fn take_unwritten(&self, connected: &[NodeId]) -> Option<String> {
+        let compared = self.text(connected);
+        let written = std::mem::replace(&mut *self.written.lock(), compared.clone());
+        (written != compared).then(|| self.text(&[]))
+    }
+
+    fn text(&self, without_time: &[NodeId]) -> String {
         let line = |(node, label): (_, &NodeLabel)| {
             let name = label.name.as_ref()?;
             let version = label.version.as_deref().unwrap_or("");
-            // Rounded, so that the file is rarely written.
-            let seen = label.last_seen.map(|at| (at - at % 600).to_string());
-            let line = format!("{node} {name}\t{version}\t{}", seen.unwrap_or_default());
+            let seen = label.last_seen.filter(|_| !without_time.contains(node));
+            let seen = seen.map(|at| at.to_string()).unwrap_or_default();
+            let line = format!("{node} {name}\t{version}\t{seen}");
             Some(format!("{}\n", line.trim_end()))
         };
-        let text: String = self.labels.lock().iter().filter_map(line).collect();
-        let written = std::mem::replace(&mut *self.written.lock(), text.clone());
-        (written != text).then_some(text)
+        self.labels.lock().iter().filter_map(line).collect()
     }
 
     /// Records the names of connected peers.
@@ -193,7 +198,24 @@ mod tests {
         let names = Names::read(&text);
         assert_eq!(names.of(&node, None).name.as_deref(), Some("desk 4"));
         let text = format!("{node} desk 4\n");
-        assert_eq!(names.take_unwritten(), Some(text), "without the nonsense");
-        assert_eq!(names.take_unwritten(), None);
+        assert_eq!(
+            names.take_unwritten(&[]),
+            Some(text),
+            "without the nonsense"
+        );
+        assert_eq!(names.take_unwritten(&[]), None);
+    }
+
+    #[test]
+    fn the_time_of_a_peer_is_written_when_it_has_gone() {
+        let node = Identity::from_seed([7; 32]).node_id();
+        let names = Names::read(&format!("{node} desk\t1\t5\n"));
+        names.take_unwritten(&[node]);
+        names.labels.lock().get_mut(&node).unwrap().last_seen = Some(9000);
+        assert_eq!(names.take_unwritten(&[node]), None);
+        assert_eq!(
+            names.take_unwritten(&[]),
+            Some(format!("{node} desk\t1\t9000\n"))
+        );
     }
 }

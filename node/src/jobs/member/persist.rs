@@ -68,8 +68,10 @@ pub(crate) async fn save_names(
         for _ in 0..if is_new { NAME_TRIES } else { 1 } {
             // The name arrives shortly after the connection.
             sleep(NAME_PAUSE).await;
-            names.note(&context.network.peers());
-            if let Some(text) = names.take_unwritten() {
+            let peers = context.network.peers();
+            names.note(&peers);
+            let connected: Vec<_> = peers.iter().map(|peer| peer.node).collect();
+            if let Some(text) = names.take_unwritten(&connected) {
                 let save =
                     move |records: &MemberRecords| records.members.files.write_list(NAMES, &text);
                 log_failure(records.blocking(save).await);
