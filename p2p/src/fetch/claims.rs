@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::ids::NodeId;
 use crate::wire::DELTA_MAX;
 
-/// How long a claim holds unless it is repeated.
-pub const CLAIM_LASTS: Duration = Duration::from_millis(1_500);
+/// How long a claim holds unless it is repeated. The repetition may be queued behind chunks.
+pub const CLAIM_LASTS: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(super) struct Claims {
@@ -48,7 +48,7 @@ impl Claims {
         if self.own.is_empty() || now < self.renew_at {
             return None;
         }
-        self.renew_at = now + CLAIM_LASTS / 3;
+        self.renew_at = now + RENEW_EVERY;
         Some(self.own.iter().copied().take(DELTA_MAX).collect())
     }
 
@@ -86,5 +86,6 @@ impl Claim {
     }
 }
 
+const RENEW_EVERY: Duration = Duration::from_millis(500);
 /// A neighbour that claims for so long and passes nothing on is no longer waited for.
 pub(super) const OWED_MAX: Duration = Duration::from_secs(60);

@@ -19,8 +19,7 @@ impl Fetch {
             self.rendezvous.ranks = self.sources.ranks(&self.me);
             self.rendezvous.shares_line = self.sources.shares_line();
         }
-        // Behind a slow line the others are as slow as this node, and have not failed.
-        let takeover_after = TAKEOVER_AFTER.max(2 * self.segment_time(now, peers));
+        let (takeover_after, left_out_after) = self.patience(now, peers);
         let idle = now.saturating_sub(self.rendezvous.moved);
         if self.scarce(now).next().is_none() {
             return;
@@ -36,11 +35,20 @@ impl Fetch {
         };
         self.rendezvous.has_own = has_own;
         // A node that got nothing at all for so long is not served by its crowd.
-        let is_left_out =
-            now.saturating_sub(self.progressed) >= LEFT_OUT_AFTER.max(2 * takeover_after);
+        let is_left_out = now.saturating_sub(self.progressed) >= left_out_after;
         if !is_left_out {
             self.rendezvous.rank_max = Some(u16::try_from(rank_max).unwrap_or(u16::MAX));
         }
+    }
+
+    /// How long the next in rank waits before it takes over, and a node before it leaves the crowd.
+    fn patience(&self, now: Duration, peers: &PeerTable) -> (Duration, Duration) {
+        if self.rendezvous.shares_line {
+            return (UNCLAIMED_TAKEOVER_AFTER, UNCLAIMED_LEFT_OUT_AFTER);
+        }
+        // Behind a slow link the others are as slow as this node, and have not failed.
+        let takeover_after = TAKEOVER_AFTER.max(2 * self.segment_time(now, peers));
+        (takeover_after, LEFT_OUT_AFTER.max(2 * takeover_after))
     }
 
     /// The time that a segment takes from the fastest complete source; zero until it is measured.
@@ -78,5 +86,8 @@ impl Fetch {
 const TAKEOVER_AFTER: Duration = Duration::from_millis(150);
 /// Without a chunk for so long, a node asks anyone for anything.
 const LEFT_OUT_AFTER: Duration = Duration::from_millis(1_500);
+/// The same two on a shared line. There a node waits only for a claim, which a busy machine sends late.
+const UNCLAIMED_TAKEOVER_AFTER: Duration = Duration::from_millis(750);
+const UNCLAIMED_LEFT_OUT_AFTER: Duration = Duration::from_secs(10);
 /// Keeps all waits for the crowd below the time after which a download fails.
 const SEGMENT_TIME_MAX: Duration = Duration::from_secs(5);

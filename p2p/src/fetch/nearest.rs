@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::requests::Request;
 use super::sources::Source;
 use super::{Action, Fetch, STALLED_AFTER, Tier};
 use crate::ids::NodeId;
@@ -29,6 +30,25 @@ impl Fetch {
             .filter(|(near, source)| source.tier < tier && is_preferred(near, source))
             .map(|(near, _)| *near)
             .collect()
+    }
+
+    /// Whether a late request may go to a source of `tier`. For a farther member it must have stalled.
+    pub(super) fn may_move(
+        &self,
+        now: Duration,
+        request: &Request,
+        tier: Tier,
+        peers: &PeerTable,
+    ) -> bool {
+        if !tier.is_far() || self.sources.tier(&request.node) >= Some(tier) {
+            return true;
+        }
+        let patience = if tier == Tier::Paused {
+            BUSY_BEFORE_PAUSED
+        } else {
+            BUSY_BEFORE_FAR
+        };
+        is_stalled(now, request, peers) || now >= request.issued + patience
     }
 
     /// Takes a neighbour's claim. Of two nodes that claim a segment at once, the lower id goes on.
@@ -69,25 +89,24 @@ impl Fetch {
             .values()
             .find(|request| request.segment == segment)
         {
-            Some(request) => {
-                peers
-                    .snapshot(now, &request.node)
-                    .link
-                    .silence(now, request.issued)
-                    < STALLED_AFTER
-            }
+            Some(request) => !is_stalled(now, request, peers),
             // A copy yields to all other downloads, so its next request may be far off.
             None => self.urgency != Urgency::Copy && self.sources.offer(segment),
         }
     }
 }
 
-/// Whether a near source has a queue of over half a second, and a far one may be twice as fast.
-fn is_much_slower(near: &PeerSnapshot, far: &PeerSnapshot) -> bool {
-    let has_queue = near.goodput > 0 && near.outstanding > near.goodput / 2;
-    has_queue && (far.goodput == 0 || far.goodput / 2 > near.goodput)
+fn is_stalled(now: Duration, request: &Request, peers: &PeerTable) -> bool {
+    let link = peers.snapshot(now, &request.node).link;
+    link.silence(now, request.issued) >= STALLED_AFTER
 }
 
-/// How long a nearer source may have no free slot before the other is asked.
+/// Whether a near source has a queue of over half a second, and a far one may be four times as fast.
+fn is_much_slower(near: &PeerSnapshot, far: &PeerSnapshot) -> bool {
+    let has_queue = near.goodput > 0 && near.outstanding > near.goodput / 2;
+    has_queue && (far.goodput == 0 || far.goodput / 4 > near.goodput)
+}
+
+/// How long a nearer source may be busy before the other is asked.
 const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
 const BUSY_BEFORE_PAUSED: Duration = Duration::from_secs(20);

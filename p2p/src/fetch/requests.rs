@@ -41,7 +41,7 @@ pub(super) enum Settled {
 pub(super) struct Requests {
     pub(super) live: BTreeMap<RequestId, Request>,
     next: u32,
-    times: [Times; 4],
+    times: [Times; Tier::Paused as usize + 1],
 }
 
 impl Requests {

@@ -256,12 +256,15 @@ impl Sources {
         usable(&self.map).filter(move |source| !source.complete && source.tier <= tier)
     }
 
-    /// A crowd keeps to the local network if it can, and else reaches as far as the nearest complete source.
+    /// A crowd reaches as far as the nearest complete source, unless it is one of neighbours that share a line.
     fn crowd_tier(&self) -> Tier {
-        if usable(&self.map).any(|source| !source.complete && source.tier == Tier::Lan) {
+        let nearest = self.nearest_complete().unwrap_or(Tier::Origin);
+        if nearest.is_far()
+            && usable(&self.map).any(|source| !source.complete && source.tier == Tier::Lan)
+        {
             return Tier::Lan;
         }
-        self.nearest_complete().unwrap_or(Tier::Origin)
+        nearest
     }
 
     /// How many of the fetching sources come before `me` for each segment.

@@ -8,7 +8,6 @@ use super::sources::Source;
 use super::{Action, Fetch, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, Tier, WINDOW};
 use crate::ids::NodeId;
 use crate::peer_stats::PeerTable;
-use crate::progress::RATE_SPAN;
 
 impl Fetch {
     /// Checks all requests in flight.
@@ -111,11 +110,8 @@ impl Fetch {
             .filter(|request| request.node == node);
         requests.any(|request| {
             self.sources.iter().any(|(other, source)| {
-                let is_spared = source.tier == Tier::Paused
-                    && peers.snapshot(now, &node).link.silence(now, request.issued) < STALLED_AFTER
-                    && now < request.issued + RATE_SPAN / 2;
                 *other != node
-                    && !is_spared
+                    && self.may_move(now, request, source.tier, peers)
                     && source.have.contains(request.segment)
                     && self.is_outrun(now, request, other, peers)
             })
@@ -211,7 +207,7 @@ impl Fetch {
         let is_crowd = self.rendezvous.rank_max.is_some();
         let fit = |(node, source): &(&NodeId, &Source)| {
             **node != late.node
-                && source.tier != Tier::Paused
+                && self.may_move(now, late, source.tier, peers)
                 && !(is_crowd && source.complete)
                 && is_responsive(source, now)
                 && source.have.contains(late.segment)

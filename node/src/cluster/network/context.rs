@@ -68,13 +68,12 @@ impl ClusterContext {
 
     /// The place of a peer among the sources of a NAR: its distance, unless it is paused.
     pub(crate) fn source_tier(&self, node: &NodeId) -> Option<Tier> {
-        if !self.is_connected(node) {
-            return None;
-        }
-        if self.view.is_paused(*node) {
-            return Some(Tier::Paused);
-        }
-        self.tier(node)
+        let tier = self.tier(node)?;
+        Some(if self.view.is_paused(*node) {
+            Tier::Paused
+        } else {
+            tier
+        })
     }
 
     pub(crate) fn connected_keepers(&self) -> Vec<NodeId> {

@@ -14,6 +14,8 @@ pub(super) struct Peer {
     pub(super) tier: Tier,
     /// Whether it is known to hold the whole NAR.
     pub(super) is_holder: bool,
+    /// Whether it is known to download the NAR.
+    pub(super) is_downloader: bool,
     pub(super) query: Call,
     pub(super) is_answered: bool,
     pub(super) have: Option<Have>,
@@ -30,6 +32,7 @@ impl Peer {
         Peer {
             tier,
             is_holder: false,
+            is_downloader: false,
             query,
             is_answered: false,
             have: None,
@@ -45,17 +48,23 @@ impl Peer {
         self.tier = tier;
     }
 
+    pub(super) fn mark_as_downloader(&mut self) {
+        if !std::mem::replace(&mut self.is_downloader, true) && self.have == Some(Have::Nothing) {
+            self.is_scheduled = false;
+        }
+    }
+
     /// Whether this peer's answer is worth waiting for before a source of `tier` is used.
     pub(super) fn holds_back(&self, tier: Tier) -> bool {
         if self.have.is_some() || self.tier >= tier || !tier.is_far() {
             return false;
         }
-        let waited = self.asked_at.elapsed();
-        if tier == Tier::Paused && self.is_holder {
-            return waited < BEFORE_PAUSED_MAX
-                && !self.link.is_stalled(self.asked_at, STALLED_AFTER);
-        }
-        waited < BEFORE_FAR_MAX
+        let patience = if self.is_holder || self.is_downloader {
+            STALLED_AFTER
+        } else {
+            GUESS_PATIENCE
+        };
+        self.asked_at.elapsed() < HOLD_BACK_MAX && !self.link.is_stalled(self.asked_at, patience)
     }
 
     /// The peer of the lowest rank is asked for the manifest first.
@@ -66,7 +75,7 @@ impl Peer {
     }
 }
 
-/// Part of this passes anyway, while the manifest comes.
-const BEFORE_FAR_MAX: Duration = Duration::from_millis(200);
+/// For a peer that is asked on the off chance. Part of this passes anyway, while the manifest comes.
+const GUESS_PATIENCE: Duration = Duration::from_millis(300);
 /// Less than a download lasts without a source.
-const BEFORE_PAUSED_MAX: Duration = Duration::from_secs(3);
+const HOLD_BACK_MAX: Duration = Duration::from_secs(3);

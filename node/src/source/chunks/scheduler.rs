@@ -206,8 +206,12 @@ impl Scheduler {
     pub(super) fn step(&mut self, event: Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
+            if !matches!(event, Event::Tick | Event::Reader { .. }) {
+                tracing::trace!(nar = %self.object.nar, ?event);
+            }
             let handle = |now, peers: &mut _| self.fetch.handle(now, event, peers);
             for action in self.context.exchange.with_peers(handle) {
+                tracing::trace!(nar = %self.object.nar, ?action);
                 events.extend(self.act(action));
             }
         }

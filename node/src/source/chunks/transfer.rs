@@ -442,6 +442,9 @@ impl ChunkSession {
             if let Some(tier) = self.context.holders.tier(&node) {
                 self.query_have(node, tier);
             }
+            if let Some(peer) = self.peers.get_mut(&node) {
+                peer.mark_as_downloader();
+            }
         }
     }
 

@@ -129,6 +129,9 @@ impl World {
                 };
                 self.drive_download(at, req, fetch::Event::Source { node, tier, have });
             }
+            Frame::Claim { req, segments } => {
+                self.drive_download(at, req, fetch::Event::Claimed { node, segments });
+            }
             Frame::HaveDelta { req, segments } => {
                 self.drive_download(at, req, fetch::Event::Gained { node, segments });
             }
