@@ -93,14 +93,14 @@ impl Connection {
     }
 
     fn tier(&self, is_neighbour: bool) -> Tier {
-        let far = if is_neighbour || is_loopback(&self.address) {
+        let far = if is_neighbour {
             NEIGHBOUR_ROUND_TRIP_MAX
         } else {
             FAR_ROUND_TRIP
         };
         if self.relay.is_some() {
             Tier::Wan
-        } else if self.least_rtt >= Some(far) {
+        } else if self.least_rtt >= Some(far) && !is_loopback(&self.address) {
             Tier::Site
         } else {
             Tier::Lan
