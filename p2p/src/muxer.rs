@@ -125,8 +125,10 @@ impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for Muxer<C> {
             .map_ok(|stream| self.frames.clone().tap(stream))
     }
 
-    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        self.connection.poll_close(cx)
+    /// Leaves it to the drop. A circuit whose other end has stopped reading would never be flushed, and
+    /// libp2p would go on sending requests to it.
+    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled<()> {
+        Poll::Ready(Ok(()))
     }
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<StreamMuxerEvent> {

@@ -231,7 +231,8 @@ sections! {
         /// Whether paths from the stores of members are stored in this node's cache, like those
         /// from an upstream.
         keep_copies: bool = Text("false") => one(value::switch);
-        /// Shell command that runs every 10 seconds. Sharing pauses unless it exits with 1.
+        /// Shell command that runs every 10 seconds. Unless it exits with 1, the machine is spared
+        /// as after `share pause`.
         pause_when: Option<String> = Unset("! PATH=$PATH:/lib/systemd systemd-ac-power") => optional(value::text);
         /// Directory that holds nix/store and nix/var, as for `nix --store`.
         root: PathBuf = Text("/") => path();

@@ -232,13 +232,16 @@ impl Task<'_> {
     }
 
     pub(super) fn end_failed_reroutings(&mut self, now: Instant) {
-        let failed: Vec<NodeId> = self
-            .peers
-            .iter()
-            .filter_map(|(node, peer)| Some((*node, peer.rerouting.as_ref()?.until)))
-            .filter(|(node, until)| *until <= now || !self.searches.is_seeking(node))
-            .map(|(node, _)| node)
-            .collect();
+        let mut failed = Vec::new();
+        for (node, peer) in &self.peers {
+            // A relay may only be restarting.
+            let has_hope = self.searches.is_seeking(node) || peer.best().has_lost_relay;
+            if let Some(rerouting) = &peer.rerouting
+                && (rerouting.until <= now || !has_hope)
+            {
+                failed.push(*node);
+            }
+        }
         for node in failed {
             self.remove_peer(node);
         }

@@ -38,6 +38,7 @@ pub(super) struct Connection {
     /// See [`PeerInfo::is_dialable`].
     pub(super) is_dialable: bool,
     pub(super) is_identified: bool,
+    pub(super) has_lost_relay: bool,
     pub(super) least_rtt: Option<Duration>,
     since: Instant,
     rtt: Option<Duration>,
@@ -62,6 +63,7 @@ impl Connection {
             relay: relay_of(address),
             is_dialable: false,
             is_identified: false,
+            has_lost_relay: false,
             least_rtt: None,
             address: bare(address.clone()),
             since: Instant::now(),

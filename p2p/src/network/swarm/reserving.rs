@@ -63,6 +63,13 @@ impl Task<'_> {
 
     pub(super) fn on_relay_lost(&mut self, relay: NodeId) {
         self.searches.relay_lost(relay);
+        for connection in self
+            .peers
+            .values_mut()
+            .flat_map(|peer| &mut peer.connections)
+        {
+            connection.has_lost_relay |= connection.relay == Some(relay);
+        }
         if let Some(address) = self.state.configured_circuit(relay)
             && self.listen_addresses.contains(&address)
         {
