@@ -27,9 +27,6 @@ const AGENT_LEN_MAX: usize = 128;
 /// Characters kept of a peer's start id.
 const START_LEN_MAX: usize = 64;
 
-/// A peer that mDNS has found is near up to this round trip, since a busy machine answers late.
-const NEIGHBOUR_ROUND_TRIP_MAX: Duration = Duration::from_millis(25);
-
 pub(super) struct Connection {
     pub(super) id: ConnectionId,
     pub(super) direction: Direction,
@@ -94,18 +91,17 @@ impl Connection {
         now.duration_since(self.since) <= SURPLUS_AFTER
     }
 
+    /// A peer that mDNS has found is near even if it is so busy that it answers late.
     fn tier(&self, is_neighbour: bool) -> Tier {
-        let far = if is_neighbour {
-            NEIGHBOUR_ROUND_TRIP_MAX
-        } else {
-            FAR_ROUND_TRIP
-        };
         if self.relay.is_some() {
             Tier::Wan
-        } else if self.least_rtt >= Some(far) && !is_loopback(&self.address) {
-            Tier::Site
-        } else {
+        } else if is_neighbour
+            || is_loopback(&self.address)
+            || self.least_rtt < Some(FAR_ROUND_TRIP)
+        {
             Tier::Lan
+        } else {
+            Tier::Site
         }
     }
 }

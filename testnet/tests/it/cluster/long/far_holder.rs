@@ -50,7 +50,9 @@ fn a_quick_upstream_goes_before_a_far_holder_which_remains_the_fallback() {
     );
     for (node, config) in [owner, reader].iter().enumerate() {
         cluster[node].stop();
-        cluster[node].configure(&format!("{ONE_COPY}[nix-store]\n{keys}\n{config}\n"));
+        cluster[node].configure(&format!(
+            "{ONE_COPY}mdns = false\n[nix-store]\n{keys}\n{config}\n"
+        ));
         cluster[node].start_again();
     }
     let cluster = cluster.join_all();
@@ -64,6 +66,10 @@ fn a_quick_upstream_goes_before_a_far_holder_which_remains_the_fallback() {
 
 fn with_far_holder(nodes: usize) -> Cluster {
     let mut cluster = Cluster::with_config(nodes, ONE_COPY);
+    // Multicast would cross this line, unlike a real one.
+    cluster[0].stop();
+    cluster[0].configure(&format!("{ONE_COPY}mdns = false\n"));
+    cluster[0].start_again();
     cluster.network().delay(0, Duration::from_millis(30), 0);
     cluster.network().limit(0, Some(2_500_000));
     cluster
