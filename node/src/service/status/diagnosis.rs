@@ -87,10 +87,15 @@ async fn ask_members(
         )
     })
     .await;
-    let holders = record
+    let holders: Vec<NodeId> = record
         .iter()
-        .flat_map(|record| cluster.view.holders(&record.info.nar_hash));
-    for node in holders.filter(|node| !cluster.context.is_connected(node)) {
+        .flat_map(|record| cluster.view.holders(&record.info.nar_hash))
+        .collect();
+    for node in holders
+        .iter()
+        .copied()
+        .filter(|node| !cluster.context.is_connected(node))
+    {
         diagnosis.absent_holders.push(cluster.name_of(node));
         diagnosis
             .unreachable_holders
@@ -119,6 +124,10 @@ async fn ask_members(
     };
     let replies = join_all(members.iter().copied().map(ask)).await;
     for (node, reply) in members.into_iter().zip(replies) {
+        let is_asleep = reply.is_none() && cluster.context.is_connected(&node);
+        if is_asleep && holders.contains(&node) {
+            diagnosis.absent_holders.push(cluster.name_of(node));
+        }
         match reply {
             Some(Reply::Store(StoreReply::Explanation(offer))) => {
                 diagnosis.stores.push((cluster.name_of(node), offer))
