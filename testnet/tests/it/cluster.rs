@@ -14,6 +14,7 @@ mod names;
 mod partition;
 mod revoke;
 mod slow_disk;
+mod start;
 mod stop;
 mod substitute;
 mod tickets;
