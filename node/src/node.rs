@@ -133,8 +133,8 @@ impl Node {
         }
         let connections_max = http.connections_max.min(connections_possible(open_files));
         // An `invite` or a `join` would take a member that is still loading its logs for a lone node.
-let membership = services.membership.lock().await;
-services.set_starting();
+        let membership = services.membership.lock().await;
+        services.set_starting();
         let server = Server::new(&services);
         let endpoint = |socket, tls| Endpoint::new(&server, socket, tls);
         node.serve(undelayed(tcp), endpoint(Socket::Tcp, None), connections_max);
@@ -159,7 +159,7 @@ services.set_starting();
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
         upstreams.start();
         resume(&services).await?;
-drop(membership);
+        drop(membership);
         let declared = Declared(Arc::clone(&services));
         // Without a cluster to wait for, the caches exist when the node is reported as ready.
         if local.config.cluster.ticket_file.is_some() || !declared.apply().await {

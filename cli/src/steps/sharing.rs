@@ -63,10 +63,13 @@ pub(crate) fn preview(context: &Context, args: ShareArgs) -> Result<()> {
 
 pub(crate) async fn apply(context: &Context, change: ShareChange) -> Result<()> {
     let ui = &context.ui;
+    let is_resuming = matches!(change, ShareChange::Resume);
     let status = context.client()?.change_sharing(change).await?;
     ui.note(format_args!("The Nix store is {}", state(&status)));
     if status.offer.pause.is_some() {
         ui.note("Members turn to this machine only if no other can help.");
+    } else if is_resuming {
+        ui.note("Members no longer spare this machine.");
     }
     hint_at_builds(ui, &status);
     Ok(())
