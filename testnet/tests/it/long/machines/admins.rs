@@ -136,8 +136,8 @@ fn doctor_says_why_a_path_does_not_come() {
         .fails();
     builder.root_ok(&format!("attic-node push main {path}"));
     says("Nix remembers a miss for wanted");
-    // `doctor` has fetched that path, so this takes another.
-    let other = build(&builder, "other");
+    // `doctor` has fetched that NAR, so this takes another.
+    let other = printed(builder.user("echo other > other; nix-store --add other"));
     builder.root_ok(&format!(
         "attic-node push main {other}; systemctl stop attic-node"
     ));
