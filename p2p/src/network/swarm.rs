@@ -411,8 +411,15 @@ impl<'a> Task<'a> {
         {
             tracing::debug!(%address, "reachable");
             self.external_addresses.push(address);
+            self.push_addresses();
             self.publish_status();
         }
+    }
+
+    /// Identify pushes new listen addresses by itself, but no external ones.
+    fn push_addresses(&mut self) {
+        let peers = self.peers.values().map(|peer| peer.id);
+        self.swarm.behaviour_mut().identify.push(peers);
     }
 
     fn publish(&mut self, topic: &Topic, bytes: Bytes) -> Result<(), PublishError> {

@@ -167,13 +167,10 @@ impl Peer {
         self.listening = listening;
     }
 
-    /// The listen address on the host from which the peer has dialed this node.
+    /// The listen address on the host at the far end of a connection that the dialer did not make.
     pub(super) fn listening_where_it_came_from(&self) -> Option<Multiaddr> {
-        let inbound = self
-            .direct()
-            .filter(|connection| connection.direction == Direction::Inbound)?;
-        let is_there =
-            |address: &&Multiaddr| address.iter().next() == inbound.address.iter().next();
+        let direct = self.direct().filter(|connection| !connection.is_dialable)?;
+        let is_there = |address: &&Multiaddr| address.iter().next() == direct.address.iter().next();
         self.listening.iter().find(is_there).cloned()
     }
 

@@ -43,8 +43,7 @@ impl Task<'_> {
     fn announce_circuit(&mut self, address: Multiaddr) {
         tracing::info!(%address, "reachable through a relay");
         self.swarm.add_external_address(address.clone());
-        let peers = self.peers.values().map(|peer| peer.id);
-        self.swarm.behaviour_mut().identify.push(peers);
+        self.push_addresses();
         self.listen_addresses.push(address.clone());
         self.publish_status();
         self.state.outbox.send(NetworkEvent::Listening(address));

@@ -204,7 +204,7 @@ fn a_forwarded_port_is_found_by_asking_others() {
     let cluster = cluster.join_all();
     let confirmed = |node: usize| cluster[node].cluster_metric("addresses_confirmed");
     until("the address to be tried", || confirmed(DESK) >= 1.0);
-    // The probing peer remembers the address.
+    // Whichever peer has tried it.
     let file = cluster[HUB].data_dir().join("cluster/peers");
     until("the address to be remembered", || {
         fs::read_to_string(&file).is_ok_and(|text| text.contains(&outer))
