@@ -7,7 +7,7 @@
 use crate::sys::recent::recent;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -35,6 +35,7 @@ pub(crate) mod chunks;
 pub(crate) mod clock;
 pub(crate) mod damage;
 pub(crate) mod examine;
+pub(crate) mod journals;
 pub mod objects;
 pub(crate) mod outage;
 pub(crate) mod prefixed;
@@ -49,14 +50,16 @@ pub(crate) struct SharedBucket {
     pub(crate) cluster: ClusterId,
     pub(crate) index: BucketIndex,
     pub(crate) outage: Outage,
-    /// The last entry read from each keeper's journal.
+    /// For each keeper, the entry of its journal up to which all packs are indexed.
     read: Mutex<BTreeMap<NodeId, String>>,
+    dir: PathBuf,
     damage: Mutex<Damage>,
     /// Notified when damage is found or suspected.
     pub(crate) damage_found: Notify,
     /// Each pack's length when first seen since startup. Costs 24 bytes per pack.
     lens: Mutex<HashMap<PackId, u64>>,
     packs_written: AtomicU64,
+    packs_indexed: AtomicU64,
     /// Notified on a durability announcement, an index miss or a failed request.
     pub(crate) refresh_due: Notify,
     /// Notified on an index miss.
@@ -98,10 +101,12 @@ impl SharedBucket {
             index,
             outage: Outage::default(),
             read: Mutex::default(),
+            dir: dir.to_owned(),
             damage: Mutex::new(Damage::new()),
             damage_found: Notify::new(),
             lens: Mutex::default(),
             packs_written: AtomicU64::new(0),
+            packs_indexed: AtomicU64::new(0),
             refresh_due: Notify::new(),
             missed: Notify::new(),
             misses: Mutex::new(recent(MISS_TTL, MISSES_MAX)),
@@ -268,6 +273,10 @@ impl SharedBucket {
     pub(crate) async fn add(self: &Arc<Self>, pack: PackId, contents: PackContents) {
         let add = move |shared: &SharedBucket| {
             shared.index.add(pack, &contents);
+            let indexed = shared.packs_indexed.fetch_add(1, Ordering::Relaxed) + 1;
+            if indexed.is_multiple_of(UNSAVED_PACKS_MAX) {
+                shared.index.flush()?;
+            }
             while shared.index.maintain()? {}
             Ok(())
         };
@@ -335,6 +344,8 @@ pub(crate) async fn read_entry(
 }
 
 const REQUESTS_MAX: usize = 16;
+/// The next start takes a request for each pack that the index had only in memory.
+const UNSAVED_PACKS_MAX: u64 = 32;
 /// A key that is never written.
 const NO_OBJECT: &str = "check/none";
 /// An entry with its signature.

@@ -100,7 +100,12 @@ pub fn journal_prefix(keeper: &NodeId) -> String {
 /// The key of an entry. `random` must differ each time: a number may have been used by an upload whose
 /// answer was lost.
 pub fn entry_key(keeper: &NodeId, number: u64, random: u32) -> String {
-    format!("{JOURNALS}{keeper}/{number:016x}-{random:08x}")
+    format!("{}-{random:08x}", before_entry(keeper, number))
+}
+
+/// Sorts before the keys of all entries from `number` on, and after the others.
+pub fn before_entry(keeper: &NodeId, number: u64) -> String {
+    format!("{JOURNALS}{keeper}/{number:016x}")
 }
 
 /// Parses an entry key into keeper and number. `None` for other keys.

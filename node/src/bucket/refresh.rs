@@ -1,19 +1,21 @@
 //! Builds and refreshes the index of the bucket's packs. Progress is kept after an error.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::collector::ListedPack;
 use attic_p2p::ids::NodeId;
-use attic_p2p::journal::{Entry, journal_prefix};
+use attic_p2p::journal::{Entry, before_entry, journal_prefix};
 use attic_store::PackId;
 use attic_store::bucket::pack::{PACK_END_LEN, PACKS, PackContents, PackEnd, read_pack_end};
 use attic_store::bucket::{BucketError, Object, Operation, each_object};
 use futures::StreamExt;
 
 use crate::bucket::clock::unix_time;
+use crate::bucket::journals::{entries_after, last_entry};
 use crate::bucket::{ReadError, SharedBucket, at_once, read_entry, warn_unwritten};
+use crate::sys::data_dir::{Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 impl SharedBucket {
@@ -68,40 +70,115 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Indexes new packs named in the journals of `keepers`.
-    pub(crate) async fn index_new(self: &Arc<Self>, keepers: Vec<NodeId>) -> Result<(), ReadError> {
+    /// Refreshes the index from a full listing, in place of all that `keepers` have journaled so far.
+    ///
+    /// A pack is written before the entry that names it, so a later listing has it.
+    pub(crate) async fn skip_journals(
+        self: &Arc<Self>,
+        keepers: &[NodeId],
+    ) -> Result<(), ReadError> {
+        let saved = self
+            .blocking(|shared| read_list(&shared.dir.join(JOURNAL_ENDS)).unwrap_or_default())
+            .await;
+        let hints = keepers
+            .iter()
+            .map(|keeper| {
+                let prefix = journal_prefix(keeper);
+                let hint = saved.lines().find(|key| key.starts_with(&prefix));
+                (*keeper, hint.map(str::to_owned))
+            })
+            .collect::<Vec<_>>();
+        let mut searches = at_once(self, hints, |shared, (keeper, hint)| async move {
+            last_entry(&*shared.remote, &keeper, hint.as_deref()).await
+        });
+        let mut ends = BTreeMap::new();
+        while let Some(((keeper, _), last)) = searches.next().await {
+            if let Some(key) = last? {
+                ends.insert(keeper, key);
+            }
+        }
+        self.index_all().await?;
+        let text: String = ends.values().map(|key| format!("{key}\n")).collect();
+        *self.read.lock() = ends;
+        if text != saved {
+            self.blocking(move |shared| shared.save_journal_ends(&text))
+                .await;
+        }
+        Ok(())
+    }
+
+    fn save_journal_ends(&self, text: &str) {
+        if let Err(error) = replace_file(&self.dir.join(JOURNAL_ENDS), text, Secrecy::Public) {
+            tracing::warn!(
+                cause = chain(&error),
+                "cannot save the ends of the journals"
+            );
+        }
+    }
+
+    /// Indexes new packs named in the journals of `keepers`, or lists all packs if that is cheaper.
+    pub(crate) async fn index_new(self: &Arc<Self>, keepers: &[NodeId]) -> Result<(), ReadError> {
         let begun = Instant::now();
-        let known = self.blocking(|shared| shared.index.packs()).await;
+        let mut known = self.blocking(|shared| shared.index.packs()).await;
         if keepers.is_empty() {
             // No other request follows, so probe to detect the start or end of an outage.
             self.probe().await?;
         }
+        let too_many = SKIPPED_ENTRIES_MIN + known.len() / LISTED_PACKS_PER_ENTRY;
         for keeper in keepers {
-            let prefix = journal_prefix(&keeper);
-            loop {
-                let after = self.read.lock().get(&keeper).cloned();
-                let page = self.remote.list(&prefix, after.as_deref()).await?;
-                for object in &page.objects {
-                    let mut packs = BTreeSet::new();
-                    let entry = self.entry(&keeper, &object.key).await?;
-                    for reference in entry.map(|entry| entry.references).unwrap_or_default() {
-                        packs.extend(reference.packs.iter().map(|(pack, _)| *pack));
-                    }
-                    let mut unknown = Vec::new();
-                    for pack in packs.difference(&known) {
-                        if let Some(len) = self.remote.head(&pack.object_key()).await? {
-                            unknown.push((*pack, len));
-                        }
-                    }
-                    self.index_packs(unknown).await?;
-                    self.read.lock().insert(keeper, object.key.clone());
-                }
-                if page.is_last || page.objects.is_empty() {
-                    break;
-                }
+            let read = self.read.lock().get(keeper).cloned();
+            let after = read.unwrap_or_else(|| before_entry(keeper, 0));
+            let unread = entries_after(&*self.remote, keeper, &after, too_many)
+                .await?
+                .objects;
+            if unread.len() >= too_many {
+                return self.skip_journals(keepers).await;
+            }
+            let longest = unread.iter().map(|entry| entry.len).fold(1, u64::max);
+            for entries in unread.chunks(ENTRY_BYTES_AT_ONCE.div_ceil(longest) as usize) {
+                self.index_entries(*keeper, entries, &mut known).await?;
             }
         }
         self.mark_refreshed(begun);
+        Ok(())
+    }
+
+    /// Indexes the packs that the next `entries` of a journal name, unless they are `known`.
+    async fn index_entries(
+        self: &Arc<Self>,
+        keeper: NodeId,
+        entries: &[Object],
+        known: &mut BTreeSet<PackId>,
+    ) -> Result<(), ReadError> {
+        let keys: Vec<_> = entries
+            .iter()
+            .map(|entry| (keeper, entry.key.clone()))
+            .collect();
+        let mut reads = at_once(self, keys, |shared, (keeper, key)| async move {
+            shared.entry(&keeper, &key).await
+        });
+        let mut unknown = Vec::new();
+        while let Some((_, entry)) = reads.next().await {
+            let references = entry?.into_iter().flat_map(|entry| entry.references);
+            for (pack, _) in references.flat_map(|reference| reference.packs) {
+                if known.insert(pack) {
+                    unknown.push(pack);
+                }
+            }
+        }
+        let mut heads = at_once(self, unknown, |shared, pack| async move {
+            shared.remote.head(&pack.object_key()).await
+        });
+        let mut present = Vec::new();
+        while let Some((pack, len)) = heads.next().await {
+            if let Some(len) = len? {
+                present.push((pack, len));
+            }
+        }
+        self.index_packs(present).await?;
+        if let Some(last) = entries.last() {
+            self.read.lock().insert(keeper, last.key.clone());
+        }
         Ok(())
     }
 
@@ -182,3 +259,15 @@ struct Unread {
     len: u64,
     error: BucketError,
 }
+
+/// The last key of each journal at the last listing. It only shortens the next search.
+const JOURNAL_ENDS: &str = "journal-ends";
+/// Fewer new entries are read, however small the bucket is.
+const SKIPPED_ENTRIES_MIN: usize = 32;
+/// Listing so many packs takes about as long as one more entry: pages come one after the other.
+const LISTED_PACKS_PER_ENTRY: usize = 128;
+/// Limits how many long entries are in memory together.
+const ENTRY_BYTES_AT_ONCE: u64 = 8 << 20;
+
+#[cfg(test)]
+mod tests;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_p2p::ids::NodeId;
 use attic_store::Backoff;
 use tokio::time::{sleep, timeout};
 
@@ -18,7 +19,7 @@ pub(crate) async fn update_index(
     backlog: Arc<Backlog>,
 ) {
     let mut failures = 0;
-    while let Err(error) = shared.index_all().await {
+    while let Err(error) = shared.skip_journals(&other_keepers(&context)).await {
         shared
             .outage
             .record_failure(&shared.name, Access::Read, &error);
@@ -41,14 +42,13 @@ pub(crate) async fn update_index(
         let _ = timeout(every, shared.refresh_due.notified()).await;
         // Announcements come in bursts, so wait for more. An index miss ends the wait.
         let _ = timeout(REFRESH_PAUSE, shared.missed.notified()).await;
-        let mut keepers = context.view.keepers();
-        keepers.retain(|node| *node != context.me);
+        let keepers = other_keepers(&context);
         let was_down = is_down;
         let outcome = if listed.elapsed() < LIST_EVERY {
-            shared.index_new(keepers).await
+            shared.index_new(&keepers).await
         } else {
             listed = Instant::now();
-            shared.index_all().await
+            shared.skip_journals(&keepers).await
         };
         is_down = outcome.is_err();
         match outcome {
@@ -64,6 +64,12 @@ pub(crate) async fn update_index(
                 .record_failure(&shared.name, Access::Read, &error),
         }
     }
+}
+
+fn other_keepers(context: &ClusterContext) -> Vec<NodeId> {
+    let mut keepers = context.view.keepers();
+    keepers.retain(|node| *node != context.me);
+    keepers
 }
 
 /// Backoff after a failed listing.

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, NodeId};
-use attic_p2p::journal::{Entry, Reference, entry_key, journal_prefix, read_entry_key};
+use attic_p2p::journal::{Entry, Reference, entry_key, read_entry_key};
 use attic_p2p::signed::Signed;
-use attic_store::bucket::{BucketError, Object, each_object};
+use attic_store::bucket::BucketError;
 use tokio::time::sleep;
 
 use crate::bucket::SharedBucket;
+use crate::bucket::journals::last_entry;
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::files::ClusterFiles;
 use crate::durable::backlog::{Backlog, RETRY, WriteError};
@@ -48,15 +49,10 @@ impl Journal {
         configs: &Arc<CacheConfigs>,
         shared: &SharedBucket,
     ) -> Result<Journal, BucketError> {
-        let mut last = String::new();
-        let look = |object: Object| last = object.key;
-        each_object(
-            &*shared.remote,
-            &journal_prefix(&configs.view.me),
-            None,
-            look,
-        )
-        .await?;
+        let saved = configs.members.files.list(JOURNALED);
+        let mut lines = saved.lines();
+        let last_saved = lines.next();
+        let last = last_entry(&*shared.remote, &configs.view.me, last_saved).await?;
         // A rebuild finds the cluster by its genesis. Other keepers write the same bytes.
         let key = genesis_key(&shared.cluster);
         let genesis = configs.members.genesis();
@@ -65,10 +61,11 @@ impl Journal {
         {
             whole.put(&key, genesis.encode().into()).await?;
         }
-        let number = read_entry_key(&last).map(|(_, number)| number);
-        let saved = configs.members.files.list(JOURNALED);
-        let mut lines = saved.lines();
-        let is_current = number.is_some() && lines.next() == Some(&last);
+        let number = last
+            .as_deref()
+            .and_then(read_entry_key)
+            .map(|(_, number)| number);
+        let is_current = last.as_deref() == last_saved;
         let journaled = lines.take_while(|_| is_current).filter_map(|line| {
             let (node, seq) = line.split_once(' ')?;
             Some((node.parse().ok()?, seq.parse().ok()?))
@@ -84,7 +81,6 @@ impl Journal {
     /// Journals all new log segments and `references`. Returns whether any entry was written.
     pub(crate) async fn write(
         &mut self,
-
         shared: &SharedBucket,
         mut references: Vec<Reference>,
     ) -> Result<bool, WriteError> {

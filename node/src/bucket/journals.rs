@@ -1,0 +1,115 @@
+//! Finds entries in a keeper's journal without listing all of it, since journals only grow.
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::journal::{before_entry, journal_prefix, read_entry_key};
+use attic_store::bucket::{Bucket, BucketError, Object, Page};
+
+/// The key of a journal's last entry, or of one that was written during the call.
+///
+/// Takes one request if `hint` is a key within a page of the end. With any other hint, the requests
+/// grow with the logarithm of the journal's length.
+pub(crate) async fn last_entry(
+    remote: &dyn Bucket,
+    keeper: &NodeId,
+    hint: Option<&str>,
+) -> Result<Option<String>, BucketError> {
+    let mut last = None;
+    // The last entry's number is in `low..high`.
+    let mut low = 0;
+    let mut high = u64::MAX;
+    let mut from = hint.map_or(0, number_of);
+    let mut step = FIRST_STEP;
+    while high.saturating_sub(low) > 1 {
+        let mut page = entries_after(remote, keeper, &before_entry(keeper, from), 1).await?;
+        match page.objects.pop() {
+            Some(entry) if page.is_last => return Ok(Some(entry.key)),
+            Some(entry) => {
+                low = number_of(&entry.key).max(from);
+                last = Some(entry.key);
+            }
+            None if from == 0 => return Ok(None),
+            None => high = from,
+        }
+        from = low + step.min(high.saturating_sub(low) / 2);
+        step = step.saturating_mul(4);
+    }
+    // Several entries can have the same number.
+    let after = last.clone().unwrap_or_else(|| before_entry(keeper, 0));
+    let mut rest = entries_after(remote, keeper, &after, usize::MAX).await?;
+    Ok(rest.objects.pop().map(|entry| entry.key).or(last))
+}
+
+/// Lists the entries after a key, until there are `enough` or the journal ends. Skips other objects.
+pub(super) async fn entries_after(
+    remote: &dyn Bucket,
+    keeper: &NodeId,
+    after: &str,
+    enough: usize,
+) -> Result<Page, BucketError> {
+    let prefix = journal_prefix(keeper);
+    let mut after = after.to_owned();
+    let mut entries = Page::default();
+    while !entries.is_last && entries.objects.len() < enough {
+        let page = remote.list(&prefix, Some(&after)).await?;
+        entries.is_last = page.is_last || page.objects.is_empty();
+        if let Some(last) = page.objects.last() {
+            after.clone_from(&last.key);
+        }
+        entries
+            .objects
+            .extend(page.objects.into_iter().filter(is_entry));
+    }
+    Ok(entries)
+}
+
+fn is_entry(object: &Object) -> bool {
+    read_entry_key(&object.key).is_some()
+}
+
+fn number_of(key: &str) -> u64 {
+    read_entry_key(key).map_or(0, |(_, number)| number)
+}
+
+/// The length of a page of S3.
+const FIRST_STEP: u64 = 1000;
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::identity::Identity;
+    use attic_p2p::journal::entry_key;
+    use attic_store::bucket::memory::MemoryBucket;
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_last_entry_is_found_from_any_hint() {
+        let keeper = Identity::from_seed([1; 32]).node_id();
+        let journals = [
+            vec![],
+            vec![1],
+            vec![1, 2, 3, 3, 3, 3, 3, 3],
+            vec![1, 2, 3, 70_000, 70_001],
+            vec![1, u64::MAX, u64::MAX, u64::MAX],
+            (1..=100).collect(),
+        ];
+        for numbers in journals {
+            let bucket = MemoryBucket::new();
+            bucket.page_len(2);
+            for foreign in [".a", ".b", ".c", "x", "y", "z"] {
+                bucket.set(&(journal_prefix(&keeper) + foreign), Bytes::new());
+            }
+            let mut last = None;
+            for (random, number) in (0..).zip(&numbers) {
+                let key = entry_key(&keeper, *number, random);
+                bucket.set(&key, Bytes::new());
+                last = Some(key);
+            }
+            for number in [0, 1, 3, 4, 99, 100, 101, 1 << 40, u64::MAX] {
+                let hint = entry_key(&keeper, number, 7);
+                let found = last_entry(&bucket, &keeper, Some(&hint)).await;
+                assert_eq!(found.unwrap(), last, "{numbers:?} from {number}");
+            }
+        }
+    }
+}
