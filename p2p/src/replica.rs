@@ -31,7 +31,8 @@ use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::membership::genesis::Genesis;
 use crate::record::Record;
-use crate::replica::outbox::{Checkpoint, Outbox, Staged};
+use crate::replica::checkpoint_parts::Checkpoint;
+use crate::replica::outbox::{Outbox, Staged};
 use crate::replica::peers::{Lags, Sync};
 use crate::replica::repair_state::Repair;
 use crate::replica::waiting::Waiting;
@@ -42,6 +43,7 @@ use crate::time::Millis;
 pub use crate::replica::peers::{Lag, SyncProgress};
 
 mod checkpoint;
+mod checkpoint_parts;
 mod lag;
 mod outbox;
 mod pace;

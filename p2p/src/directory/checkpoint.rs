@@ -1,10 +1,13 @@
 //! The contents of a node's next checkpoint.
 
 use std::collections::BTreeMap;
+use std::ops::RangeBounds;
 
 use crate::ids::NodeId;
+use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::record::{Frontier, Record};
+use crate::segment::{Entry, Segment};
 use crate::signed::Signed;
 
 /// A record to be restated.
@@ -18,11 +21,14 @@ pub struct LiveRecord {
     pub encoded: Vec<u8>,
 }
 
-/// The live part of a log.
-#[derive(Clone, Debug, Default)]
+/// The live part of a log. The records stay in the log, so each takes 8 bytes here.
+#[derive(Clone, Debug)]
 pub struct Live {
+    author: NodeId,
     /// The records to restate, in log order.
-    pub records: Vec<LiveRecord>,
+    records: Vec<Location>,
+    /// The wire form of those that have lost some of their items.
+    shortened: BTreeMap<Location, Vec<u8>>,
     /// Bytes of the whole log, including obsolete records.
     pub(crate) log_bytes: usize,
     /// Logs that must be folded first, because omitted records referred to them.
@@ -31,7 +37,90 @@ pub struct Live {
     pub(super) certificates: Vec<Signed<Certificate>>,
 }
 
+/// Where a live record is stored, which after a checkpoint is not its original position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Location {
+    segment: u32,
+    /// The number of its entry in that segment.
+    entry: u16,
+    /// Its bytes in a checkpoint.
+    len: u16,
+}
+
+impl LiveRecord {
+    /// The record as an entry of a checkpoint.
+    pub fn restated(&self) -> Vec<u8> {
+        Segment::restate(self.seq, self.index, &self.encoded)
+    }
+}
+
 impl Live {
+    pub(super) fn new(author: NodeId) -> Live {
+        Live {
+            author,
+            records: Vec::new(),
+            shortened: BTreeMap::new(),
+            log_bytes: 0,
+            after: BTreeMap::new(),
+            certificates: Vec::new(),
+        }
+    }
+
+    /// Adds the entry `number` of a segment, of whose record `encoded` is left.
+    pub(super) fn add(
+        &mut self,
+        segment: &Segment,
+        number: u16,
+        entry: &Entry<'_>,
+        encoded: Vec<u8>,
+    ) {
+        // A segment's number has 32 bits, and a record is at most 60 KiB long.
+        let location = Location {
+            segment: segment.head().seq as u32,
+            entry: number,
+            len: Segment::restate(entry.seq, entry.index, &encoded).len() as u16,
+        };
+        self.records.push(location);
+        if encoded != entry.record.encode() {
+            self.shortened.insert(location, encoded);
+        }
+    }
+
+    /// The bytes that each record takes in a checkpoint.
+    pub(crate) fn lens(&self) -> impl Iterator<Item = usize> {
+        self.records.iter().map(|record| usize::from(record.len))
+    }
+
+    /// Reads a range of the live records, as they were when the log was scanned.
+    ///
+    /// **Errors**: a segment cannot be read any more.
+    pub fn read(
+        &self,
+        log: &impl Log,
+        range: impl RangeBounds<usize>,
+    ) -> Result<Vec<LiveRecord>, LogError> {
+        let range = (range.start_bound().cloned(), range.end_bound().cloned());
+        let mut records = Vec::new();
+        for locations in self.records[range].chunk_by(|one, next| one.segment == next.segment) {
+            let seq = u64::from(locations[0].segment);
+            let damaged = || LogError::damaged(self.author, seq);
+            let segment = log.segment(self.author, seq)?.ok_or_else(damaged)?;
+            let entries: Vec<_> = segment.entries().collect();
+            for location in locations {
+                let entry = entries
+                    .get(usize::from(location.entry))
+                    .ok_or_else(damaged)?;
+                let shortened = self.shortened.get(location).cloned();
+                records.push(LiveRecord {
+                    seq: entry.seq,
+                    index: entry.index,
+                    encoded: shortened.unwrap_or_else(|| entry.record.encode()),
+                });
+            }
+        }
+        Ok(records)
+    }
+
     pub(super) fn require(&mut self, node: NodeId, seq: u64) {
         let required = self.after.entry(node).or_default();
         *required = seq.max(*required);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::directory::Directory;
-use crate::directory::checkpoint::{Live, LiveRecord};
+use crate::directory::checkpoint::Live;
 use crate::directory::position::Position;
 use crate::directory::trust::is_unmerged;
 use crate::ids::{CacheId, Dot, NodeId};
@@ -76,19 +76,19 @@ impl Directory {
     /// The live records of `node`, which should be this node. Omits its certificate, which must
     /// come first in a checkpoint.
     ///
-    /// Reads the whole log.
+    /// Reads the whole log, a segment at a time.
     ///
     /// **Errors**: the log cannot be read or a segment is damaged. A checkpoint without that
     /// segment's records would retract them.
     pub fn live_records<L: Log>(&self, node: NodeId, log: &L) -> Result<Live, LogError> {
         let (Some(number), Some(author)) = (self.nodes.number(&node), self.author(node)) else {
-            return Ok(Live::default());
+            return Ok(Live::new(node));
         };
         let mut walk = Walk {
             directory: self,
             log,
             author: number,
-            live: Live::default(),
+            live: Live::new(node),
             held: self.held_by(node).into_iter().collect(),
             sealed: BTreeMap::new(),
             promised: BTreeMap::new(),
@@ -107,17 +107,13 @@ impl Directory {
                 .segment(node, seq)?
                 .ok_or_else(|| LogError::damaged(node, seq))?;
             walk.live.log_bytes += segment.bytes().len();
-            for entry in segment.entries() {
+            for (number, entry) in (0..=u16::MAX).zip(segment.entries()) {
                 // Ignore parts of an unfinished checkpoint.
                 if let Some(position) = Position::of(&entry.dot(node))
                     && author.segment_of(position) == Some(seq)
                     && let Some(encoded) = walk.restate(position, entry.record)?
                 {
-                    walk.live.records.push(LiveRecord {
-                        seq: entry.seq,
-                        index: entry.index,
-                        encoded,
-                    });
+                    walk.live.add(&segment, number, &entry, encoded);
                 }
             }
         }

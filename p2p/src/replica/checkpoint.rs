@@ -1,10 +1,9 @@
 //! Compacts this node's log when most of it is obsolete.
 
-use crate::directory::Live;
-use crate::log::Log;
-use crate::replica::outbox::Checkpoint;
+use crate::log::{Log, LogError};
+use crate::replica::checkpoint_parts::Checkpoint;
 use crate::replica::{Action, EXAMINE_BYTES_MIN, Replica};
-use crate::segment::{PARTS_MAX, Segment};
+use crate::segment::Segment;
 use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
@@ -13,12 +12,18 @@ impl<L: Log> Replica<L> {
         if self.checkpoint.is_none() {
             self.compact();
         }
-        let Checkpoint { bodies, parts, .. } = self.checkpoint.as_mut()?;
-        let part = (*parts - bodies.len() as u32, *parts);
-        let Some(body) = bodies.pop_front() else {
+        let checkpoint = self.checkpoint.as_mut()?;
+        let Some(part) = checkpoint.next_part() else {
             self.checkpoint = None;
             self.unexamined_bytes = 0;
             return None;
+        };
+        let body = match checkpoint.read_part(&self.log) {
+            Ok(body) => body,
+            Err(error) => {
+                self.give_up_checkpoint(error);
+                return None;
+            }
         };
         let segment = Segment::checkpoint(&self.identity, self.next_place(now), part, &body);
         Some(segment.expect("the body is of records and fits"))
@@ -33,7 +38,7 @@ impl<L: Log> Replica<L> {
             return;
         }
         self.unexamined_bytes = 0;
-        // A scan reads the whole log into memory, so a long one is spared that while it is mostly live.
+        // A scan blocks while it reads the whole log, so a long one is spared that while it is mostly live.
         let len = self.log.len_bytes(self.me);
         if (ESTIMATED_FROM..self.near_end()).contains(&len)
             && self.directory.live_path_bytes(self.me) > len / 2
@@ -44,12 +49,11 @@ impl<L: Log> Replica<L> {
         let live = match self.directory.live_records(self.me, &self.log) {
             Ok(live) => live,
             Err(error) => {
-                self.repair.suspect(error.node, error.seq);
-                self.actions.push(Action::LogFailed(error));
+                self.give_up_checkpoint(error);
                 return;
             }
         };
-        let kept: usize = live.records.iter().map(|live| live.encoded.len()).sum();
+        let kept: usize = live.lens().sum();
         let all = live.log_bytes;
         let is_worth_it = if all as u64 >= self.near_end() {
             kept <= all / 8 * 7
@@ -59,7 +63,7 @@ impl<L: Log> Replica<L> {
         self.examine_after = self.growth_to_examine(all);
         if is_worth_it {
             self.examine_after = self.growth_to_examine(kept).max(self.examine_after);
-            self.begin_checkpoint(&live);
+            self.checkpoint = Checkpoint::new(live, &self.certificate);
         }
     }
 
@@ -77,42 +81,15 @@ impl<L: Log> Replica<L> {
         EXAMINE_BYTES_MIN.max(growth)
     }
 
-    fn begin_checkpoint(&mut self, live: &Live) {
-        let bodies = self.bodies(live);
-        let parts = match u32::try_from(bodies.len()) {
-            Ok(parts) if parts <= PARTS_MAX => parts,
-            Ok(_) | Err(_) => return,
-        };
-        self.checkpoint = Some(Checkpoint {
-            len_bytes: bodies.iter().map(|body| body.len() as u64).sum(),
-            bodies: bodies.into(),
-            parts,
-        });
-    }
-
-    /// The bodies of a checkpoint: the certificate, which peers need to accept it, then its
-    /// dependencies, then the live records.
-    fn bodies(&self, live: &Live) -> Vec<Vec<u8>> {
-        let own = live.preamble(&self.certificate).into_iter();
-        let encoded = own.filter_map(|record| record.encode().ok());
-        let own = (0u16..)
-            .zip(encoded)
-            .map(|(index, record)| Segment::restate(0, index, &record));
-        let restated = live
-            .records
-            .iter()
-            .map(|live| Segment::restate(live.seq, live.index, &live.encoded));
-        let mut bodies = vec![Vec::new()];
-        for entry in own.chain(restated) {
-            match bodies.last_mut() {
-                Some(body) if body.len() + entry.len() <= PART_LEN => body.extend(entry),
-                Some(_) | None => bodies.push(entry),
-            }
+    /// The log stays as it is, since a partial checkpoint is ignored. A peer may repair it.
+    fn give_up_checkpoint(&mut self, error: LogError) {
+        if self.checkpoint.take().is_some() {
+            self.unexamined_bytes = 0;
+            self.examine_after = EXAMINE_BYTES_MIN;
         }
-        bodies
+        self.repair.suspect(error.node, error.seq);
+        self.actions.push(Action::LogFailed(error));
     }
 }
 
-/// Bytes of records in a segment of a checkpoint, unless one record is longer.
-const PART_LEN: usize = 15 * 1024;
 const ESTIMATED_FROM: u64 = 8 << 20;

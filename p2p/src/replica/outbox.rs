@@ -119,15 +119,6 @@ pub(super) struct Staged {
     pub(super) records: usize,
 }
 
-/// A checkpoint that is being written. The outbox waits for its end.
-pub(super) struct Checkpoint {
-    /// The bodies of the parts that are not signed yet.
-    pub(super) bodies: VecDeque<Vec<u8>>,
-    pub(super) parts: u32,
-    /// Of all bodies.
-    pub(super) len_bytes: u64,
-}
-
 /// Flush after this long without a new record.
 const QUIET: Duration = Duration::from_millis(50);
 

@@ -138,7 +138,8 @@ impl Author {
         for _ in 0..2 {
             let (directory, log) = self.fold(&self.writer.segments[first..]);
             let mut entries = vec![(0, 0, self.cluster.member(1))];
-            for live in directory.live_records(node(1), &log).unwrap().records {
+            let live = directory.live_records(node(1), &log).unwrap();
+            for live in live.read(&log, ..).unwrap() {
                 entries.push((live.seq, live.index, Record::decode(&live.encoded).unwrap()));
             }
             first = self.writer.segments.len();

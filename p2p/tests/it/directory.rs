@@ -77,7 +77,11 @@ impl Fold {
     fn live(&self, node: NodeId) -> Vec<(u64, u16, Record)> {
         let live = self.directory.live_records(node, &self.log).unwrap();
         let entry = |one: LiveRecord| (one.seq, one.index, Record::decode(&one.encoded).unwrap());
-        live.records.into_iter().map(entry).collect()
+        live.read(&self.log, ..)
+            .unwrap()
+            .into_iter()
+            .map(entry)
+            .collect()
     }
 }
 
@@ -741,7 +745,11 @@ fn token_revokers_are_tracked_across_checkpoints() {
 
     let own = CLUSTER.member(1);
     let live = restarted.live_records(one.node(), &fold.log).unwrap();
-    assert_eq!(live.records.len(), 2, "both are restated");
+    assert_eq!(
+        live.read(&fold.log, ..).unwrap().len(),
+        2,
+        "both are restated"
+    );
     one.checkpoint(&[(0, 0, own)]);
     fold.take_all(one.segments.iter());
     let left = BTreeMap::from([(two.node(), UnixTime(9))]);

@@ -44,7 +44,8 @@ fn path_7((directory, log): &(Directory, MemoryLog)) -> Option<PathRecord> {
 fn compact(writer: &mut Writer) -> usize {
     let (directory, log) = fold(writer);
     let mut entries = vec![(0, 0, CLUSTER.member(1))];
-    for live in directory.live_records(writer.node(), &log).unwrap().records {
+    let live = directory.live_records(writer.node(), &log).unwrap();
+    for live in live.read(&log, ..).unwrap() {
         entries.push((live.seq, live.index, Record::decode(&live.encoded).unwrap()));
     }
     writer.checkpoint(&entries);

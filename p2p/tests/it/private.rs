@@ -66,7 +66,7 @@ impl Node {
     /// How many of the records in a checkpoint of `author`'s log are `wanted`.
     fn restates(&self, author: NodeId, wanted: impl Fn(&Record) -> bool) -> usize {
         let live = self.directory.live_records(author, &self.log).unwrap();
-        let records = live.records.iter();
+        let records = live.read(&self.log, ..).unwrap().into_iter();
         let records = records.map(|live| Record::decode(&live.encoded).unwrap());
         records.filter(wanted).count()
     }
@@ -448,7 +448,7 @@ proptest! {
                     let node = writer.node();
                     let live = author.directory.live_records(node, &author.log).unwrap();
                     let preamble = (0..).zip(live.preamble(&cluster.certificate(1, Scopes::all()))); let mut entries: Vec<_> = preamble.map(|(index, record)| (0, index, record)).collect();
-                    entries.extend(live.records.iter().map(|live| {
+                    entries.extend(live.read(&author.log, ..).unwrap().iter().map(|live| {
                         (live.seq, live.index, Record::decode(&live.encoded).unwrap())
                     }));
                     writer.checkpoint(&entries);

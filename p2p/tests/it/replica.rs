@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use crate::cluster::{Cluster, del, node, path_hash, tag};
 
+mod compaction;
 mod slow_lines;
 
 /// Nodes 1 to N, all connected unless cut, with messages in flight.

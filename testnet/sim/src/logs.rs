@@ -98,8 +98,8 @@ impl Logs {
         for (index, record) in (0..).zip(own) {
             body.extend(Segment::restate(0, index, &encode(&record)));
         }
-        for record in &live.records {
-            body.extend(Segment::restate(record.seq, record.index, &record.encoded));
+        for record in live.read(&self.log, ..).expect("logs are in memory") {
+            body.extend(record.restated());
         }
         let segment = Segment::checkpoint(&self.identity, self.next_place(), (0, 1), &body);
         self.write(&segment.expect("it fits"));

@@ -1,0 +1,83 @@
+//! Divides a checkpoint into parts, and reads them from the log one at a time.
+
+use std::collections::VecDeque;
+
+use crate::directory::Live;
+use crate::log::{Log, LogError};
+use crate::membership::certificate::Certificate;
+use crate::segment::{PARTS_MAX, Segment};
+use crate::signed::Signed;
+
+/// A checkpoint that is being written. The outbox waits for its end.
+pub(super) struct Checkpoint {
+    /// The unwritten entries ahead of the live records: the certificate, which peers need to accept
+    /// the checkpoint, and its dependencies.
+    preamble: VecDeque<Vec<u8>>,
+    live: Live,
+    /// The number of entries in each part.
+    parts: Vec<usize>,
+    parts_read: usize,
+    records_read: usize,
+    /// Of all bodies.
+    pub(super) len_bytes: u64,
+}
+
+impl Checkpoint {
+    /// `None` if it would have too many parts.
+    pub(super) fn new(live: Live, certificate: &Signed<Certificate>) -> Option<Checkpoint> {
+        let own = live.preamble(certificate);
+        let preamble: VecDeque<_> = (0u16..)
+            .zip(own.iter().filter_map(|record| record.encode().ok()))
+            .map(|(index, record)| Segment::restate(0, index, &record))
+            .collect();
+        let mut parts: Vec<usize> = Vec::new();
+        let mut part_len = 0;
+        let mut len_bytes = 0;
+        for len in preamble.iter().map(Vec::len).chain(live.lens()) {
+            len_bytes += len as u64;
+            part_len += len;
+            match parts.last_mut() {
+                Some(entries) if part_len <= PART_LEN => *entries += 1,
+                Some(_) | None => {
+                    parts.push(1);
+                    part_len = len;
+                }
+            }
+        }
+        if parts.len() > PARTS_MAX as usize {
+            return None;
+        }
+        Some(Checkpoint {
+            preamble,
+            live,
+            parts,
+            parts_read: 0,
+            records_read: 0,
+            len_bytes,
+        })
+    }
+
+    /// The number of the next part, and of all parts. `None` after the last.
+    pub(super) fn next_part(&self) -> Option<(u32, u32)> {
+        (self.parts_read < self.parts.len())
+            .then_some((self.parts_read as u32, self.parts.len() as u32))
+    }
+
+    /// The body of the [next part](Self::next_part).
+    pub(super) fn read_part(&mut self, log: &impl Log) -> Result<Vec<u8>, LogError> {
+        let entries = self.parts[self.parts_read];
+        let of_preamble = entries.min(self.preamble.len());
+        let end = self.records_read + entries - of_preamble;
+        let records = self.live.read(log, self.records_read..end)?;
+        let mut body: Vec<u8> = self.preamble.drain(..of_preamble).flatten().collect();
+        for record in records {
+            body.extend(record.restated());
+        }
+        self.parts_read += 1;
+        self.records_read = end;
+        Ok(body)
+    }
+}
+
+/// Bytes of records in a segment of a checkpoint, unless one record is longer.
+const PART_LEN: usize = 15 * 1024;
