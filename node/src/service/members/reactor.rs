@@ -206,6 +206,9 @@ pub(super) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
         if let Some(backlog) = cluster.backlog() {
             backlog.rescan();
         }
+        if let Some(bucket) = cluster.bucket() {
+            bucket.refresh_due.notify_one();
+        }
         events.send(ClusterEvent::DurableChanged);
     }
     events.send(ClusterEvent::DirectoryApplied);
