@@ -4,14 +4,19 @@
 //! dialer dials every known node without a direct connection: immediately, then with backoff, and
 //! immediately again when the network changes or a lost peer returns. Recently connected peers are
 //! retried every few seconds. Time is an argument and jitter is derived from a seed.
+//!
+//! A former member is forgotten at once. A CI job's node and a stranger are forgotten after a few
+//! failures: if they still run, they dial in.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_store::Backoff;
 use libp2p::Multiaddr;
 
 use crate::ids::NodeId;
+use crate::member_list::MemberList;
 use crate::multiaddr::{first_hop, is_dialable, is_public, join, split};
 
 /// Maximum known targets. When full, the least reachable target that is not configured is evicted.
@@ -47,6 +52,9 @@ const BACKOFF_AWAITED_MAX: Duration = Duration::from_secs(30);
 const BACKOFF_REFUSED: Duration = Duration::from_secs(60);
 /// A peer that returns after this many failures suggests that a partition healed.
 const FAILURES_LOST: u32 = 3;
+/// Failures in a row after which a CI job's node is forgotten, and a node that is no member.
+const FAILURES_TEMPORARY: u32 = 5;
+const FAILURES_STRANGER: u32 = 3;
 /// Maximum jitter of the first dials after a change, so that nodes do not all dial at once.
 const JITTER_MAX: Duration = Duration::from_millis(250);
 /// Extra delay for one of two nodes that discover each other, so that only the other dials.
@@ -56,11 +64,13 @@ const TIE_BREAK_DELAY: Duration = Duration::from_millis(500);
 const UNVERIFIED_AT_ONCE: u32 = 32;
 const UNVERIFIED_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How an address became known.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// How an address became known, the most binding first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Origin {
-    /// From the configuration or a ticket. Never evicted.
+    /// From the configuration. Never evicted or forgotten.
     Configured,
+    /// From the ticket with which this node joins. Never evicted.
+    Ticket,
     /// Worked before, or was announced by the peer itself.
     Remembered,
     /// From mDNS. Both sides discover each other at the same time, and the node may not be a
@@ -100,6 +110,7 @@ pub(crate) struct Dialer {
     me: NodeId,
     seed: u64,
     targets: BTreeMap<Target, Entry>,
+    list: Arc<MemberList>,
     /// The last time slot assigned to an unverified address.
     unverified_until: Option<Instant>,
 }
@@ -108,13 +119,14 @@ pub(crate) struct Dialer {
 struct Entry {
     /// Oldest first.
     addresses: Vec<Multiaddr>,
-    configured: bool,
+    /// The most binding of its addresses.
+    origin: Origin,
     state: State,
     /// Attempts in a row that failed.
     failures: u32,
     /// Whether the last attempt was refused.
     refused: bool,
-    /// When the last connection closed.
+    /// When the last connection to a lasting member closed.
     lost: Option<Instant>,
     /// Whether an attempt has ended, or the node connected by itself.
     tried: bool,
@@ -137,8 +149,39 @@ impl Dialer {
             me,
             seed,
             targets: BTreeMap::new(),
+            list: Arc::default(),
             unverified_until: None,
         }
+    }
+
+    pub(crate) fn members(&self) -> &Arc<MemberList> {
+        &self.list
+    }
+
+    /// Replaces the list of members, and forgets those that it no longer has.
+    pub(crate) fn set_members(&mut self, list: Arc<MemberList>) {
+        let is_former =
+            |node| self.list.members.contains_key(&node) && !list.members.contains_key(&node);
+        self.targets.retain(|target, entry| {
+            entry.origin == Origin::Configured || !target.node().is_some_and(is_former)
+        });
+        self.list = list;
+    }
+
+    /// Forgets the CI jobs and strangers that keep failing. mDNS would not report a neighbour again,
+    /// so that stays.
+    pub(crate) fn forget_failed(&mut self, is_neighbour: impl Fn(&NodeId) -> bool) {
+        self.targets.retain(|target, entry| {
+            let (node, failures_max) = match target {
+                Target::Node(node) if self.list.is_temporary(node) => (node, FAILURES_TEMPORARY),
+                Target::Node(node) if self.list.is_stranger(node) => (node, FAILURES_STRANGER),
+                Target::Node(_) | Target::Address(_) => return true,
+            };
+            entry.failures < failures_max
+                || entry.origin == Origin::Configured
+                || entry.is_relayed
+                || is_neighbour(node)
+        });
     }
 
     /// Adds an address. A trailing `/p2p` identifies its node. Of a circuit, the relay is added.
@@ -155,7 +198,7 @@ impl Dialer {
         let target = node.map_or_else(|| Target::Address(address.clone()), Target::Node);
         if let Some(entry) = self.targets.get_mut(&target) {
             if entry.addresses.contains(&address) {
-                entry.configured |= origin == Origin::Configured;
+                entry.origin = entry.origin.min(origin);
                 if origin == Origin::Discovered {
                     let first = self.first_dial(now, &target, origin);
                     self.targets
@@ -173,7 +216,7 @@ impl Dialer {
         let first = self.first_dial(now, &target, origin);
         let entry = self.targets.entry(target).or_insert_with(|| Entry {
             addresses: Vec::new(),
-            configured: false,
+            origin,
             state: State::Waiting(first),
             failures: 0,
             refused: false,
@@ -181,7 +224,7 @@ impl Dialer {
             tried: false,
             is_relayed: false,
         });
-        entry.configured |= origin == Origin::Configured;
+        entry.origin = entry.origin.min(origin);
         if entry.addresses.len() == ADDRESSES_MAX {
             entry.addresses.remove(0);
         }
@@ -237,10 +280,11 @@ impl Dialer {
     pub(crate) fn disconnected(&mut self, now: Instant, node: NodeId) {
         let delay =
             BACKOFF_FIRST.mul_f64(0.5) + jitter(self.seed, &Target::Node(node), 0, JITTER_MAX);
+        let is_lasting = !self.list.is_temporary(&node);
         for entry in self.targets.values_mut() {
             if entry.state == State::Connected(node) {
                 entry.state = State::Waiting(now + delay);
-                entry.lost = Some(now);
+                entry.lost = is_lasting.then_some(now);
             }
         }
     }
@@ -281,7 +325,12 @@ impl Dialer {
             .iter_mut()
             .filter(|(_, entry)| entry.next_dial().is_some_and(|at| at <= now) && is_among(entry))
             .collect();
-        due.sort_by_key(|(_, entry)| (entry.is_relayed, entry.next_dial()));
+        due.sort_by_key(|(target, entry)| {
+            let is_temporary = target
+                .node()
+                .is_some_and(|node| self.list.is_temporary(&node));
+            (entry.is_relayed, is_temporary, entry.next_dial())
+        });
         due.into_iter()
             .take(room.min(DIALS_MAX.saturating_sub(busy)))
             .map(|(target, entry)| {
@@ -317,11 +366,7 @@ impl Dialer {
     /// All known addresses, in the form that [`Dialer::add`] takes.
     pub(crate) fn known(&self) -> impl Iterator<Item = (Multiaddr, Origin)> {
         self.targets.iter().flat_map(|(target, entry)| {
-            let origin = if entry.configured {
-                Origin::Configured
-            } else {
-                Origin::Remembered
-            };
+            let origin = entry.origin.min(Origin::Remembered);
             (entry.addresses.iter()).map(move |address| (join(target.node(), address), origin))
         })
     }
@@ -346,7 +391,7 @@ impl Dialer {
         let (first, max) = match ago.and_then(of_lost) {
             _ if refused => (BACKOFF_REFUSED, BACKOFF_MAX),
             _ if entry.is_relayed => (BACKOFF_FIRST, BACKOFF_RELAYED_MAX),
-            None if entry.configured && entry.lost.is_none() && entry.is_public() => {
+            None if entry.origin <= Origin::Ticket && entry.lost.is_none() && entry.is_public() => {
                 (BACKOFF_FIRST, BACKOFF_AWAITED_MAX)
             }
             Some((_, max)) => (BACKOFF_FIRST, for_lost_peers.clamp(*max, BACKOFF_MAX)),
@@ -363,9 +408,11 @@ impl Dialer {
         if self.targets.len() < TARGETS_MAX {
             return true;
         }
-        let is_verified = matches!(origin, Origin::Configured | Origin::Remembered);
+        let is_verified = origin <= Origin::Remembered;
         let worst = (self.targets.iter())
-            .filter(|(_, entry)| !entry.configured && matches!(entry.state, State::Waiting(_)))
+            .filter(|(_, entry)| {
+                entry.origin > Origin::Ticket && matches!(entry.state, State::Waiting(_))
+            })
             // An unverified address only evicts targets that have failed.
             .filter(|(_, entry)| is_verified || entry.failures > 0)
             .max_by_key(|(_, entry)| (entry.refused, entry.failures))
@@ -389,7 +436,7 @@ impl Dialer {
     fn first_dial(&mut self, now: Instant, target: &Target, origin: Origin) -> Instant {
         let soon = now + jitter(self.seed, target, 0, JITTER_MAX);
         match (origin, target) {
-            (Origin::Configured, _) => now,
+            (Origin::Configured | Origin::Ticket, _) => now,
             (Origin::Remembered, _) => soon,
             (_, Target::Node(node)) if *node < self.me => {
                 self.next_unverified_slot(now).max(soon + TIE_BREAK_DELAY)

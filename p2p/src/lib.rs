@@ -50,6 +50,7 @@ pub mod journal;
 pub mod link;
 mod local_addresses;
 pub mod log;
+pub mod member_list;
 pub mod membership;
 mod meter;
 mod multiaddr;

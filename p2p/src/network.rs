@@ -21,6 +21,7 @@ use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::link::{Link, Links};
+use crate::member_list::MemberList;
 use crate::network::command::{Command, Request};
 use crate::network::supervisor::Supervisor;
 use crate::network::swarm::state::NetworkState;
@@ -199,6 +200,11 @@ impl Network {
     /// Returns when [`Status::is_seeking`] covers them.
     pub async fn seek(&self, nodes: Vec<NodeId>) {
         self.call(|reply| Command::Seek(nodes, reply)).await;
+    }
+
+    /// Names the members. Those that the last list had, and this one lacks, are no longer dialed.
+    pub async fn set_members(&self, list: Arc<MemberList>) {
+        let _ = self.commands.send(Command::SetMembers(list)).await;
     }
 
     /// Names the peers that relay for this node only if no other can.

@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod context;
+pub(crate) mod member_list;
 pub(crate) mod names;
 pub(crate) mod nix_store_query;
 pub(crate) mod path_build;

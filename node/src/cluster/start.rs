@@ -27,6 +27,7 @@ use crate::cluster::membership::members::{Admission, Members};
 use crate::cluster::membership::reader_keys::PrivateKeys;
 use crate::cluster::network::addresses::{AddressBook, parse_all};
 use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::member_list::{follow_members, may_be_member, member_list};
 use crate::cluster::network::names::agent;
 use crate::cluster::network::peer_exchange::exchange_peers;
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -141,9 +142,12 @@ pub(crate) async fn start(
     let loading = Arc::clone(local);
     let loaded = blocking(move || {
         let (keys, outbox) = load(&loading, credentials)?;
-        Ok::<_, ClusterError>((keys.members.files.peers(), keys, outbox))
+        let list = member_list(&keys.view);
+        let addresses = Arc::new(AddressBook::new(&keys.members.files.peers()));
+        addresses.retain(|node| may_be_member(&keys.view, &list, node));
+        Ok::<_, ClusterError>((list, addresses, keys, outbox))
     });
-    let (remembered, keys, outbox) = loaded.await?;
+    let (list, addresses, keys, outbox) = loaded.await?;
     let is_newcomer = matches!(occasion, Occasion::Joining(_) | Occasion::Rebuilt);
 
     let config = &local.config.cluster;
@@ -153,12 +157,12 @@ pub(crate) async fn start(
         Occasion::Founded => keys.view.replica().start_first_log(),
         Occasion::Joining(members) => {
             keys.view.replica().start_as_newcomer();
-            options.peers.extend(members);
+            options.from_ticket = members;
         }
         Occasion::Rebuilt | Occasion::Resumed => {}
     }
-    let addresses = Arc::new(AddressBook::new(&remembered));
-    options.remembered = remembered;
+    options.remembered = addresses.remembered();
+    options.members = Arc::new(list);
     let gate = Arc::new(CloneGate {
         inner: MemberGate::new(Admission(Arc::clone(&keys.members))),
         clones: Arc::clone(&keys.members.clones),
@@ -191,6 +195,10 @@ pub(crate) async fn start(
     let (synced, has_synced) = watch::channel(false);
     tasks.spawn(sync(context.clone(), synced));
     tasks.spawn_loop("exchange of peers", context.clone(), exchange_peers);
+    let state = (context.clone(), Arc::clone(&addresses));
+    tasks.spawn_loop("follower of members", state, |(context, book)| {
+        follow_members(context, book)
+    });
     let finder = Arc::new(Finder {
         context: context.clone(),
         sync: StartupSync(has_synced),
@@ -213,7 +221,6 @@ fn network_options(config: &ClusterConfig, topic: &Topic, is_temporary: bool) ->
     NetworkOptions {
         listen: config.listen.map(listen_addresses).unwrap_or_default(),
         peers: parse_all(&config.bootstrap),
-        remembered: Vec::new(),
         mdns: config.mdns,
         external: parse_all(&config.announce),
         relay_server: config.relay_server.unwrap_or(true) && !is_temporary,
@@ -224,6 +231,7 @@ fn network_options(config: &ClusterConfig, topic: &Topic, is_temporary: bool) ->
         topics: vec![topic.clone()],
         agent: agent(config.name.as_deref()),
         seed: u64::from_le_bytes(random()),
+        ..NetworkOptions::default()
     }
 }
 

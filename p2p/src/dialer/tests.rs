@@ -2,6 +2,7 @@ use libp2p::multiaddr::Protocol;
 
 use super::*;
 use crate::identity::Identity;
+use crate::member_list::Member;
 use crate::multiaddr::ADDRESS_LEN_MAX;
 
 fn node(seed: u8) -> NodeId {
@@ -309,4 +310,56 @@ fn a_relayed_peer_is_dialed_about_once_a_minute() {
     dialer.set_relayed(node(1), true);
     let dials = fail_for(&mut dialer, now, Duration::from_secs(3600));
     assert!((50..80).contains(&dials), "{dials}");
+}
+
+/// Node 1, and these CI jobs.
+fn with_jobs(jobs: impl IntoIterator<Item = u8>) -> Arc<MemberList> {
+    let mut members = BTreeMap::from([(node(1), Member::default())]);
+    for seed in jobs {
+        members.entry(node(seed)).or_default().is_temporary = true;
+    }
+    Arc::new(MemberList {
+        members,
+        is_complete: true,
+    })
+}
+
+fn known_nodes(dialer: &Dialer) -> Vec<NodeId> {
+    dialer.targets.keys().filter_map(Target::node).collect()
+}
+
+#[test]
+fn finished_jobs_are_forgotten_and_do_not_delay_a_lost_member() {
+    let (mut dialer, now) = having_lost(255);
+    dialer.set_members(with_jobs(2..=255));
+    dialer.set_members(with_jobs([]));
+    assert_eq!(known_nodes(&dialer), [node(1)]);
+    assert!(fail_for(&mut dialer, now, BACKOFF_LOST_MAX * 150) >= 100);
+}
+
+#[test]
+fn a_killed_job_and_a_stranger_are_given_up_within_a_minute() {
+    let (mut dialer, now) = having_lost(3);
+    dialer.set_members(with_jobs([2]));
+    fail_for(&mut dialer, now, Duration::from_secs(60));
+    dialer.forget_failed(|_| false);
+    assert_eq!(known_nodes(&dialer), [node(1)]);
+}
+
+#[test]
+fn a_node_that_has_not_caught_up_gives_nobody_up() {
+    let (mut dialer, now) = having_lost(3);
+    fail_for(&mut dialer, now, Duration::from_secs(60));
+    dialer.forget_failed(|_| false);
+    assert_eq!(known_nodes(&dialer).len(), 3);
+}
+
+#[test]
+fn a_configured_address_outlasts_its_member() {
+    let (mut dialer, now) = knowing(2, Origin::Configured);
+    dialer.set_members(with_jobs([2]));
+    dialer.set_members(with_jobs([]));
+    fail_for(&mut dialer, now, Duration::from_secs(60));
+    dialer.forget_failed(|_| false);
+    assert_eq!(known_nodes(&dialer).len(), 2);
 }

@@ -1,6 +1,7 @@
 //! The messages from a network handle to the task that owns the swarm.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::bulk::{BulkStream, OpenError};
 use crate::ids::NodeId;
+use crate::member_list::MemberList;
 use crate::network::error::{DialError, PublishError, RequestError};
 use crate::network::event::GossipToken;
 use crate::network::options::Topic;
@@ -27,6 +29,7 @@ pub(crate) enum Command {
     Suggest(Vec<Multiaddr>),
     Seek(Vec<NodeId>, oneshot::Sender<()>),
     SpareRelays(BTreeSet<NodeId>),
+    SetMembers(Arc<MemberList>),
     Retry,
     Ban(NodeId, Duration, String),
     Shutdown,

@@ -4,14 +4,20 @@ use std::sync::Arc;
 
 use libp2p::Multiaddr;
 
+use crate::member_list::MemberList;
+
 /// Options for starting the network.
 #[derive(Clone, Debug, Default)]
 pub struct NetworkOptions {
     /// Listen addresses, like `/ip4/0.0.0.0/tcp/0`. TCP only.
     pub listen: Vec<Multiaddr>,
-    /// Peers to stay connected to, from the configuration and tickets. `/p2p/…` is optional. Host
+    /// Peers to stay connected to, from the configuration. `/p2p/…` is optional. Host
     /// names (`/dns/…`) are resolved by the system.
     pub peers: Vec<Multiaddr>,
+    /// Like `peers`, from the ticket with which this node joins.
+    pub from_ticket: Vec<Multiaddr>,
+    /// The members at the start: see [`super::Network::set_members`].
+    pub members: Arc<MemberList>,
     /// Addresses from [`super::NetworkEvent::Reached`] in earlier runs, with `/p2p/…`.
     pub remembered: Vec<Multiaddr>,
     /// Whether to find nodes on the local network, and to be found.

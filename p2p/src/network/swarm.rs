@@ -185,6 +185,7 @@ impl<'a> Task<'a> {
                 self.state.spared_relays = nodes;
                 self.leave_spared_relays();
             }
+            Command::SetMembers(list) => self.state.dialer.set_members(list),
             Command::Retry => self.on_network_change(),
             Command::Ban(node, time, why) => self.ban(node, time, why),
             // The loop ends before it gets here.
@@ -388,6 +389,11 @@ impl<'a> Task<'a> {
         for surplus in settled.flat_map(Peer::all_but_best) {
             self.swarm.close_connection(surplus.id);
         }
+        let neighbours = self.swarm.behaviour().neighbours();
+        self.state.dialer.forget_failed(|node| {
+            node.peer_id()
+                .is_some_and(|peer| neighbours.contains(&peer))
+        });
         self.reserve_due();
         self.dial_due();
         let me = *self.swarm.local_peer_id();

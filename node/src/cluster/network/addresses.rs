@@ -58,8 +58,11 @@ impl AddressBook {
         self.addresses.lock().clone()
     }
 
-    pub(crate) fn forget(&self, node: &NodeId) {
-        self.addresses.lock().remove(node);
+    pub(crate) fn retain(&self, keep: impl Fn(&NodeId) -> bool) {
+        // `keep` may wait for the directory, so it runs without the lock.
+        for node in self.all().keys().filter(|node| !keep(node)) {
+            self.addresses.lock().remove(node);
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 //! random one after membership changes and with a backoff. The addresses are dialed like mDNS
 //! results, and saved on success. A member that they do not lead to is sought through relays.
 //!
-//! Replies are untrusted. Only members' addresses are accepted, up to a limit since startup, and
+//! Replies are untrusted. Only members' addresses are accepted, up to a limit, and
 //! loopback or link-local ones only from a peer on this host. A false address costs an occasional
 //! failed handshake. It causes no ban, since addresses go stale.
 
@@ -131,13 +131,18 @@ pub(crate) fn random_index() -> usize {
     usize::from(u16::from_le_bytes(random()))
 }
 
-/// Addresses received since startup, each with its first sender.
+/// The addresses received for members that are still missing.
 #[derive(Default)]
-struct Received(BTreeMap<Multiaddr, NodeId>);
+struct Received(BTreeMap<Multiaddr, Report>);
+
+struct Report {
+    member: NodeId,
+    first_sender: NodeId,
+}
 
 impl Received {
     /// Returns a reply's addresses of `missing` members. Accepts at most [`RECEIVED_MAX`] in total and
-    /// [`FROM_ONE_MAX`] per peer until a restart.
+    /// [`FROM_ONE_MAX`] per peer.
     fn take(
         &mut self,
         sender: &PeerInfo,
@@ -149,25 +154,38 @@ impl Received {
                 .addresses
                 .first()
                 .is_some_and(|place| Reach::of(place) == Reach::Host);
-        peers
-            .iter()
-            .filter(|peer| missing.contains(&peer.node))
-            .flat_map(PeerAddresses::multiaddrs)
-            .filter(|address| is_on_this_host || Reach::of(address) == Reach::Routed)
-            .filter(|address| self.note(address, sender.node))
-            .collect()
+        self.0.retain(|_, report| missing.contains(&report.member));
+        let mut taken = Vec::new();
+        for peer in peers.iter().filter(|peer| missing.contains(&peer.node)) {
+            taken.extend(
+                peer.multiaddrs()
+                    .filter(|address| is_on_this_host || Reach::of(address) == Reach::Routed)
+                    .filter(|address| self.note(address, peer.node, sender.node)),
+            );
+        }
+        taken
     }
 
     /// Whether an address may be tried.
-    fn note(&mut self, address: &Multiaddr, sender: NodeId) -> bool {
+    fn note(&mut self, address: &Multiaddr, member: NodeId, sender: NodeId) -> bool {
         if self.0.contains_key(address) {
             return true;
         }
-        let by_sender = self.0.values().filter(|other| **other == sender).count();
+        let by_sender = self
+            .0
+            .values()
+            .filter(|report| report.first_sender == sender)
+            .count();
         if self.0.len() >= RECEIVED_MAX || by_sender >= FROM_ONE_MAX {
             return false;
         }
-        self.0.insert(address.clone(), sender);
+        self.0.insert(
+            address.clone(),
+            Report {
+                member,
+                first_sender: sender,
+            },
+        );
         true
     }
 }
@@ -181,7 +199,7 @@ const BACKOFF: Backoff = Backoff {
 const SETTLE: Duration = Duration::from_millis(250);
 /// Maximum relayed addresses sent per node.
 const CIRCUITS_MAX: usize = 2;
-/// Addresses taken from all peers since the start.
+/// Addresses taken from all peers.
 const RECEIVED_MAX: usize = 4 * FROM_ONE_MAX;
 /// Addresses taken from one peer: as many as are in one answer.
 const FROM_ONE_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
@@ -320,6 +338,20 @@ mod tests {
             let tried: Vec<_> = tried.iter().map(ToString::to_string).collect();
             let wanted: Vec<_> = texts[..wanted].iter().map(|text| named(1, text)).collect();
             assert_eq!(tried, wanted, "{place}");
+        }
+    }
+
+    #[test]
+    fn nodes_that_come_and_go_use_up_no_share() {
+        let mut received = Received::default();
+        let sender = peer(0, Direction::Inbound, &[]);
+        for (port, job) in (1..=RECEIVED_MAX + 1).zip([node(1), node(2)].into_iter().cycle()) {
+            let address = format!("/ip4/10.0.0.1/tcp/{port}").parse().unwrap();
+            let peers = [PeerAddresses::new(job, &[address])];
+            assert_eq!(
+                received.take(&sender, &peers, &BTreeSet::from([job])).len(),
+                1
+            );
         }
     }
 

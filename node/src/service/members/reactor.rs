@@ -214,16 +214,13 @@ pub(super) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     events.send(ClusterEvent::DirectoryApplied);
 }
 
-/// Bans revoked peers and drops the addresses of members that left.
+/// Bans revoked peers, and updates the gate.
 fn members_changed(cluster: &Cluster) {
     for PeerInfo { node, .. } in cluster.context.network.peers() {
         if cluster.view.is_revoked(node) {
             let context = cluster.context.clone();
             spawn(async move { context.ban_revoked(node).await });
         }
-    }
-    for (member, _) in cluster.view.members_left() {
-        cluster.addresses.forget(&member.node);
     }
     cluster
         .view

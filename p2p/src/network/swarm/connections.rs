@@ -225,7 +225,9 @@ impl Task<'_> {
             }
         } else {
             self.remove_peer(node);
-            self.seek(node);
+            if !self.state.dialer.members().is_stranger(&node) {
+                self.seek(node);
+            }
         }
         self.dial_due();
         Some(())

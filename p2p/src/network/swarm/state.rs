@@ -58,8 +58,12 @@ impl NetworkState {
     ) -> NetworkState {
         let now = Instant::now();
         let mut dialer = Dialer::new(me, options.seed);
+        dialer.set_members(Arc::clone(&options.members));
         for address in options.peers.iter().chain(&options.relays) {
             dialer.add(now, address, Origin::Configured);
+        }
+        for address in &options.from_ticket {
+            dialer.add(now, address, Origin::Ticket);
         }
         for address in &options.remembered {
             dialer.add(now, address, Origin::Remembered);
@@ -98,6 +102,7 @@ impl NetworkState {
         // Reset the dialer's connection state but keep its addresses.
         let now = Instant::now();
         let mut dialer = Dialer::new(self.me, self.options.seed);
+        dialer.set_members(Arc::clone(self.dialer.members()));
         for (address, origin) in self.dialer.known() {
             dialer.add(now, &address, origin);
         }
@@ -120,6 +125,7 @@ impl NetworkState {
     pub(crate) fn handle_while_down(&mut self, command: Command) {
         match command {
             Command::Suggest(addresses) => self.suggest(&addresses),
+            Command::SetMembers(list) => self.dialer.set_members(list),
             Command::SpareRelays(nodes) => self.spared_relays = nodes,
             Command::Ban(node, time, why) => {
                 self.ban(node, time, why);

@@ -6,6 +6,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
+use attic_p2p::dialer::BACKOFF_LOST_MAX;
 use testnet::cluster::{Cluster, Family, Network};
 use testnet::nix::random_path;
 use testnet::program::{eventually, soon, until};
@@ -270,6 +271,30 @@ fn dials_to_a_dead_node_back_off() {
     assert!(took > SIX_ATTEMPTS_MIN, "six attempts in {took:?}");
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1]);
+}
+
+#[test]
+fn former_members_are_neither_remembered_nor_dialed() {
+    let mut cluster = Cluster::joined(3);
+    let file = cluster[0].data_dir().join("cluster/peers");
+    let remembered = || {
+        fs::read_to_string(&file)
+            .unwrap_or_default()
+            .lines()
+            .count()
+    };
+    until("both addresses to be saved", || remembered() == 2);
+    let revoked = cluster[2].id();
+    cluster[2].kill();
+    cluster[0].run_ok(&["revoke", "--no-confirm", &revoked]);
+    cluster[1].run_ok(&["leave", "--no-confirm"]);
+    until("both addresses to be dropped", || remembered() == 0);
+    let failed = || cluster[0].metric("attic_node_mesh_dials_failed");
+    let before = failed();
+    let start = Instant::now();
+    while start.elapsed() < BACKOFF_LOST_MAX * 3 / 2 {
+        assert_eq!(failed(), before);
+    }
 }
 
 /// Minimum sum of the backoff delays (1 to 16 seconds), excluding the first.
