@@ -1,6 +1,6 @@
 //! libp2p's transport through relays, without its listen addresses.
 //!
-//! A node reserves with all its peers. If each reservation were a listen address, identify and mDNS
+//! A node reserves with all its peers. If each reservation were a listen address, identify
 //! would send each to every peer.
 
 use std::collections::HashMap;

@@ -109,10 +109,8 @@ fn filter(level: &str) -> Result<EnvFilter, ParseError> {
 }
 
 /// Gossipsub logs a warning with the full message for every message a slow peer does not accept.
-/// mDNS logs an error for each packet that a link does not take, as while it comes up. The span
-/// exporter logs every start and stop.
-const QUIET: &str =
-    "libp2p_gossipsub=error,libp2p_mdns=off,opentelemetry=warn,opentelemetry_sdk=warn";
+/// The span exporter logs every start and stop.
+const QUIET: &str = "libp2p_gossipsub=error,opentelemetry=warn,opentelemetry_sdk=warn";
 
 #[cfg(test)]
 mod tests {

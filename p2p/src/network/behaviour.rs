@@ -1,25 +1,22 @@
 //! The protocols of the cluster and their settings.
 
-use std::collections::HashSet;
 use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use libp2p::connection_limits::{self, ConnectionLimits};
 use libp2p::core::ConnectedPoint;
-use libp2p::core::transport::ListenerId;
 use libp2p::gossipsub::{
     self, ConfigBuilder, IdentTopic, IdentityTransform, MaxCountSubscriptionFilter,
     MessageAuthenticity, MessageId, PeerScoreParams, PeerScoreThresholds, TopicScoreParams,
     ValidationMode, WhitelistSubscriptionFilter,
 };
 use libp2p::swarm::behaviour::toggle::Toggle;
-use libp2p::swarm::behaviour::{ConnectionEstablished, FromSwarm, NewListenAddr, NewListener};
+use libp2p::swarm::behaviour::{ConnectionEstablished, FromSwarm};
 use libp2p::swarm::{ConnectionId, NetworkBehaviour};
-use libp2p::{Multiaddr, PeerId, allow_block_list, autonat, dcutr, identify, mdns, ping, relay};
+use libp2p::{PeerId, allow_block_list, autonat, dcutr, identify, ping, relay};
 
 use crate::identity::Identity;
-use crate::multiaddr::is_circuit;
 use crate::network::error::StartError;
 use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX};
 use crate::probe::Probe;
@@ -74,9 +71,6 @@ const GOSSIP_QUEUE_MAX: usize = 256;
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Per address family.
-const MDNS_RECORDS_MAX: usize = 256;
-
 type Gossipsub = gossipsub::Behaviour<
     IdentityTransform,
     MaxCountSubscriptionFilter<WhitelistSubscriptionFilter>,
@@ -92,8 +86,6 @@ pub(crate) struct Behaviour {
     ping: ping::Behaviour,
     pub(crate) control: control::Behaviour,
     pub(crate) bulk: bulk::behaviour::Behaviour,
-    mdns4: Toggle<mdns::tokio::Behaviour>,
-    mdns6: Toggle<mdns::tokio::Behaviour>,
     circuits: Toggle<relay::client::Behaviour>,
     pub(crate) relay: Toggle<RelayServer>,
     pub(crate) punch: Toggle<dcutr::Behaviour>,
@@ -134,7 +126,6 @@ impl Behaviour {
         let ping = ping::Config::new()
             .with_interval(PING_INTERVAL)
             .with_timeout(PING_TIMEOUT);
-        let mdns = |v6| options.mdns.then(|| discovery(peer_id, v6)).flatten();
         Ok(Behaviour {
             limits: connection_limits::Behaviour::new(limits),
             blocked: allow_block_list::Behaviour::default(),
@@ -144,24 +135,12 @@ impl Behaviour {
             ping: ping::Behaviour::new(ping),
             control: control::behaviour(),
             bulk: bulk::behaviour::Behaviour::default(),
-            mdns4: mdns(false).into(),
-            mdns6: mdns(true).into(),
             circuits: circuits.into(),
             relay: relay.into(),
             punch: punch.into(),
             probe: options.autonat.then(Default::default).into(),
             probed: options.autonat.then(Default::default).into(),
         })
-    }
-
-    /// The nodes that mDNS has found.
-    pub(crate) fn neighbours(&self) -> HashSet<PeerId> {
-        [&self.mdns4, &self.mdns6]
-            .into_iter()
-            .filter_map(Toggle::as_ref)
-            .flat_map(mdns::tokio::Behaviour::discovered_nodes)
-            .copied()
-            .collect()
     }
 
     /// Sends this node's subscriptions again after one connection has replaced another. The peer may
@@ -182,37 +161,6 @@ impl Behaviour {
         self.gossip
             .on_swarm_event(FromSwarm::ConnectionEstablished(first));
     }
-
-    /// Resets mDNS when it has implausibly many records, since libp2p keeps and scans each untrusted
-    /// record until it expires. Real nodes reappear with the next query.
-    pub(crate) fn cap_discovery(&mut self, me: PeerId, listening: &[Multiaddr]) {
-        for (mdns, v6) in [(&mut self.mdns4, false), (&mut self.mdns6, true)] {
-            let records = mdns.as_ref().map_or(0, |on| on.discovered_nodes().len());
-            if records <= MDNS_RECORDS_MAX {
-                continue;
-            }
-            tracing::warn!(records, "too many nodes found by mDNS; forgotten");
-            *mdns = discovery(me, v6).into();
-            for addr in listening.iter().filter(|address| !is_circuit(address)) {
-                let listener_id = ListenerId::next();
-                let listens = NewListenAddr { listener_id, addr };
-                mdns.on_swarm_event(FromSwarm::NewListener(NewListener { listener_id }));
-                mdns.on_swarm_event(FromSwarm::NewListenAddr(listens));
-            }
-        }
-    }
-}
-
-/// mDNS over IPv4 or IPv6, unless it fails to start.
-fn discovery(me: PeerId, enable_ipv6: bool) -> Option<mdns::tokio::Behaviour> {
-    let config = mdns::Config {
-        ttl: Duration::from_secs(120),
-        query_interval: Duration::from_secs(30),
-        enable_ipv6,
-    };
-    mdns::tokio::Behaviour::new(config, me)
-        .inspect_err(|error| tracing::warn!(%error, enable_ipv6, "no mDNS"))
-        .ok()
 }
 
 fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, Box<dyn Error>> {

@@ -11,10 +11,9 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use libp2p::gossipsub::{self, IdentTopic, MessageAcceptance, MessageId};
-use libp2p::multiaddr::Protocol;
 use libp2p::request_response::{OutboundRequestId, ResponseChannel};
 use libp2p::swarm::{ConnectionId, Swarm, SwarmEvent};
-use libp2p::{Multiaddr, identify, mdns, relay};
+use libp2p::{Multiaddr, identify, relay};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
@@ -26,6 +25,7 @@ use crate::network::behaviour::{Behaviour, BehaviourEvent};
 use crate::network::command::{Command, Reply, Request};
 use crate::network::error::{DialError, PublishError};
 use crate::network::event::{GossipToken, NetworkEvent};
+use crate::network::mdns::Mdns;
 use crate::network::options::Topic;
 use crate::network::swarm::peers::{Connection, Peer};
 use crate::network::swarm::rate_limit::{Activity, Decision};
@@ -72,6 +72,7 @@ pub(crate) struct Task<'a> {
     /// By the peers that relay.
     reservations: BTreeMap<NodeId, Reservation>,
     searches: RelaySearches,
+    mdns: Mdns,
     opening_circuits: HashMap<ConnectionId, Route>,
     /// Attempts in progress.
     attempts: HashMap<ConnectionId, Attempt>,
@@ -108,6 +109,7 @@ impl<'a> Task<'a> {
             swarm,
             reservations: BTreeMap::new(),
             searches: RelaySearches::default(),
+            mdns: Mdns::new(state.me),
             opening_circuits: HashMap::new(),
             external_addresses: state.options.external.clone(),
             state,
@@ -147,6 +149,10 @@ impl<'a> Task<'a> {
                     }
                 }
                 Some((attempt, addresses)) = self.lookups.next() => self.dial(attempt, addresses),
+                address = self.mdns.next(&self.listen_addresses), if self.state.options.mdns => {
+                    self.state.dialer.add(Instant::now(), &address, Origin::Discovered);
+                    self.dial_due();
+                }
                 () = self.state.outbox.flush() => {}
                 Some(()) = address_changes.next() => self.on_network_change(),
                 () = sleep_until(wake.into()), if self.wake.is_some() => self.dial_due(),
@@ -246,6 +252,7 @@ impl<'a> Task<'a> {
                 tracing::debug!(%address, "listening");
                 self.state.keep_port(listener_id, &address);
                 self.listen_addresses.push(address.clone());
+                self.mdns.addresses_changed();
                 self.state.outbox.send(NetworkEvent::Listening(address));
                 self.publish_status();
             }
@@ -320,22 +327,13 @@ impl<'a> Task<'a> {
                 self.state.counters.bulk_dropped += 1;
                 self.state.rate_limit(node, Activity::Surplus);
             }
-            BehaviourEvent::Mdns4(mdns::Event::Discovered(found))
-            | BehaviourEvent::Mdns6(mdns::Event::Discovered(found)) => {
-                let now = Instant::now();
-                for (peer, address) in found {
-                    let address = bare(address).with(Protocol::P2p(peer));
-                    self.state.dialer.add(now, &address, Origin::Discovered);
-                }
-                self.dial_due();
-            }
             BehaviourEvent::Relay(event) => self.on_relay(&event),
             BehaviourEvent::Circuits(relay::client::Event::ReservationReqAccepted {
                 relay_peer_id,
                 ..
             }) => self.on_reserved(NodeId::from_peer_id(&relay_peer_id)?)?,
             BehaviourEvent::Punch(event) => self.on_punch(&event),
-            // Subscriptions, sent identifications and expiries need no action.
+            // Subscriptions and sent identifications need no action.
             _ => {}
         }
         Some(())
@@ -389,20 +387,14 @@ impl<'a> Task<'a> {
         for surplus in settled.flat_map(Peer::all_but_best) {
             self.swarm.close_connection(surplus.id);
         }
-        let neighbours = self.swarm.behaviour().neighbours();
-        self.state.dialer.forget_failed(|node| {
-            node.peer_id()
-                .is_some_and(|peer| neighbours.contains(&peer))
-        });
+        self.state.dialer.forget_failed(|node| self.mdns.sees(node));
         self.reserve_due();
         self.dial_due();
-        let me = *self.swarm.local_peer_id();
-        let behaviour = self.swarm.behaviour_mut();
-        behaviour.cap_discovery(me, &self.listen_addresses);
         self.publish_status();
     }
 
     fn on_network_change(&mut self) {
+        self.mdns.addresses_changed();
         self.state.dialer.network_changed(Instant::now());
         self.dial_due();
         self.publish_status();
@@ -473,11 +465,10 @@ impl<'a> Task<'a> {
 
     fn publish_status(&mut self) {
         self.state.is_seeking = self.searches.is_seeking_any();
-        let neighbours = self.swarm.behaviour().neighbours();
         let peers = self
             .peers
             .iter()
-            .map(|(node, peer)| peer.info(*node, neighbours.contains(&peer.id)));
+            .map(|(node, peer)| peer.info(*node, self.mdns.sees(node)));
         let others = self
             .external_addresses
             .iter()

@@ -1,6 +1,7 @@
 //! Machines with several network interfaces, most of which lead nowhere from outside.
 
 use std::fs;
+use std::time::Instant;
 
 use testnet::cluster::Cluster;
 use testnet::program::{self, Outcome, until};
@@ -104,4 +105,28 @@ fn a_link_that_comes_up_logs_no_error() {
     });
     let log = cluster[0].log();
     assert!(!log.contains("ERROR"), "{log}");
+}
+
+/// Each link used to answer the queries of all others, and to send into the real network.
+#[test]
+fn links_to_containers_add_no_mdns_packets() {
+    let cluster = Cluster::new(2);
+    for number in 1..=10 {
+        add_interface(
+            &cluster,
+            0,
+            &format!("veth{number}"),
+            &format!("fd00:{number}::1/64 nodad"),
+        );
+    }
+    let start = Instant::now();
+    let cluster = cluster.join_all();
+    let read = || fs::read_to_string("/proc/thread-self/net/dev_snmp6/eth0").unwrap();
+    let counters = cluster[0].place().enter(read);
+    let sent = counters
+        .lines()
+        .find_map(|line| line.strip_prefix("Ip6OutMcastPkts"));
+    let sent: u64 = sent.unwrap().trim().parse().unwrap();
+    // The kernel's own, the first queries, and at most one answer a second.
+    assert!(sent < 40 + start.elapsed().as_secs(), "{sent} packets");
 }

@@ -1,0 +1,106 @@
+//! Finds the nodes of the local network, with the packets of libp2p's mDNS.
+//!
+//! libp2p's implementation runs once for each address of the machine. Each instance answers all
+//! others, and all IPv6 instances send into one network, so the packets grow with the square of the
+//! machine's containers. Here a responder hears and serves only its own interface.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use libp2p::Multiaddr;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::ids::NodeId;
+use crate::multiaddr::join;
+use crate::network::mdns::interface::Interface;
+use crate::network::mdns::neighbours::Neighbours;
+use crate::network::mdns::packet::Sighting;
+use crate::network::mdns::responder::Responder;
+
+mod interface;
+mod neighbours;
+mod packet;
+mod responder;
+mod schedule;
+
+/// Opens no socket until [`Mdns::next`] is polled.
+pub(crate) struct Mdns {
+    me: NodeId,
+    responders: BTreeMap<Interface, AbortOnDropHandle<()>>,
+    sender: mpsc::Sender<Sighting>,
+    sightings: mpsc::Receiver<Sighting>,
+    neighbours: Neighbours,
+    refresh_at: Instant,
+}
+
+impl Mdns {
+    pub(crate) fn new(me: NodeId) -> Mdns {
+        let (sender, sightings) = mpsc::channel(SIGHTINGS_MAX);
+        Mdns {
+            me,
+            responders: BTreeMap::new(),
+            sender,
+            sightings,
+            neighbours: Neighbours::default(),
+            refresh_at: Instant::now() + SETTLE,
+        }
+    }
+
+    /// The next address that is new, with its node's id. Cancel safe.
+    pub(crate) async fn next(&mut self, listening: &[Multiaddr]) -> Multiaddr {
+        loop {
+            if self.refresh_at <= Instant::now() {
+                self.refresh(listening);
+            }
+            if let Ok(Some(sighting)) = timeout_at(self.refresh_at, self.sightings.recv()).await
+                && self.neighbours.note(Instant::now(), &sighting)
+            {
+                return join(Some(sighting.node), &sighting.address);
+            }
+        }
+    }
+
+    /// Whether a node has lately answered in a network of this machine.
+    pub(crate) fn sees(&self, node: &NodeId) -> bool {
+        self.neighbours.contains(node)
+    }
+
+    pub(crate) fn addresses_changed(&mut self) {
+        self.refresh_at = self.refresh_at.min(Instant::now() + SETTLE);
+    }
+
+    /// Runs one responder on each interface. One that has failed is started again.
+    fn refresh(&mut self, listening: &[Multiaddr]) {
+        self.refresh_at = Instant::now() + REFRESH_EVERY;
+        self.neighbours.expire(Instant::now());
+        let interfaces = match Interface::all(listening) {
+            Ok(interfaces) => interfaces,
+            Err(error) => {
+                tracing::warn!(%error, "mDNS: list the network interfaces");
+                return;
+            }
+        };
+        self.responders
+            .retain(|interface, task| interfaces.contains(interface) && !task.is_finished());
+        for interface in interfaces {
+            self.responders
+                .entry(interface)
+                .or_insert_with_key(|interface| {
+                    let responder = Responder {
+                        me: self.me,
+                        interface: interface.clone(),
+                        sightings: self.sender.clone(),
+                    };
+                    AbortOnDropHandle::new(tokio::spawn(responder.run()))
+                });
+        }
+    }
+}
+
+/// Responders wait when so many are queued, and the kernel drops packets.
+const SIGHTINGS_MAX: usize = 256;
+/// Addresses come in bursts.
+const SETTLE: Duration = Duration::from_millis(20);
+const REFRESH_EVERY: Duration = Duration::from_secs(30);

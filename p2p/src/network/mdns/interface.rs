@@ -1,0 +1,98 @@
+//! The networks in which mDNS runs, and their sockets.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+
+use libp2p::Multiaddr;
+use socket2::{Domain, Socket, Type};
+use tokio::net::UdpSocket;
+
+use crate::multiaddr::is_circuit;
+
+/// One IPv4 address of this machine, or all IPv6 addresses of one interface.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Interface {
+    index: u32,
+    /// Unspecified for IPv6, where the kernel sends from the link-local address.
+    source: IpAddr,
+    /// Where this node listens in that network.
+    pub(super) listening: Vec<Multiaddr>,
+}
+
+impl Interface {
+    /// Leaves out link-local IPv6 addresses, which a multiaddr cannot dial. The host's end of a
+    /// container's link has no other.
+    pub(super) fn all(listening: &[Multiaddr]) -> io::Result<Vec<Interface>> {
+        let mut all: BTreeMap<_, Vec<Multiaddr>> = BTreeMap::new();
+        for interface in if_addrs::get_if_addrs()? {
+            let source = match interface.ip() {
+                ip if ip.is_loopback() => continue,
+                IpAddr::V6(ip) if ip.is_unicast_link_local() => continue,
+                IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+                ip @ IpAddr::V4(_) => ip,
+            };
+            let host = Some(interface.ip().into());
+            let here = listening
+                .iter()
+                .filter(|address| address.iter().next() == host && !is_circuit(address));
+            all.entry((interface.index.unwrap_or(0), source))
+                .or_default()
+                .extend(here.cloned());
+        }
+        Ok(all
+            .into_iter()
+            .map(|((index, source), listening)| Interface {
+                index,
+                source,
+                listening,
+            })
+            .collect())
+    }
+
+    pub(super) fn group(&self) -> SocketAddr {
+        match self.source {
+            IpAddr::V4(_) => (GROUP_V4, PORT).into(),
+            IpAddr::V6(_) => SocketAddrV6::new(GROUP_V6, PORT, 0, self.index).into(),
+        }
+    }
+
+    /// Bound to the group, it takes no unicast packets away from the machine's own responder.
+    pub(super) fn receiver(&self) -> io::Result<UdpSocket> {
+        let socket = self.socket()?;
+        socket.set_reuse_address(true)?;
+        socket.set_reuse_port(true)?;
+        socket.bind(&self.group().into())?;
+        match self.source {
+            IpAddr::V4(ip) => {
+                // Linux would deliver the packets of all interfaces.
+                #[cfg(target_os = "linux")]
+                socket.set_multicast_all_v4(false)?;
+                socket.join_multicast_v4(&GROUP_V4, &ip)?;
+            }
+            IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, self.index)?,
+        }
+        UdpSocket::from_std(socket.into())
+    }
+
+    pub(super) fn sender(&self) -> io::Result<UdpSocket> {
+        let socket = self.socket()?;
+        socket.bind(&SocketAddr::new(self.source, 0).into())?;
+        match self.source {
+            IpAddr::V4(ip) => socket.set_multicast_if_v4(&ip)?,
+            IpAddr::V6(_) => socket.set_multicast_if_v6(self.index)?,
+        }
+        UdpSocket::from_std(socket.into())
+    }
+
+    fn socket(&self) -> io::Result<Socket> {
+        let socket = Socket::new(Domain::for_address(self.group()), Type::DGRAM, None)?;
+        socket.set_nonblocking(true)?;
+        Ok(socket)
+    }
+}
+
+/// **Source**: RFC 6762, section 3.
+const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
+const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
+const PORT: u16 = 5353;

@@ -1,0 +1,64 @@
+//! The addresses that mDNS has found, until they expire.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use libp2p::Multiaddr;
+use tokio::time::Instant;
+
+use crate::ids::NodeId;
+use crate::network::mdns::packet::Sighting;
+
+#[derive(Default)]
+pub(super) struct Neighbours(BTreeMap<(NodeId, Multiaddr), Instant>);
+
+impl Neighbours {
+    /// Returns whether the address is new. One that finds no room is new every time.
+    pub(super) fn note(&mut self, now: Instant, sighting: &Sighting) -> bool {
+        let key = (sighting.node, sighting.address.clone());
+        let is_new = !self.0.contains_key(&key);
+        if !is_new || self.0.len() < ADDRESSES_MAX {
+            self.0.insert(key, now + sighting.ttl.min(TTL_MAX));
+        }
+        is_new
+    }
+
+    pub(super) fn contains(&self, node: &NodeId) -> bool {
+        let first = self.0.range((*node, Multiaddr::empty())..).next();
+        first.is_some_and(|((other, _), _)| other == node)
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.0.retain(|_, until| now < *until);
+    }
+}
+
+/// Any host of the network can make addresses up.
+const ADDRESSES_MAX: usize = 8192;
+const TTL_MAX: Duration = Duration::from_secs(3600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_crowded_network_displaces_no_neighbour_and_hides_no_newcomer() {
+        let sighting = |node, port| Sighting {
+            node: NodeId::from_bytes([node; 32]),
+            address: format!("/ip4/10.0.0.1/tcp/{port}").parse().unwrap(),
+            ttl: Duration::MAX,
+        };
+        let now = Instant::now();
+        let mut neighbours = Neighbours::default();
+        let first = sighting(1, 1);
+        assert!(neighbours.note(now, &first));
+        for port in 0..2 * ADDRESSES_MAX {
+            assert!(neighbours.note(now, &sighting(2, port)));
+        }
+        assert_eq!(neighbours.0.len(), ADDRESSES_MAX);
+        assert!(neighbours.contains(&first.node));
+        assert!(!neighbours.note(now, &first));
+        neighbours.expire(now + TTL_MAX);
+        assert!(!neighbours.contains(&first.node));
+    }
+}

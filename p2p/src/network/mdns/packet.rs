@@ -1,0 +1,190 @@
+//! Queries and answers.
+//!
+//! **Shape**: a query asks for the PTR records of `_p2p._udp.local`. An answer has one, and for the
+//! name in it additional TXT records of the form `dnsaddr=MULTIADDR/p2p/ID`.
+//!
+//! **Source**: `discovery/mdns.md` in libp2p's specifications.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use hickory_proto::op::{Message, MessageType, OpCode, Query};
+use hickory_proto::rr::rdata::{PTR, TXT};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+use libp2p::Multiaddr;
+use libp2p::multiaddr::Protocol;
+
+use crate::dialer::ADDRESSES_MAX;
+use crate::ids::NodeId;
+use crate::multiaddr::{is_circuit, is_dialable, join, split};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Packet {
+    Query,
+    Answer(Vec<Sighting>),
+}
+
+/// An address at which a node claims to listen.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Sighting {
+    pub(super) node: NodeId,
+    pub(super) address: Multiaddr,
+    pub(super) ttl: Duration,
+}
+
+impl Packet {
+    /// `None` if it is malformed, or about another service.
+    pub(super) fn decode(bytes: &[u8], source: IpAddr) -> Option<Packet> {
+        let message = Message::from_vec(bytes).ok()?;
+        let service = service();
+        if message.queries.iter().any(|query| query.name == service) {
+            return Some(Packet::Query);
+        }
+        let pointer = message
+            .answers
+            .iter()
+            .find(|record| record.name == service)?;
+        let ttl = Duration::from_secs(pointer.ttl.into());
+        let sightings = message
+            .additionals
+            .iter()
+            .flat_map(|record| match &record.data {
+                RData::TXT(text) => &text.txt_data[..],
+                _ => &[],
+            })
+            .filter_map(|text| sighting(text, source, ttl))
+            .take(ADDRESSES_MAX);
+        Some(Packet::Answer(sightings.collect()))
+    }
+}
+
+pub(super) fn query() -> Option<Vec<u8>> {
+    let mut message = Message::new(0, MessageType::Query, OpCode::Query);
+    message.add_query(Query::query(service(), RecordType::PTR));
+    message.to_vec().ok()
+}
+
+/// `None` without addresses.
+pub(super) fn answer(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Option<Vec<u8>> {
+    if addresses.is_empty() {
+        return None;
+    }
+    let ttl = u32::try_from(ttl.as_secs()).ok()?;
+    let name = service().prepend_label(me.to_string().as_bytes()).ok()?;
+    let mut message = Message::response(0, OpCode::Query);
+    message.metadata.authoritative = true;
+    message.add_answer(Record::from_rdata(
+        service(),
+        ttl,
+        RData::PTR(PTR(name.clone())),
+    ));
+    for address in addresses.iter().take(ADDRESSES_MAX) {
+        let text = TXT::new(vec![format!("{PREFIX}{}", join(Some(me), address))]);
+        message.add_additional(Record::from_rdata(name.clone(), ttl, RData::TXT(text)));
+    }
+    message.to_vec().ok()
+}
+
+/// The packet's source replaces the host that it names, unless the source cannot be dialed.
+fn sighting(text: &[u8], source: IpAddr, ttl: Duration) -> Option<Sighting> {
+    let named = str::from_utf8(text).ok()?.strip_prefix(PREFIX)?;
+    let (node, address) = split(&named.parse().ok()?)?;
+    let address = address.replace(0, |host| match (source, host) {
+        (IpAddr::V6(from), Protocol::Ip6(ip)) if from.is_unicast_link_local() => {
+            (!ip.is_unicast_link_local()).then_some(Protocol::Ip6(*ip))
+        }
+        _ => Some(source.into()),
+    })?;
+    if !is_dialable(&address) || is_circuit(&address) {
+        return None;
+    }
+    Some(Sighting {
+        node: node?,
+        address,
+        ttl,
+    })
+}
+
+fn service() -> Name {
+    Name::from_ascii("_p2p._udp.local.").expect("a valid name")
+}
+
+const PREFIX: &str = "dnsaddr=";
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::identity::Identity;
+
+    const TTL: Duration = Duration::from_secs(120);
+    const SERVICE: &[u8] = b"\x04_p2p\x04_udp\x05local\0";
+
+    fn node() -> NodeId {
+        Identity::from_seed([1; 32]).node_id()
+    }
+
+    /// It has a name of one label, and sets the bit that flushes caches.
+    fn answer_of_older_member(address: &str) -> Vec<u8> {
+        let text = format!("dnsaddr={address}/p2p/{}", node());
+        let len = text.len() as u8;
+        let parts: [&[u8]; 6] = [
+            b"\x12\x34\x84\0\0\0\0\x01\0\0\0\x01",
+            SERVICE,
+            b"\0\x0c\0\x01\0\0\0\x78\0\x06\x04name\0",
+            b"\x04name\0\0\x10\x80\x01\0\0\0\x78",
+            &[0, len + 1, len],
+            text.as_bytes(),
+        ];
+        parts.concat()
+    }
+
+    #[test]
+    fn a_query_is_that_of_older_members() {
+        let older = [b"\0\0\0\0\0\x01\0\0\0\0\0\0", SERVICE, b"\0\x0c\0\x01"].concat();
+        assert_eq!(
+            Packet::decode(&older, [10, 0, 0, 1].into()),
+            Some(Packet::Query)
+        );
+        assert_eq!(query(), Some(older));
+    }
+
+    #[test]
+    fn answers_of_both_versions_give_an_address_that_can_be_dialed() {
+        for (named, source, wanted) in [
+            (
+                "/ip4/10.0.0.9/tcp/1",
+                "10.0.0.1",
+                Some("/ip4/10.0.0.1/tcp/1"),
+            ),
+            ("/ip6/fd00::1/tcp/1", "fe80::1", Some("/ip6/fd00::1/tcp/1")),
+            ("/ip6/fe80::2/tcp/1", "fe80::1", None),
+            ("/ip4/10.0.0.1/udp/1", "10.0.0.1", None),
+        ] {
+            let own = answer(node(), &[named.parse().unwrap()], TTL).unwrap();
+            for bytes in [own, answer_of_older_member(named)] {
+                let wanted = wanted.iter().map(|address| Sighting {
+                    node: node(),
+                    address: address.parse().unwrap(),
+                    ttl: TTL,
+                });
+                assert_eq!(
+                    Packet::decode(&bytes, source.parse().unwrap()),
+                    Some(Packet::Answer(wanted.collect()))
+                );
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_damaged_packet_causes_no_panic(place: usize, byte: u8) {
+            let mut bytes = answer_of_older_member("/ip4/10.0.0.1/tcp/1");
+            let place = place % bytes.len();
+            bytes[place] = byte;
+            Packet::decode(&bytes, [10, 0, 0, 1].into());
+            Packet::decode(&bytes[..place], [10, 0, 0, 1].into());
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! The task that queries and answers in one network.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+use crate::ids::NodeId;
+use crate::network::mdns::interface::Interface;
+use crate::network::mdns::packet::{self, Packet, Sighting};
+use crate::network::mdns::schedule::Schedule;
+
+pub(super) struct Responder {
+    pub(super) me: NodeId,
+    pub(super) interface: Interface,
+    pub(super) sightings: mpsc::Sender<Sighting>,
+}
+
+impl Responder {
+    /// Ends if a socket fails, as on an interface without multicast. Cancel safe.
+    pub(super) async fn run(self) {
+        if let Err(error) = self.serve().await {
+            tracing::debug!(interface = ?self.interface, %error, "mDNS: listen");
+        }
+    }
+
+    async fn serve(&self) -> io::Result<()> {
+        let receiver = self.interface.receiver()?;
+        let sender = self.interface.sender()?;
+        let jitter = JITTER_MAX / 256 * u32::from(self.me.as_bytes()[0]);
+        let mut schedule = Schedule::new(Instant::now(), jitter);
+        let mut buffer = vec![0; PACKET_LEN_MAX];
+        loop {
+            if schedule.take_query(Instant::now())
+                && let Some(query) = packet::query()
+            {
+                self.send(&sender, &query).await;
+            }
+            if schedule.take_answer(Instant::now())
+                && let Some(answer) =
+                    packet::answer(self.me, &self.interface.listening, schedule.ttl())
+            {
+                self.send(&sender, &answer).await;
+            }
+            let Ok(received) =
+                timeout_at(schedule.next_wake(), receiver.recv_from(&mut buffer)).await
+            else {
+                continue;
+            };
+            let (len, from) = received?;
+            match Packet::decode(&buffer[..len], from.ip()) {
+                Some(Packet::Query) => schedule.heard_query(Instant::now()),
+                Some(Packet::Answer(sightings)) => {
+                    for sighting in sightings.into_iter().filter(|other| other.node != self.me) {
+                        // Fails only when this task is about to be aborted.
+                        let _ = self.sightings.send(sighting).await;
+                    }
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// A link takes no packets while it is down or comes up.
+    async fn send(&self, sender: &UdpSocket, packet: &[u8]) {
+        if let Err(error) = sender.send_to(packet, self.interface.group()).await {
+            tracing::debug!(interface = ?self.interface, %error, "mDNS: send");
+        }
+    }
+}
+
+const JITTER_MAX: Duration = Duration::from_secs(2);
+/// **Source**: RFC 6762, section 17.
+const PACKET_LEN_MAX: usize = 9000;

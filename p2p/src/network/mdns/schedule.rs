@@ -1,0 +1,109 @@
+//! When a responder queries and answers. Uses no clock.
+//!
+//! All hear every answer, so one node's query serves the whole network.
+
+use std::time::Duration;
+
+use attic_store::Backoff;
+use tokio::time::Instant;
+
+pub(super) struct Schedule {
+    /// Differs between nodes, so that one of them queries first.
+    jitter: Duration,
+    queries: u32,
+    query_at: Instant,
+    answered_at: Option<Instant>,
+    answer_at: Option<Instant>,
+}
+
+impl Schedule {
+    pub(super) fn new(now: Instant, jitter: Duration) -> Schedule {
+        Schedule {
+            jitter,
+            queries: 0,
+            query_at: now,
+            answered_at: None,
+            answer_at: None,
+        }
+    }
+
+    pub(super) fn next_wake(&self) -> Instant {
+        self.answer_at
+            .map_or(self.query_at, |at| at.min(self.query_at))
+    }
+
+    /// This node's own queries count too: its answer to the first announces it.
+    pub(super) fn heard_query(&mut self, now: Instant) {
+        self.answer_at = Some(self.answered_at.map_or(now, |at| now.max(at + ANSWER_GAP)));
+        if self.queries >= FIRST_QUERIES {
+            self.query_at = now + QUERY_EVERY + self.jitter;
+        }
+    }
+
+    pub(super) fn take_query(&mut self, now: Instant) -> bool {
+        if now < self.query_at {
+            return false;
+        }
+        self.query_at = now + BACKOFF.pause(self.queries);
+        self.queries = self.queries.saturating_add(1);
+        true
+    }
+
+    pub(super) fn take_answer(&mut self, now: Instant) -> bool {
+        let is_due = self.answer_at.take_if(|at| *at <= now).is_some();
+        if is_due {
+            self.answered_at = Some(now);
+        }
+        is_due
+    }
+
+    /// How long an answer holds. Some may be lost.
+    pub(super) fn ttl(&self) -> Duration {
+        4 * QUERY_EVERY
+    }
+}
+
+const QUERY_EVERY: Duration = Duration::from_secs(30);
+/// These are sent whoever else queries, since packets are lost while a link comes up.
+const FIRST_QUERIES: u32 = 4;
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: QUERY_EVERY,
+};
+/// **Source**: RFC 6762, section 6.
+const ANSWER_GAP: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The packets of a network's nodes within `time`.
+    fn packets(nodes: &mut [Schedule], start: Instant, time: Duration) -> usize {
+        let mut count = 0;
+        while let Some(node) = nodes.iter_mut().min_by_key(|node| node.next_wake())
+            && let now = node.next_wake()
+            && now < start + time
+        {
+            count += 1;
+            if node.take_query(now) {
+                for node in &mut *nodes {
+                    node.heard_query(now);
+                }
+            } else {
+                assert!(node.take_answer(now));
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn an_idle_node_sends_two_packets_a_minute_however_many_there_are() {
+        let minute = Duration::from_secs(60);
+        let start = Instant::now();
+        let mut nodes: Vec<_> = (0..100)
+            .map(|number| Schedule::new(start, Duration::from_millis(number)))
+            .collect();
+        packets(&mut nodes, start, minute);
+        assert_eq!(packets(&mut nodes, start + minute, minute), 2 * 101);
+    }
+}
