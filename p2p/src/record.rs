@@ -21,12 +21,14 @@ use crate::signed::Signed;
 
 pub use crate::raw_record::{RECORD_LEN_MAX, RawRecord, RecordError};
 pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, Right};
+pub use crate::record::contact::{Contact, Hub};
 pub use crate::record::key_history::KeyPeriod;
 pub use crate::record::notes::{Note, Notes};
 pub use crate::record::path::{PathOrigin, PathRecord};
 pub use crate::record::presence::{Abilities, CopyPolicy, Presence};
 
 mod cache;
+mod contact;
 mod key_history;
 mod merge;
 mod notes;
@@ -84,6 +86,8 @@ pub enum Record {
     Promise(Promises),
     /// The author no longer promises to keep these paths.
     Withdraw(Promises),
+    /// Where the author can be dialed.
+    Contact(Contact),
     /// The author is running. Versions without promises write none.
     Presence(Presence),
     /// A build log or a realisation that goes with a path.
@@ -345,6 +349,7 @@ impl Record {
             Record::Notes(notes) => (kind::NOTES, notes.encode()),
             Record::Promise(promises) => (kind::PROMISE, plain(promises)),
             Record::Withdraw(promises) => (kind::WITHDRAW, plain(promises)),
+            Record::Contact(contact) => (kind::CONTACT, contact.encode()),
             Record::Presence(presence) => (kind::PRESENCE, presence.encode()),
             Record::Attachment(attachment) => (kind::ATTACHMENT, plain(attachment)),
             Record::Unknown { kind, body } => (*kind, body.to_vec()),
@@ -381,6 +386,7 @@ fn read_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::NOTES => Record::Notes(Notes::decode(body)?),
         kind::PROMISE => Record::Promise(read(body)?),
         kind::WITHDRAW => Record::Withdraw(read(body)?),
+        kind::CONTACT => Record::Contact(Contact::decode(body)?),
         kind::PRESENCE => Record::Presence(Presence::decode(body)?),
         kind::ATTACHMENT => Record::Attachment(read(body)?),
         _ => return None,
@@ -439,6 +445,7 @@ pub(crate) mod kind {
     pub(crate) const WITHDRAW: u8 = 23;
     pub(crate) const PRESENCE: u8 = 24;
     pub(crate) const ATTACHMENT: u8 = 25;
+    pub(crate) const CONTACT: u8 = 27;
 }
 
 impl RawRecord<'_> {

@@ -8,7 +8,7 @@ use crate::directory::parts::Parts;
 use crate::directory::position::Position;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::time::UnixTime;
-use crate::record::{Del, Presence, Record, kind};
+use crate::record::{Contact, Del, Presence, Record, kind};
 use crate::segment::{Segment, SegmentHead, SegmentId, SegmentKind};
 
 /// The last folded segment of a log.
@@ -165,6 +165,8 @@ pub(crate) struct Derived {
     pub(crate) has_unopened: bool,
     /// When the node left, unless it has published a certificate since.
     pub(crate) left: Option<UnixTime>,
+    /// Boxed, since most authors have none.
+    pub(crate) contact: Option<Box<Contact>>,
     /// Its latest sign of life.
     pub(crate) presence: Option<Presence>,
     /// The keys that its notes name as ended, by cache.

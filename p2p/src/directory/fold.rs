@@ -267,6 +267,10 @@ impl Directory {
             Record::Release(tags) => self.fold_holds(author, seal, tags, false),
             Record::Promise(promises) => self.fold_promises(author, &promises, true)?,
             Record::Withdraw(promises) => self.fold_promises(author, &promises, false)?,
+            Record::Contact(contact) => {
+                self.derived(author)?.contact = Some(Box::new(contact));
+                self.changes.add(Change::Member(self.nodes.name(author)));
+            }
             Record::Presence(presence) => self.fold_presence(author, presence)?,
             Record::Tombstones(tombstones) => self.fold_tombstones(author, &tombstones)?,
             Record::Notes(notes) => self.fold_notes(author, position, notes)?,

@@ -155,6 +155,7 @@ impl Directory {
             Record::Left(_) => self.left_at(self.nodes.name(author)).is_some(),
             // A checkpoint begins with its certificates, and restates no hold that was released.
             Record::Member(_) | Record::Release(_) | Record::Withdraw(_) => false,
+            Record::Contact(contact) => self.contact(self.nodes.name(author)) == Some(contact),
             Record::Presence(presence) => self.presence(self.nodes.name(author)) == Some(*presence),
             _ => true,
         }

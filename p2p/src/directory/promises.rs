@@ -7,7 +7,7 @@ use attic_store::StorePathHash;
 use crate::directory::Directory;
 use crate::directory::changes::Change;
 use crate::ids::{CacheId, Dot, NodeId};
-use crate::record::{BuildTag, Frontier, NarTag, Presence, Promises};
+use crate::record::{BuildTag, Contact, Frontier, NarTag, Presence, Promises};
 
 impl Directory {
     /// The nodes that promise a build, whether or not their promise still counts.
@@ -29,6 +29,11 @@ impl Directory {
     /// The latest sign of life of a member. `None` for one of a version without promises.
     pub fn presence(&self, node: NodeId) -> Option<Presence> {
         self.author(node)?.derived.presence
+    }
+
+    /// Where a member has last said that it can be dialed.
+    pub fn contact(&self, node: NodeId) -> Option<&Contact> {
+        self.author(node)?.derived.contact.as_deref()
     }
 
     /// The NARs of a path's published records. Signatures are not checked.

@@ -31,9 +31,9 @@ use attic_p2p::reconcile::{
     BUCKETS, Range, SHARDS_PER_REQUEST, SyncRequest, SyncResponse, TipHint,
 };
 use attic_p2p::record::{
-    Abilities, Attachment, BuildTag, CacheConfig, CacheGenesis, CopyPolicy, DelReason, Frontier,
-    Grant, Left, NarTag, Note, Notes, PathOrigin, PathRecord, PathTag, Pin, Presence, Promises,
-    Record, Right, SealedRecord, Tombstones, Touch,
+    Abilities, Attachment, BuildTag, CacheConfig, CacheGenesis, Contact, CopyPolicy, DelReason,
+    Frontier, Grant, Hub, Left, NarTag, Note, Notes, PathOrigin, PathRecord, PathTag, Pin,
+    Presence, Promises, Record, Right, SealedRecord, Tombstones, Touch,
 };
 use attic_p2p::segment::{ForkProof, Place, Segment, SegmentId};
 use attic_p2p::signed::Signed;
@@ -514,6 +514,20 @@ fn golden_records_of_policies_quarantines_and_attachments() {
         golden.check(&format!("record-{name}"), record, encode, Record::decode);
     }
     golden.finish("records of policies, quarantines and attachments");
+}
+
+#[test]
+fn golden_record_of_a_contact() {
+    let mut golden = Golden::read();
+    let address = "/ip4/10.0.0.1/tcp/7746".parse().unwrap();
+    let record = Record::Contact(Contact::new("desk", [address], Some(Hub::Public)));
+    golden.check(
+        "record-contact",
+        record,
+        |record| record.encode().unwrap(),
+        Record::decode,
+    );
+    golden.finish("a contact");
 }
 
 #[test]

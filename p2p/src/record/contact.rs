@@ -1,0 +1,66 @@
+//! Where a member can be dialed by those that have never met it.
+
+use libp2p::Multiaddr;
+use serde::{Deserialize, Serialize};
+
+use crate::multiaddr::{is_circuit, is_dialable};
+
+/// A member's name and addresses. Only members of large clusters write one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Contact {
+    /// Its program and name, as it tells its peers.
+    pub agent: String,
+    /// The best first, without relays and `/p2p/…`.
+    pub addresses: Vec<Multiaddr>,
+    /// Whether other sites are likely to reach it, and it relays for them.
+    pub hub: Option<Hub>,
+}
+
+/// Why a member is taken for a hub.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Hub {
+    /// Its operator has asked it to relay.
+    Configured,
+    /// It has a public address, or announces one. A firewall may still hide it.
+    Public,
+}
+
+impl Contact {
+    /// Drops what exceeds the bounds, and addresses that cannot be dialed.
+    pub fn new(
+        agent: &str,
+        addresses: impl IntoIterator<Item = Multiaddr>,
+        hub: Option<Hub>,
+    ) -> Contact {
+        Contact {
+            agent: agent.chars().take(AGENT_LEN_MAX).collect(),
+            addresses: addresses
+                .into_iter()
+                .filter(|address| is_dialable(address) && !is_circuit(address))
+                .take(ADDRESSES_MAX)
+                .collect(),
+            hub,
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let addresses: Vec<Vec<u8>> = self.addresses.iter().map(Multiaddr::to_vec).collect();
+        postcard::to_stdvec(&(&self.agent, addresses, self.hub)).expect("plain data")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Contact> {
+        let ((agent, addresses), rest) =
+            postcard::take_from_bytes::<(&str, Vec<Vec<u8>>)>(bytes).ok()?;
+        let addresses = addresses
+            .into_iter()
+            .filter_map(|bytes| Multiaddr::try_from(bytes).ok());
+        Some(Contact::new(
+            agent,
+            addresses,
+            postcard::from_bytes(rest).unwrap_or_default(),
+        ))
+    }
+}
+
+const AGENT_LEN_MAX: usize = 128;
+const ADDRESSES_MAX: usize = 4;
