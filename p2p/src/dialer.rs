@@ -7,6 +7,8 @@
 //!
 //! A former member is forgotten at once. A CI job's node and a stranger are forgotten after a few
 //! failures: if they still run, they dial in.
+//!
+//! In a [large](MemberList::is_large) cluster, only standing peers and needed members are dialed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,9 +17,19 @@ use std::time::{Duration, Instant};
 use attic_store::Backoff;
 use libp2p::Multiaddr;
 
+use crate::dialer::selection::Selection;
 use crate::ids::NodeId;
 use crate::member_list::MemberList;
 use crate::multiaddr::{first_hop, is_dialable, is_public, join, split};
+
+pub use crate::dialer::selection::{NEED_PATIENCE, NEED_STEP};
+
+mod on_demand;
+mod selection;
+mod standing;
+
+/// Connections that a node of a large cluster opens. Its standing peers may take half of them.
+pub(crate) const OUTBOUND_MAX: usize = 256;
 
 /// Maximum known targets. When full, the least reachable target that is not configured is evicted.
 pub(crate) const TARGETS_MAX: usize = 512;
@@ -80,15 +92,18 @@ pub(crate) enum Origin {
     Reported,
 }
 
+/// Whom to dial.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Target {
+pub enum Target {
+    /// This node, at any of its addresses.
     Node(NodeId),
     /// Any node at this address.
     Address(Multiaddr),
 }
 
 impl Target {
-    pub(crate) fn node(&self) -> Option<NodeId> {
+    /// The node that must answer.
+    pub fn node(&self) -> Option<NodeId> {
         match self {
             Target::Node(node) => Some(*node),
             Target::Address(_) => None,
@@ -98,19 +113,21 @@ impl Target {
 
 /// An attempt to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Dial {
-    pub(crate) target: Target,
+pub struct Dial {
+    /// Whom to dial.
+    pub target: Target,
     /// Its addresses, without a trailing `/p2p`. Never empty.
     pub(crate) addresses: Vec<Multiaddr>,
 }
 
 /// Keeps addresses and decides about attempts.
 #[derive(Debug)]
-pub(crate) struct Dialer {
+pub struct Dialer {
     me: NodeId,
     seed: u64,
     targets: BTreeMap<Target, Entry>,
     list: Arc<MemberList>,
+    selection: Selection,
     /// The last time slot assigned to an unverified address.
     unverified_until: Option<Instant>,
 }
@@ -144,12 +161,13 @@ enum State {
 
 impl Dialer {
     /// Creates an empty dialer. `seed` determines the jitter and should differ between nodes.
-    pub(crate) fn new(me: NodeId, seed: u64) -> Dialer {
+    pub fn new(me: NodeId, seed: u64) -> Dialer {
         Dialer {
             me,
             seed,
             targets: BTreeMap::new(),
             list: Arc::default(),
+            selection: Selection::default(),
             unverified_until: None,
         }
     }
@@ -159,7 +177,11 @@ impl Dialer {
     }
 
     /// Replaces the list of members, and forgets those that it no longer has.
-    pub(crate) fn set_members(&mut self, list: Arc<MemberList>) {
+    pub fn set_members(&mut self, list: Arc<MemberList>) {
+        if list == self.list {
+            return;
+        }
+        self.selection.set_members(self.me, Arc::clone(&list));
         let is_former =
             |node| self.list.members.contains_key(&node) && !list.members.contains_key(&node);
         self.targets.retain(|target, entry| {
@@ -189,9 +211,12 @@ impl Dialer {
     /// Ignores this node's own addresses, overlong addresses and undialable addresses (no TCP port,
     /// unspecified IP).
     pub(crate) fn add(&mut self, now: Instant, address: &Multiaddr, origin: Origin) {
-        let Some((node, address)) = split(&first_hop(address)) else {
-            return;
-        };
+        if let Some((node, address)) = split(&first_hop(address)) {
+            self.add_bare(now, node, address, origin);
+        }
+    }
+
+    fn add_bare(&mut self, now: Instant, node: Option<NodeId>, address: Multiaddr, origin: Origin) {
         if node == Some(self.me) || !is_dialable(&address) {
             return;
         }
@@ -210,7 +235,7 @@ impl Dialer {
             if origin == Origin::Reported && entry.addresses.len() == ADDRESSES_MAX {
                 return;
             }
-        } else if !self.make_room(origin) {
+        } else if !self.make_room(now, origin) {
             return;
         }
         let first = self.first_dial(now, &target, origin);
@@ -229,6 +254,7 @@ impl Dialer {
             entry.addresses.remove(0);
         }
         entry.addresses.push(address);
+        self.selection.is_stale = true;
         // A new address triggers a retry, except after a refusal.
         entry.advance(first);
     }
@@ -237,7 +263,7 @@ impl Dialer {
     ///
     /// If `node` was unreachable for a while, a partition may have healed, so all other unreachable
     /// targets are retried immediately.
-    pub(crate) fn connected(&mut self, now: Instant, node: NodeId, target: Option<&Target>) {
+    pub fn connected(&mut self, now: Instant, node: NodeId, target: Option<&Target>) {
         let mut was_lost = false;
         for target in [Some(&Target::Node(node)), target].into_iter().flatten() {
             if let Some(entry) = self.targets.get_mut(target) {
@@ -290,7 +316,7 @@ impl Dialer {
     }
 
     /// Records that `target` was unreachable.
-    pub(crate) fn failed(&mut self, now: Instant, target: &Target) {
+    pub fn failed(&mut self, now: Instant, target: &Target) {
         self.postpone(now, target, false);
     }
 
@@ -311,8 +337,21 @@ impl Dialer {
     }
 
     /// Returns up to `room` due dials and marks them as in flight.
-    pub(crate) fn due(&mut self, now: Instant, room: usize) -> Vec<Dial> {
-        let mut dials = self.due_among(now, room, Entry::is_public);
+    pub fn due(&mut self, now: Instant, room: usize) -> Vec<Dial> {
+        self.select(now);
+        let mut dials = Vec::new();
+        // A client waits for these, so they do not queue behind members that are off.
+        for (target, entry) in &mut self.targets {
+            if dials.len() < room
+                && entry.is_due(now)
+                && target
+                    .node()
+                    .is_some_and(|node| self.selection.is_awaited(now, &node))
+            {
+                dials.push(entry.dial(target));
+            }
+        }
+        dials.extend(self.due_among(now, room - dials.len(), Entry::is_public));
         dials.extend(self.due_among(now, room - dials.len(), |entry| !entry.is_public()));
         dials
     }
@@ -323,7 +362,8 @@ impl Dialer {
         let mut due: Vec<_> = self
             .targets
             .iter_mut()
-            .filter(|(_, entry)| entry.next_dial().is_some_and(|at| at <= now) && is_among(entry))
+            .filter(|(_, entry)| entry.is_due(now) && is_among(entry))
+            .filter(|(target, entry)| entry.is_wanted(now, target, &self.selection))
             .collect();
         due.sort_by_key(|(target, entry)| {
             let is_temporary = target
@@ -333,13 +373,7 @@ impl Dialer {
         });
         due.into_iter()
             .take(room.min(DIALS_MAX.saturating_sub(busy)))
-            .map(|(target, entry)| {
-                entry.state = State::Dialing;
-                Dial {
-                    target: target.clone(),
-                    addresses: entry.addresses.clone(),
-                }
-            })
+            .map(|(target, entry)| entry.dial(target))
             .collect()
     }
 
@@ -350,7 +384,7 @@ impl Dialer {
     }
 
     /// When the next dial becomes due, apart from those that are waiting for room.
-    pub(crate) fn next_due_after(&self, now: Instant) -> Option<Instant> {
+    pub fn next_due_after(&self, now: Instant) -> Option<Instant> {
         self.targets
             .values()
             .filter_map(Entry::next_dial)
@@ -358,9 +392,11 @@ impl Dialer {
             .min()
     }
 
-    /// Whether every target has connected or finished one dial attempt.
-    pub(crate) fn has_tried_all(&self) -> bool {
-        self.targets.values().all(|entry| entry.tried)
+    /// Whether every wanted target has connected or finished one dial attempt.
+    pub(crate) fn has_tried_all(&self, now: Instant) -> bool {
+        self.targets
+            .iter()
+            .all(|(target, entry)| entry.tried || !entry.is_wanted(now, target, &self.selection))
     }
 
     /// All known addresses, in the form that [`Dialer::add`] takes.
@@ -372,14 +408,22 @@ impl Dialer {
     }
 
     fn postpone(&mut self, now: Instant, target: &Target, refused: bool) {
-        let is_lost =
-            |entry: &&Entry| entry.lost.is_some() && !matches!(entry.state, State::Connected(_));
-        let lost_count = self.targets.values().filter(is_lost).count() as u32;
+        let lost_count = self
+            .targets
+            .iter()
+            .filter(|(_, entry)| {
+                entry.lost.is_some() && !matches!(entry.state, State::Connected(_))
+            })
+            .filter(|(target, entry)| entry.is_wanted(now, target, &self.selection))
+            .count() as u32;
         let entry = self.targets.get_mut(target);
         let Some(entry) = entry.filter(|entry| entry.state == State::Dialing) else {
             return;
         };
         entry.tried = true;
+        if let Target::Node(node) = target {
+            self.selection.failed(*node);
+        }
         if refused != entry.refused {
             entry.failures = 0;
             entry.refused = refused;
@@ -404,18 +448,23 @@ impl Dialer {
     }
 
     /// Makes room for a new target. Returns `false` if this origin may not evict any.
-    fn make_room(&mut self, origin: Origin) -> bool {
+    fn make_room(&mut self, now: Instant, origin: Origin) -> bool {
         if self.targets.len() < TARGETS_MAX {
             return true;
         }
         let is_verified = origin <= Origin::Remembered;
+        let is_unused = |target: &Target| {
+            target.node().is_some_and(|node| {
+                !self.wants(now, &node) && !self.list.addresses(&node).is_empty()
+            })
+        };
         let worst = (self.targets.iter())
             .filter(|(_, entry)| {
                 entry.origin > Origin::Ticket && matches!(entry.state, State::Waiting(_))
             })
-            // An unverified address only evicts targets that have failed.
-            .filter(|(_, entry)| is_verified || entry.failures > 0)
-            .max_by_key(|(_, entry)| (entry.refused, entry.failures))
+            // An unverified address only evicts targets that have failed, or that the list has too.
+            .filter(|(target, entry)| is_verified || entry.failures > 0 || is_unused(target))
+            .max_by_key(|(target, entry)| (is_unused(target), entry.refused, entry.failures))
             .map(|(target, _)| target.clone());
         worst.is_some_and(|target| self.targets.remove(&target).is_some())
     }
@@ -447,6 +496,26 @@ impl Dialer {
 }
 
 impl Entry {
+    /// A node without peers tries all that it knows, since its list may be old.
+    fn is_wanted(&self, now: Instant, target: &Target, selection: &Selection) -> bool {
+        self.origin == Origin::Configured
+            || self.is_relayed
+            || selection.peer_count() == 0
+            || target.node().is_none_or(|node| selection.wants(now, &node))
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        self.next_dial().is_some_and(|at| at <= now)
+    }
+
+    fn dial(&mut self, target: &Target) -> Dial {
+        self.state = State::Dialing;
+        Dial {
+            target: target.clone(),
+            addresses: self.addresses.clone(),
+        }
+    }
+
     fn is_public(&self) -> bool {
         self.addresses.iter().any(is_public)
     }

@@ -1,8 +1,12 @@
 //! What the network knows of the cluster's members.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+use libp2p::Multiaddr;
 
 use crate::ids::NodeId;
+use crate::record::Hub;
 
 /// The current members, this node included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,6 +15,8 @@ pub struct MemberList {
     pub members: BTreeMap<NodeId, Member>,
     /// Whether this node has caught up with a peer. Until then, any other node may be a member too.
     pub is_complete: bool,
+    /// How many of them this node connects to.
+    pub limits: PeerLimits,
 }
 
 /// What decides whether a member is dialed.
@@ -18,9 +24,65 @@ pub struct MemberList {
 pub struct Member {
     /// Whether it is about to vanish, like a CI job's node.
     pub is_temporary: bool,
+    /// Those of its [`Contact`](crate::record::Contact).
+    pub addresses: Vec<Multiaddr>,
+    /// Whether it relays between sites.
+    pub hub: Option<Hub>,
+    /// Whether it may write the bucket. Every administrator may.
+    pub is_keeper: bool,
+    /// Whether it takes a copy of every path.
+    pub keeps_all: bool,
+    /// Whether it takes copies and has all rights of this node, and so can take over any of its paths.
+    pub can_succeed: bool,
+}
+
+/// How many peers a node has. Only tests change these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerLimits {
+    /// Up to so many members all connect to each other.
+    pub full_mesh: usize,
+    /// Beyond that, a node stays connected to so many, and a few that have a special use.
+    pub standing: usize,
+    /// How long it keeps any other connection after it has last needed it.
+    pub linger: Duration,
+}
+
+impl Default for PeerLimits {
+    fn default() -> PeerLimits {
+        PeerLimits {
+            full_mesh: 128,
+            standing: 16,
+            linger: Duration::from_secs(60),
+        }
+    }
 }
 
 impl MemberList {
+    /// Whether there are too many members for all to connect to each other.
+    pub fn is_large(&self) -> bool {
+        self.members.len() > self.limits.full_mesh
+    }
+
+    /// The members that are no CI jobs, ascending.
+    pub(crate) fn lasting(&self) -> impl Iterator<Item = (NodeId, &Member)> {
+        self.members
+            .iter()
+            .map(|(node, member)| (*node, member))
+            .filter(|(_, member)| !member.is_temporary)
+    }
+
+    pub(crate) fn is_hub(&self, node: &NodeId) -> bool {
+        self.members
+            .get(node)
+            .is_some_and(|member| member.hub.is_some())
+    }
+
+    pub(crate) fn addresses(&self, node: &NodeId) -> &[Multiaddr] {
+        self.members
+            .get(node)
+            .map_or(&[], |member| &member.addresses)
+    }
+
     /// Whether `node` is known to be no member.
     pub fn is_stranger(&self, node: &NodeId) -> bool {
         self.is_complete && !self.members.contains_key(node)

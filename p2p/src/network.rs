@@ -14,9 +14,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use libp2p::Multiaddr;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tokio::time::timeout;
 
 use crate::bulk::{BulkStream, OpenError};
 use crate::control::{REQUEST_DEADLINE, REQUEST_LEN_MAX};
+use crate::dialer::{NEED_PATIENCE, NEED_STEP};
 use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::ids::NodeId;
@@ -201,6 +203,39 @@ impl Network {
     /// Returns when [`Status::is_seeking`] covers them.
     pub async fn seek(&self, nodes: Vec<NodeId>) {
         self.call(|reply| Command::Seek(nodes, reply)).await;
+    }
+
+    /// Whether the cluster is too large for a full mesh.
+    pub fn dials_on_demand(&self) -> bool {
+        self.status.borrow().standing.is_some()
+    }
+
+    /// In a large cluster, connects to one of these members, the first preferred. Waits up to
+    /// [`NEED_PATIENCE`], but not for members that have lately failed to answer.
+    pub async fn reach(&self, nodes: &[NodeId]) {
+        if !self.dials_on_demand() {
+            return;
+        }
+        let has_one = |status: &Status| nodes.iter().any(|node| status.peer(node).is_some());
+        let dial = async {
+            while self
+                .call(|reply| Command::Need(nodes.to_vec(), reply))
+                .await
+                == Some(true)
+            {
+                if timeout(NEED_STEP, self.until(has_one)).await.is_ok() {
+                    break;
+                }
+            }
+        };
+        let _ = timeout(NEED_PATIENCE, dial).await;
+    }
+
+    /// Like [`Network::reach`] without the wait, for a caller that repeats it while it needs them.
+    pub fn need(&self, nodes: Vec<NodeId>) {
+        let _ = self
+            .commands
+            .try_send(Command::Need(nodes, oneshot::channel().0));
     }
 
     /// Names the members. Those that the last list had, and this one lacks, are no longer dialed.

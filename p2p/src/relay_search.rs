@@ -110,6 +110,11 @@ impl RelaySearches {
         self.0.get(node).is_some_and(|search| !search.is_idle)
     }
 
+    /// The number of nodes that are sought.
+    pub(crate) fn sought(&self) -> usize {
+        self.0.values().filter(|search| !search.is_idle).count()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

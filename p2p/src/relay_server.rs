@@ -76,6 +76,10 @@ impl RelayServer {
         self.limits.insert(peer, circuits);
     }
 
+    pub(crate) fn relays_for(&self, peer: &PeerId) -> bool {
+        self.circuits.iter().any(|ends| ends.contains(peer))
+    }
+
     fn has_room_at(&self, peer: &PeerId) -> bool {
         let limit = self
             .limits

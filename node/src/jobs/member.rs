@@ -12,6 +12,7 @@ use crate::cluster::tasks::ClusterTasks;
 
 pub(crate) mod announce;
 pub(crate) mod cluster_key;
+mod contact;
 mod pauses;
 pub(crate) mod persist;
 pub(crate) mod renewal;
@@ -47,6 +48,9 @@ impl MemberJobs {
             self.owners.retention.clone(),
             announce::announce_reads,
         );
+        tasks.spawn_loop("announcer of addresses", self.clone(), |jobs| {
+            contact::announce_contact(jobs.owners.writer, jobs.context)
+        });
         tasks.spawn_loop("announcer of pauses", self.clone(), |jobs| {
             pauses::announce_pauses(jobs.owners.member_records, jobs.context)
         });

@@ -3,28 +3,73 @@
 //! **Trust**: a path's record must be signed by a key of its cache. It names the NAR's manifest,
 //! and every chunk is checked against that as it arrives. A peer that sends a wrong one is banned.
 //!
-//! **Limits**: a lookup takes `mesh.deadline` at most. The NAR comes from all holders at once
-//! ([`chunks`](crate::source::chunks)).
+//! **Limits**: a lookup takes `mesh.deadline` at most, after a large cluster has dialed a holder. The
+//! NAR comes from all connected holders at once ([`chunks`](crate::source::chunks)).
 
+use std::slice;
 use std::sync::Arc;
 
+use attic_p2p::record::PathRecord;
 use attic_store::StorePathHash;
+use tokio::time::timeout;
 
 use crate::caches::Cache;
+use crate::cluster::paths::eviction::is_upstream;
 use crate::cluster::requests::finder::Finder;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
+use crate::sys::task::blocking;
 
 pub(crate) struct PeerSource {
     pub(crate) finder: Arc<Finder>,
     pub(crate) paths: Arc<ClusterPaths>,
 }
 
+impl PeerSource {
+    /// Connects to a holder of one of these builds of a path.
+    async fn reach_holder(&self, cache: &Cache, builds: &[PathRecord]) {
+        let context = &self.finder.context;
+        let holders: Vec<_> = builds
+            .iter()
+            .flat_map(|record| self.finder.holders_to_dial(&record.info.nar_hash))
+            .collect();
+        if holders.is_empty() {
+            return;
+        }
+        let reach = || context.network.reach(&holders);
+        if timeout(self.finder.deadline, reach()).await.is_ok() {
+            return;
+        }
+        // Nix must not wait for a member that is off if the path is elsewhere too.
+        let is_elsewhere = |record: &PathRecord| {
+            is_upstream(&context.local, cache, &record.info)
+                || (context.local.bucket.get().is_some()
+                    && context
+                        .view
+                        .is_durable(record.cache, *record.info.path.hash()))
+        };
+        if !builds.iter().any(is_elsewhere) {
+            reach().await;
+        }
+    }
+}
+
 impl Source for PeerSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
         Box::pin(async move {
-            let record = self.finder.path(cache.settings.shared_as?, hash).await?;
+            let id = cache.settings.shared_as?;
+            if self.finder.context.network.dials_on_demand() {
+                let announced = || async {
+                    let view = self.finder.context.view.clone();
+                    let builds = blocking(move || view.builds(id, &hash)).await;
+                    (!builds.is_empty()).then_some(builds)
+                };
+                if let Some(builds) = self.finder.sync.look_up(announced).await {
+                    self.reach_holder(cache, &builds).await;
+                }
+            }
+            let record = self.finder.path(id, hash).await?;
             Some(self.paths.remote(cache, record, Origin::Peer).await)
         })
     }
@@ -34,6 +79,10 @@ impl Source for PeerSource {
         Box::pin(async move {
             let id = query.cache.settings.shared_as?;
             let record = self.finder.nar(id, query.nar, query.path).await?;
+            if self.finder.context.network.dials_on_demand() {
+                self.reach_holder(&query.cache, slice::from_ref(&record))
+                    .await;
+            }
             let is_confirmed = !self.finder.holders(&query.nar).is_empty();
             let may_wait =
                 scope == SearchScope::LastResort && !self.finder.is_out_of_reach(&query.nar);

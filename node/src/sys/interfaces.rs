@@ -29,6 +29,11 @@ impl Rank {
         place: 0,
         lacks_default_route: true,
     };
+
+    /// Whether the address is of little use to other machines, and likely to come and go.
+    pub(crate) fn is_minor(&self) -> bool {
+        self.is_internal || self.is_spare
+    }
 }
 
 /// Ranks the addresses of this machine. Empty if they cannot be listed.

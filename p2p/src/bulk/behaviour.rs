@@ -3,8 +3,8 @@
 //! Inbound streams reach the swarm's task as ordinary events, so they are never lost. A stream over
 //! the peer's limit is reset on arrival.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use libp2p::core::Endpoint;
@@ -42,6 +42,8 @@ pub(crate) enum Event {
 #[derive(Default)]
 pub(crate) struct Behaviour {
     events: VecDeque<ToSwarm<Event, Opener>>,
+    /// The free slots of each connection, for both directions.
+    slots: HashMap<ConnectionId, [Weak<Semaphore>; 2]>,
 }
 
 impl Behaviour {
@@ -53,17 +55,38 @@ impl Behaviour {
             event: opener,
         });
     }
-}
 
-fn handler(peer: PeerId) -> Result<Handler, ConnectionDenied> {
-    // The transport already rejects other keys.
-    let no_node = || ConnectionDenied::new("the peer's key is not a node key");
-    Ok(Handler {
-        node: NodeId::from_peer_id(&peer).ok_or_else(no_node)?,
-        outbound: Arc::new(Semaphore::new(STREAMS_OUT_MAX)),
-        inbound: Arc::new(Semaphore::new(STREAMS_IN_MAX)),
-        events: VecDeque::new(),
-    })
+    /// Whether either end has a stream open.
+    pub(crate) fn has_streams(&self, connection: ConnectionId) -> bool {
+        let slots = self.slots.get(&connection).into_iter().flatten();
+        let free: usize = slots
+            .filter_map(Weak::upgrade)
+            .map(|slots| slots.available_permits())
+            .sum();
+        free < STREAMS_OUT_MAX + STREAMS_IN_MAX
+    }
+
+    fn handler(
+        &mut self,
+        connection: ConnectionId,
+        peer: PeerId,
+    ) -> Result<Handler, ConnectionDenied> {
+        // The transport already rejects other keys.
+        let no_node = || ConnectionDenied::new("the peer's key is not a node key");
+        let handler = Handler {
+            node: NodeId::from_peer_id(&peer).ok_or_else(no_node)?,
+            outbound: Arc::new(Semaphore::new(STREAMS_OUT_MAX)),
+            inbound: Arc::new(Semaphore::new(STREAMS_IN_MAX)),
+            events: VecDeque::new(),
+        };
+        self.slots
+            .retain(|_, [outbound, _]| outbound.strong_count() > 0);
+        self.slots.insert(
+            connection,
+            [&handler.outbound, &handler.inbound].map(Arc::downgrade),
+        );
+        Ok(handler)
+    }
 }
 
 impl NetworkBehaviour for Behaviour {
@@ -72,23 +95,23 @@ impl NetworkBehaviour for Behaviour {
 
     fn handle_established_inbound_connection(
         &mut self,
-        _: ConnectionId,
+        connection: ConnectionId,
         peer: PeerId,
         _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<Handler, ConnectionDenied> {
-        handler(peer)
+        self.handler(connection, peer)
     }
 
     fn handle_established_outbound_connection(
         &mut self,
-        _: ConnectionId,
+        connection: ConnectionId,
         peer: PeerId,
         _: &Multiaddr,
         _: Endpoint,
         _: PortUse,
     ) -> Result<Handler, ConnectionDenied> {
-        handler(peer)
+        self.handler(connection, peer)
     }
 
     fn on_swarm_event(&mut self, _: FromSwarm<'_>) {}

@@ -5,6 +5,8 @@ use crate::identity::Identity;
 use crate::member_list::Member;
 use crate::multiaddr::ADDRESS_LEN_MAX;
 
+mod large;
+
 fn node(seed: u8) -> NodeId {
     Identity::from_seed([seed; 32]).node_id()
 }
@@ -277,19 +279,19 @@ fn reported_node_is_dialed() {
 #[test]
 fn all_were_tried_once_each_is_connected_or_has_failed() {
     let (mut dialer, now) = dialer();
-    assert!(dialer.has_tried_all(), "there is nobody");
+    assert!(dialer.has_tried_all(now), "there is nobody");
     for seed in 1..=3 {
         dialer.add(now, &named(1, node(seed)), Origin::Configured);
     }
     assert_eq!(dialer.due(now, 10).len(), 3);
     dialer.connected(now, node(1), None);
     dialer.failed(now, &Target::Node(node(2)));
-    assert!(!dialer.has_tried_all());
+    assert!(!dialer.has_tried_all(now));
     dialer.refused(now, &Target::Node(node(3)));
-    assert!(dialer.has_tried_all());
+    assert!(dialer.has_tried_all(now));
     // A network change does not reset `tried`.
     dialer.network_changed(now);
-    assert!(dialer.has_tried_all());
+    assert!(dialer.has_tried_all(now));
 }
 
 #[test]
@@ -321,6 +323,7 @@ fn with_jobs(jobs: impl IntoIterator<Item = u8>) -> Arc<MemberList> {
     Arc::new(MemberList {
         members,
         is_complete: true,
+        ..MemberList::default()
     })
 }
 

@@ -16,6 +16,7 @@ use libp2p::swarm::behaviour::{ConnectionEstablished, FromSwarm};
 use libp2p::swarm::{ConnectionId, NetworkBehaviour};
 use libp2p::{PeerId, allow_block_list, autonat, dcutr, identify, ping, relay};
 
+use crate::dialer::OUTBOUND_MAX;
 use crate::identity::Identity;
 use crate::network::error::StartError;
 use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX};
@@ -32,11 +33,8 @@ pub(crate) const OLDER_PROTOCOL_VERSION: &str = "/attic/1";
 /// Connections that peers opened.
 const INBOUND_MAX: u32 = 256;
 
-/// Connections that we opened.
-pub(crate) const OUTBOUND_MAX: u32 = 128;
-
 /// Pending outbound connections: this node's dials, and a hole punch for each circuit.
-const DIALS_MAX: u32 = 2 * OUTBOUND_MAX;
+const DIALS_MAX: u32 = 2 * OUTBOUND_MAX as u32;
 
 /// Pending inbound connections, and dials that callers wait for.
 pub(crate) const PENDING_MAX: u32 = 32;
@@ -110,7 +108,7 @@ impl Behaviour {
             .with_max_pending_incoming(Some(PENDING_MAX))
             .with_max_pending_outgoing(Some(DIALS_MAX))
             .with_max_established_incoming(Some(INBOUND_MAX + reserving))
-            .with_max_established_outgoing(Some(OUTBOUND_MAX))
+            .with_max_established_outgoing(Some(OUTBOUND_MAX as u32))
             .with_max_established_per_peer(Some(PER_PEER_MAX));
         // Seeded by the operating system.
         let start = RandomState::new().hash_one(identity.node_id());

@@ -30,6 +30,8 @@ pub(crate) enum Command {
     Seek(Vec<NodeId>, oneshot::Sender<()>),
     SpareRelays(BTreeSet<NodeId>),
     SetMembers(Arc<MemberList>),
+    /// The reply says whether one of them may still connect.
+    Need(Vec<NodeId>, oneshot::Sender<bool>),
     Retry,
     Ban(NodeId, Duration, String),
     Shutdown,

@@ -13,11 +13,13 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::ids::NodeId;
+use crate::member_list::MemberList;
 use crate::multiaddr::join;
 use crate::network::mdns::interface::Interface;
 use crate::network::mdns::neighbours::Neighbours;
 use crate::network::mdns::packet::Sighting;
 use crate::network::mdns::responder::Responder;
+use crate::network::mdns::schedule::ANSWER_GAP_MIN;
 
 mod interface;
 mod neighbours;
@@ -33,6 +35,7 @@ pub(crate) struct Mdns {
     sightings: mpsc::Receiver<Sighting>,
     neighbours: Neighbours,
     refresh_at: Instant,
+    answer_gap: Duration,
 }
 
 impl Mdns {
@@ -44,6 +47,7 @@ impl Mdns {
             sender,
             sightings,
             neighbours: Neighbours::default(),
+            answer_gap: ANSWER_GAP_MIN,
             refresh_at: Instant::now() + SETTLE,
         }
     }
@@ -65,6 +69,21 @@ impl Mdns {
     /// Whether a node has lately answered in a network of this machine.
     pub(crate) fn sees(&self, node: &NodeId) -> bool {
         self.neighbours.contains(node)
+    }
+
+    /// The members of a large cluster have their addresses on record. They answer so rarely that all
+    /// together send about two packets a second.
+    pub(crate) fn set_members(&mut self, list: &MemberList) {
+        let count = list.lasting().count();
+        let gap = if count > list.limits.full_mesh {
+            Duration::from_secs(count.next_power_of_two() as u64 / 2)
+        } else {
+            ANSWER_GAP_MIN
+        };
+        if std::mem::replace(&mut self.answer_gap, gap) != gap {
+            self.responders.clear();
+            self.addresses_changed();
+        }
     }
 
     pub(crate) fn addresses_changed(&mut self) {
@@ -90,6 +109,7 @@ impl Mdns {
                 .or_insert_with_key(|interface| {
                     let responder = Responder {
                         me: self.me,
+                        answer_gap: self.answer_gap,
                         interface: interface.clone(),
                         sightings: self.sender.clone(),
                     };

@@ -1,5 +1,7 @@
 //! A snapshot of the peers, bans and counters of a network.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use libp2p::Multiaddr;
@@ -22,11 +24,20 @@ pub struct Status {
     pub tried_all: bool,
     /// Whether a way to a node is still being looked for: see [`super::Network::seek`].
     pub is_seeking: bool,
+    /// The members that this node tries to stay connected to; `None` for all.
+    pub standing: Option<Arc<BTreeSet<NodeId>>>,
     /// Totals since the start.
     pub counters: Counters,
 }
 
 impl Status {
+    /// Whether a member is dialed only when it is needed: see [`super::Network::reach`].
+    pub fn is_on_demand(&self, node: &NodeId) -> bool {
+        self.standing
+            .as_ref()
+            .is_some_and(|standing| !standing.contains(node))
+    }
+
     /// A node, if it is connected.
     pub fn peer(&self, node: &NodeId) -> Option<&PeerInfo> {
         self.peers.iter().find(|peer| peer.node == *node)

@@ -36,6 +36,7 @@ use crate::replica::Verdict;
 
 mod connections;
 mod dialing;
+mod on_demand;
 mod peers;
 pub(crate) mod rate_limit;
 mod relays;
@@ -191,7 +192,14 @@ impl<'a> Task<'a> {
                 self.state.spared_relays = nodes;
                 self.leave_spared_relays();
             }
-            Command::SetMembers(list) => self.state.dialer.set_members(list),
+            Command::SetMembers(list) => {
+                self.state.dialer.set_members(list);
+                self.dial_due();
+                self.publish_status();
+            }
+            Command::Need(nodes, reply) => {
+                let _ = reply.send(self.need(&nodes));
+            }
             Command::Retry => self.on_network_change(),
             Command::Ban(node, time, why) => self.ban(node, time, why),
             // The loop ends before it gets here.
@@ -388,6 +396,8 @@ impl<'a> Task<'a> {
             self.swarm.close_connection(surplus.id);
         }
         self.state.dialer.forget_failed(|node| self.mdns.sees(node));
+        self.close_unneeded(now.0);
+        self.mdns.set_members(self.state.dialer.members());
         self.reserve_due();
         self.dial_due();
         self.publish_status();

@@ -8,10 +8,12 @@ use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{PeerInfo, is_public};
+use attic_p2p::record::{Contact, Hub};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::names::agent;
 use crate::cluster::network::query::with_peer_id;
 use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, Rank};
@@ -80,6 +82,28 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
         (rank.unwrap_or(Rank::ELSEWHERE), is_circuit(address))
     });
     reachable(announced.into_iter().chain(others).collect())
+}
+
+/// What the log of this node should say of where it is.
+pub(crate) fn own_contact(context: &ClusterContext) -> Contact {
+    let config = &context.local.config.cluster;
+    let ranks = interfaces::ranks();
+    let mut addresses = own_addresses(context);
+    let is_minor = |address: &Multiaddr| {
+        ip_of(address)
+            .and_then(|ip| ranks.get(&ip))
+            .is_some_and(Rank::is_minor)
+    };
+    let best = addresses.first().cloned();
+    addresses.retain(|address| best.as_ref() == Some(address) || !is_minor(address));
+    let hub = match config.relay_server {
+        Some(true) => Some(Hub::Configured),
+        None if !config.announce.is_empty() || addresses.iter().any(looks_public) => {
+            Some(Hub::Public)
+        }
+        Some(false) | None => None,
+    };
+    Contact::new(&agent(config.name.as_deref()), addresses, hub)
 }
 
 /// This node's best address, those of other members, and this node's other addresses. Any of these

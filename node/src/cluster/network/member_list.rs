@@ -1,15 +1,19 @@
 //! Tells the network and the address book who the members are.
 
+use std::env;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
-use attic_p2p::member_list::{Member, MemberList};
+use attic_p2p::member_list::{Member, MemberList, PeerLimits};
+use attic_p2p::membership::Role;
+use attic_p2p::record::{Contact, CopyPolicy};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::network::addresses::AddressBook;
+use crate::cluster::network::addresses::{AddressBook, Reach};
 use crate::cluster::network::context::ClusterContext;
 use crate::sys::task::blocking;
 
@@ -38,14 +42,51 @@ pub(crate) async fn follow_members(context: ClusterContext, book: Arc<AddressBoo
 pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
     let mut list = MemberList {
         is_complete: view.has_caught_up(),
+        limits: peer_limits(),
         ..MemberList::default()
     };
+    let own = view.member(view.me);
+    let is_routed = |address: &Multiaddr| Reach::of(address) == Reach::Routed;
+    // Loopback addresses are of use only in a cluster on one machine.
+    let is_on_one_host = view
+        .directory()
+        .contact(view.me)
+        .is_some_and(|own| !own.addresses.is_empty() && !own.addresses.iter().any(is_routed));
     for certificate in view.members() {
-        let is_temporary = view.is_temporary(certificate.node);
-        list.members
-            .insert(certificate.node, Member { is_temporary });
+        let node = certificate.node;
+        let is_temporary = view.is_temporary(node);
+        let directory = view.directory();
+        let Contact {
+            mut addresses, hub, ..
+        } = directory.contact(node).cloned().unwrap_or_default();
+        addresses.retain(|address| is_on_one_host || is_routed(address));
+        let policy = directory.presence(node).map(|presence| presence.policy);
+        let has_own_rights = own
+            .as_ref()
+            .is_some_and(|own| own.scopes.within(&certificate.scopes));
+        let member = Member {
+            is_temporary,
+            addresses,
+            hub,
+            is_keeper: certificate.role == Role::Keeper,
+            keeps_all: policy == Some(CopyPolicy::All),
+            can_succeed: has_own_rights && policy != Some(CopyPolicy::Own),
+        };
+        list.members.insert(node, member);
     }
     list
+}
+
+/// In a build for tests, a variable makes five members a large cluster.
+pub(crate) fn peer_limits() -> PeerLimits {
+    if cfg!(feature = "testing") && env::var_os("ATTIC_NODE_TEST_FEW_PEERS").is_some() {
+        return PeerLimits {
+            full_mesh: 4,
+            standing: 1,
+            linger: Duration::from_secs(3),
+        };
+    }
+    PeerLimits::default()
 }
 
 /// Whether `node` is a member, or its log may still arrive. Blocks.

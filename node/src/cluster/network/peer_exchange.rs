@@ -77,12 +77,15 @@ async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received)
     }
 }
 
-/// The members that this node is not connected to and should be.
+/// The members that this node is not connected to and should be, or could not dial on demand.
 fn missing(context: &ClusterContext) -> BTreeSet<NodeId> {
     let status = context.network.status();
     let members = context.view.members().into_iter().map(|member| member.node);
     members
         .filter(|node| *node != context.me && !context.view.is_quarantined(*node))
+        .filter(|node| {
+            !status.is_on_demand(node) || context.view.directory().contact(*node).is_none()
+        })
         .filter(|node| status.peers.iter().all(|peer| peer.node != *node))
         .filter(|node| status.bans.iter().all(|ban| ban.node != *node))
         .collect()

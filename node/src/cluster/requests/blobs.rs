@@ -5,6 +5,7 @@
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::record::BuildTag;
 use bytes::Bytes;
 use tokio::time::timeout;
 
@@ -17,6 +18,12 @@ impl ClusterContext {
     /// The blob from the first member that has it. Only one that is on record may take longer than
     /// `mesh.deadline`.
     pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
+        if self.network.dials_on_demand() {
+            let context = self.clone();
+            let key = key.clone();
+            let promisers = blocking(move || context.promisers_of_blob(cache, &key)).await;
+            self.network.reach(&promisers).await;
+        }
         let view = self.view.clone();
         let peers = self.connected();
         let wanted = key.clone();
@@ -55,6 +62,22 @@ impl ClusterContext {
             .wait(&asked, deadline, first)
             .await
             .ok()?
+    }
+
+    /// The other members that keep the path with which a blob is on record. Blocks.
+    fn promisers_of_blob(&self, cache: CacheId, key: &str) -> Vec<NodeId> {
+        self.view.read(|directory, log| {
+            let mut nodes = Vec::new();
+            for record in
+                log_failure(directory.attachments_by_key(log, cache, key)).unwrap_or_default()
+            {
+                for nar in directory.builds(cache, record.path) {
+                    nodes.extend(directory.promisers(cache, BuildTag::of(&record.path, nar)));
+                }
+            }
+            nodes.retain(|node| *node != self.me);
+            nodes
+        })
     }
 
     /// A local blob, if the peer may read its cache. Blocks on the disk.

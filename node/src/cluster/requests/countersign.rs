@@ -11,6 +11,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_store::{PathInfo, StorePathHash, TrustedKeys};
+use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::caches::signatures::countersigned;
@@ -43,6 +44,9 @@ pub(crate) async fn with_newest_signature(
     };
     let cache = record.cache;
     let hashes = vec![*info.path.hash()];
+    if context.network.dials_on_demand() {
+        let _ = timeout(PATIENCE, reach_writer(context, cache)).await;
+    }
     let signers = signers(context, cache, hashes[0]).await;
     let asked = Query::Vouch { cache, hashes }.race(&context.network, signers.clone(), accept);
     let answer = context
@@ -53,6 +57,18 @@ pub(crate) async fn with_newest_signature(
         .ok()
         .flatten();
     answer.unwrap_or(info)
+}
+
+async fn reach_writer(context: &ClusterContext, id: CacheId) {
+    let view = context.view.clone();
+    let writers = blocking(move || {
+        let members = view.members().into_iter().map(|member| member.node);
+        rank(
+            view.me.as_bytes(),
+            members.filter(|node| *node != view.me && view.may_write(*node, id)),
+        )
+    });
+    context.network.reach(&writers.await).await;
 }
 
 /// Connected members that may have the key of a cache and may be asked for a path of it.

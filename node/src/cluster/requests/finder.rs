@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::fetch::STALLED_AFTER;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::Network;
+use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_store::{NarHash, StorePathHash};
 use futures::StreamExt;
@@ -200,16 +201,38 @@ impl Finder {
 
     /// Whether the NAR has a connected holder that has not recently failed a client.
     pub(crate) fn is_offered(&self, nar: &NarHash) -> bool {
-        let holders = self.holders(nar);
+        !self.responsive(nar, self.holders(nar)).is_empty()
+    }
+
+    /// The holders that are worth a connection in a large cluster. Each node has its own order, so a
+    /// closure needs few connections, and the nodes spread over the holders.
+    pub(crate) fn holders_to_dial(&self, nar: &NarHash) -> Vec<NodeId> {
+        let context = &self.context;
+        let mut holders = self.responsive(nar, context.view.holders(nar));
+        holders.retain(|node| context.is_connected(node) || !context.answers(node));
+        // Ranking all holders of a popular NAR would be wasted.
+        if holders
+            .iter()
+            .filter(|node| context.is_connected(node))
+            .count()
+            > 1
+        {
+            holders.retain(|node| context.is_connected(node));
+        }
+        let mut holders = rank(context.me.as_bytes(), holders);
+        holders.sort_by_cached_key(|node| context.view.is_paused(*node));
+        holders
+    }
+
+    fn responsive(&self, nar: &NarHash, mut holders: Vec<NodeId>) -> Vec<NodeId> {
         let unresponsive = &self.state.lock().unresponsive;
         let has_failed = |key| {
             unresponsive
                 .get(&key)
                 .is_some_and(|at| at.elapsed() < UNRESPONSIVE_FOR)
         };
+        holders.retain(|node| !has_failed((*node, None)) && !has_failed((*node, Some(*nar))));
         holders
-            .into_iter()
-            .any(|node| !has_failed((node, None)) && !has_failed((node, Some(*nar))))
     }
 
     /// Marks a NAR's holders as unresponsive after a client received nothing. A frozen node stays

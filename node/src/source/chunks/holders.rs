@@ -24,7 +24,7 @@ use crate::sys::task::blocking;
 
 /// Methods are called often, and do not block unless they say so.
 pub(crate) trait Holders: Send + Sync + 'static {
-    /// The connected peers that hold the NAR, and the bucket.
+    /// The connected peers that hold the NAR, and the bucket. A large cluster dials more until it has two.
     fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)>;
 
     /// The peers that may be downloading the NAR or have just done so, and that `holders` may not name.
@@ -99,6 +99,16 @@ impl ClusterHolders {
 
 impl Holders for ClusterHolders {
     fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
+        if self.context.network.dials_on_demand() {
+            // A second holder takes over if the first falls asleep.
+            let (connected, others) = self
+                .finder
+                .holders_to_dial(&nar.nar)
+                .into_iter()
+                .partition(|node| self.context.is_connected(node));
+            self.context.network.need(connected);
+            self.context.network.need(others);
+        }
         let mut nodes = self.finder.holders(&nar.nar);
         if self
             .bucket

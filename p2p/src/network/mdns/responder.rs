@@ -14,6 +14,7 @@ use crate::network::mdns::schedule::Schedule;
 
 pub(super) struct Responder {
     pub(super) me: NodeId,
+    pub(super) answer_gap: Duration,
     pub(super) interface: Interface,
     pub(super) sightings: mpsc::Sender<Sighting>,
 }
@@ -30,7 +31,7 @@ impl Responder {
         let receiver = self.interface.receiver()?;
         let sender = self.interface.sender()?;
         let jitter = JITTER_MAX / 256 * u32::from(self.me.as_bytes()[0]);
-        let mut schedule = Schedule::new(Instant::now(), jitter);
+        let mut schedule = Schedule::new(Instant::now(), jitter, self.answer_gap);
         let mut buffer = vec![0; PACKET_LEN_MAX];
         loop {
             if schedule.take_query(Instant::now())

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 pub(super) struct Schedule {
     /// Differs between nodes, so that one of them queries first.
     jitter: Duration,
+    answer_gap: Duration,
     queries: u32,
     query_at: Instant,
     answered_at: Option<Instant>,
@@ -17,9 +18,10 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    pub(super) fn new(now: Instant, jitter: Duration) -> Schedule {
+    pub(super) fn new(now: Instant, jitter: Duration, answer_gap: Duration) -> Schedule {
         Schedule {
             jitter,
+            answer_gap,
             queries: 0,
             query_at: now,
             answered_at: None,
@@ -34,7 +36,10 @@ impl Schedule {
 
     /// This node's own queries count too: its answer to the first announces it.
     pub(super) fn heard_query(&mut self, now: Instant) {
-        self.answer_at = Some(self.answered_at.map_or(now, |at| now.max(at + ANSWER_GAP)));
+        self.answer_at = Some(
+            self.answered_at
+                .map_or(now, |at| now.max(at + self.answer_gap)),
+        );
         if self.queries >= FIRST_QUERIES {
             self.query_at = now + QUERY_EVERY + self.jitter;
         }
@@ -59,7 +64,7 @@ impl Schedule {
 
     /// How long an answer holds. Some may be lost.
     pub(super) fn ttl(&self) -> Duration {
-        4 * QUERY_EVERY
+        4 * QUERY_EVERY.max(self.answer_gap)
     }
 }
 
@@ -71,7 +76,7 @@ const BACKOFF: Backoff = Backoff {
     max: QUERY_EVERY,
 };
 /// **Source**: RFC 6762, section 6.
-const ANSWER_GAP: Duration = Duration::from_secs(1);
+pub(super) const ANSWER_GAP_MIN: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -101,7 +106,7 @@ mod tests {
         let minute = Duration::from_secs(60);
         let start = Instant::now();
         let mut nodes: Vec<_> = (0..100)
-            .map(|number| Schedule::new(start, Duration::from_millis(number)))
+            .map(|number| Schedule::new(start, Duration::from_millis(number), ANSWER_GAP_MIN))
             .collect();
         packets(&mut nodes, start, minute);
         assert_eq!(packets(&mut nodes, start + minute, minute), 2 * 101);

@@ -74,6 +74,7 @@ impl Task<'_> {
             let direction = connection.direction;
             tracing::debug!(%node, %address, "peer up");
             self.peers.insert(node, Peer::new(peer_id, connection));
+            self.state.dialer.peer_up(Instant::now(), node);
             self.publish_status();
             return self.state.outbox.send(NetworkEvent::PeerUp {
                 node,
@@ -213,6 +214,7 @@ impl Task<'_> {
             self.reserve_due();
         } else if let Some(relay) = peer.relay()
             && !peer.has_restarted
+            && self.state.dialer.wants(now, &node)
         {
             peer.rerouting = Some(Rerouting {
                 until: now + REROUTING_MAX,
@@ -254,8 +256,7 @@ impl Task<'_> {
         let rerouting = self.peers.remove(&node).and_then(|peer| peer.rerouting);
         self.reservations.remove(&node);
         self.on_relay_lost(node);
-        self.state.dialer.set_relayed(node, false);
-        self.state.dialer.disconnected(Instant::now(), node);
+        self.state.dialer.peer_down(Instant::now(), node);
         self.publish_status();
         self.state.outbox.send(NetworkEvent::PeerDown { node });
         for command in rerouting

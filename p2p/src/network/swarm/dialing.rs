@@ -11,7 +11,7 @@ use libp2p::{Multiaddr, noise};
 use crate::dialer::Target;
 use crate::ids::NodeId;
 use crate::multiaddr::{is_dialable, is_public, split};
-use crate::network::behaviour::{OUTBOUND_MAX, PENDING_MAX};
+use crate::network::behaviour::PENDING_MAX;
 use crate::network::command::Reply;
 use crate::network::error::DialError;
 use crate::network::swarm::peers::Peer;
@@ -48,7 +48,8 @@ impl Task<'_> {
 
     pub(super) fn room_for_dials(&self) -> usize {
         let pending = self.attempts.len() + self.lookups.len() + self.opening_circuits.len();
-        (OUTBOUND_MAX as usize).saturating_sub(self.peers.len() + pending)
+        let outbound = self.peers.values().filter(|peer| peer.is_dialed()).count();
+        self.state.dialer.room(outbound).saturating_sub(pending)
     }
 
     pub(super) fn is_direct(&self, node: NodeId) -> bool {
@@ -161,7 +162,7 @@ impl Task<'_> {
         if let Some(reply) = attempt.reply {
             let _ = reply.send(Err(error));
         }
-        if !self.state.tried_all && self.state.dialer.has_tried_all() {
+        if !self.state.tried_all && self.state.dialer.has_tried_all(now) {
             self.publish_status();
         }
         self.dial_due();

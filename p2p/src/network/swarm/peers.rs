@@ -114,6 +114,8 @@ pub(super) struct Peer {
     pub(super) rerouting: Option<Rerouting>,
     pub(super) is_older: bool,
     pub(super) has_restarted: bool,
+    /// When a request or a response last came from it.
+    pub(super) heard_at: Instant,
     since: Instant,
     /// The peer's start id, once it has identified itself.
     start: Option<String>,
@@ -133,6 +135,7 @@ impl Peer {
         Peer {
             id,
             since: first.since,
+            heard_at: first.since,
             connections: vec![first],
             rerouting: None,
             is_older: false,
@@ -203,6 +206,10 @@ impl Peer {
 
     pub(super) fn relay(&self) -> Option<NodeId> {
         self.best().relay
+    }
+
+    pub(super) fn is_dialed(&self) -> bool {
+        self.best().direction == Direction::Outbound
     }
 
     pub(super) fn carries_paths(&self) -> bool {

@@ -19,6 +19,10 @@ impl Task<'_> {
         if node != self.state.me
             && !self.peers.contains_key(&node)
             && !self.searches.is_seeking(&node)
+            && self
+                .state
+                .dialer
+                .is_worth_a_circuit(&node, self.searches.sought())
         {
             let dialed_at = self.state.dialer.hasten(Instant::now(), node);
             self.searches.start(node, dialed_at + DIRECT_HEAD_START);
@@ -69,6 +73,7 @@ impl Task<'_> {
             })
             .map(|(relay, _)| *relay)
             .collect();
+        let list = self.state.dialer.members();
         relays.sort_by_cached_key(|relay| {
             let peer = &self.peers[relay];
             let is_spared = self.state.spared_relays.contains(relay);
@@ -77,6 +82,8 @@ impl Task<'_> {
                 is_spared,
                 peer.is_older,
                 !is_configured,
+                // In a large cluster, few other peers are common ones.
+                list.is_large() && !list.is_hub(relay),
                 peer.best().least_rtt,
             )
         });

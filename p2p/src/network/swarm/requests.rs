@@ -50,6 +50,11 @@ impl Task<'_> {
     }
 
     pub(super) fn on_control(&mut self, event: control::Event) -> Option<()> {
+        if let control::Event::Message { peer, .. } = &event
+            && let Some(peer) = self.peers.get_mut(&NodeId::from_peer_id(peer)?)
+        {
+            peer.heard_at = Instant::now();
+        }
         match event {
             control::Event::Message {
                 peer,

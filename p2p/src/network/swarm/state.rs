@@ -204,10 +204,11 @@ impl NetworkState {
         peers: Vec<PeerInfo>,
         listen_addresses: Vec<Multiaddr>,
     ) {
-        self.tried_all |= self.dialer.has_tried_all();
+        self.tried_all |= self.dialer.has_tried_all(Instant::now());
         self.status.send_replace(Arc::new(Status {
             tried_all: self.tried_all,
             is_seeking: self.is_seeking,
+            standing: self.dialer.standing(),
             peers,
             listen_addresses,
             bans: self.bans.values().cloned().collect(),

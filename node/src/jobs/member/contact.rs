@@ -1,0 +1,53 @@
+//! Keeps the addresses of this node in its log, once the cluster comes near the size at which members
+//! dial each other on demand.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::record::Record;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::network::addresses::own_contact;
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::member_list::peer_limits;
+use crate::cluster::replica::writer::{LogWriter, Writes};
+
+pub(super) async fn announce_contact(writer: Arc<LogWriter>, context: ClusterContext) {
+    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
+    loop {
+        // A node that moves connects anew.
+        let _ = timeout(LOOK_EVERY, changes.next()).await;
+        let context = context.clone();
+        let has_written = writer.blocking(move |writer| {
+            let Some(record) = due_contact(&context) else {
+                return false;
+            };
+            writer.append(vec![record]).detach();
+            true
+        });
+        // The next contact is compared with the last one in the log.
+        if has_written.await {
+            writer.written().await;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Blocks.
+fn due_contact(context: &ClusterContext) -> Option<Record> {
+    let view = &context.view;
+    let last = view.directory().contact(view.me).cloned();
+    let is_useful = last.is_some() || view.members().len() > peer_limits().full_mesh / 2;
+    let may_write =
+        view.is_writable() && !view.is_excluded(view.me) && view.left_at(view.me).is_none();
+    // A node without peers may be between two networks.
+    if !is_useful || !may_write || context.network.status().peers.is_empty() {
+        return None;
+    }
+    let contact = own_contact(context);
+    (last.as_ref() != Some(&contact)).then_some(Record::Contact(contact))
+}
+
+const LOOK_EVERY: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_secs(1);

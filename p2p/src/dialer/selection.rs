@@ -1,0 +1,219 @@
+//! Which members a node of a large cluster wants as peers: the standing ones, and those that it
+//! needs just now.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::dialer::standing::Group;
+use crate::ids::NodeId;
+use crate::member_list::MemberList;
+
+/// How often a caller that waits for a member repeats its need. Each time, more ways are tried.
+pub const NEED_STEP: Duration = Duration::from_millis(200);
+/// How long a dial on demand is worth waiting for.
+pub const NEED_PATIENCE: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Default)]
+pub(super) struct Selection {
+    list: Arc<MemberList>,
+    /// Empty if the lasting members fit into a full mesh, and only CI jobs are too many.
+    groups: Vec<Group>,
+    /// Includes the unreachable members that would be preferred.
+    pub(super) standing: Arc<BTreeSet<NodeId>>,
+    /// Whether `standing` has to be chosen again.
+    pub(super) is_stale: bool,
+    /// The unconnected members that were asked for.
+    needs: BTreeMap<NodeId, Need>,
+    /// When each peer was last wanted.
+    peers: BTreeMap<NodeId, Instant>,
+    /// The members whose last dial has failed.
+    unreachable: BTreeSet<NodeId>,
+}
+
+#[derive(Debug)]
+struct Need {
+    since: Instant,
+    has_tried_hubs: bool,
+}
+
+impl Selection {
+    pub(super) fn set_members(&mut self, me: NodeId, list: Arc<MemberList>) {
+        self.groups.clear();
+        if list.lasting().count() > list.limits.full_mesh {
+            self.groups = Group::all(&list, me);
+        }
+        // A member that has moved is worth a new attempt.
+        let is_same = |node: &NodeId| {
+            list.members.contains_key(node) && list.addresses(node) == self.list.addresses(node)
+        };
+        self.needs.retain(|node, _| is_same(node));
+        self.unreachable.retain(is_same);
+        self.list = list;
+        self.is_stale = true;
+    }
+
+    pub(super) fn peer_up(&mut self, now: Instant, node: NodeId) {
+        self.peers.insert(node, now);
+        self.needs.remove(&node);
+        self.unreachable.remove(&node);
+        self.is_stale = true;
+    }
+
+    pub(super) fn peer_down(&mut self, node: NodeId) {
+        self.is_stale |= self.peers.remove(&node).is_some();
+    }
+
+    pub(super) fn failed(&mut self, node: NodeId) {
+        self.is_stale |= self.list.members.contains_key(&node) && self.unreachable.insert(node);
+    }
+
+    /// Returns the unconnected standing members, if they were chosen anew.
+    pub(super) fn update(&mut self, has_address: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+        if !self.list.is_large() || !std::mem::take(&mut self.is_stale) {
+            return Vec::new();
+        }
+        self.standing = Arc::new(if self.groups.is_empty() {
+            self.list.lasting().map(|(node, _)| node).collect()
+        } else {
+            self.groups
+                .iter()
+                .flat_map(|group| self.choose(group, &has_address))
+                .collect()
+        });
+        self.standing
+            .iter()
+            .copied()
+            .filter(|node| !self.peers.contains_key(node))
+            .collect()
+    }
+
+    /// The candidates up to the last that is connected or untried. The others among them are dialed
+    /// again, which ends a partition.
+    fn choose(&self, group: &Group, has_address: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+        let mut chosen = Vec::new();
+        let mut lacking = group.count;
+        for node in &group.candidates {
+            if lacking == 0 || chosen.len() == CANDIDATES_MAX {
+                break;
+            }
+            let is_peer = self.peers.contains_key(node);
+            if is_peer || !self.list.addresses(node).is_empty() || has_address(node) {
+                chosen.push(*node);
+                lacking -= usize::from(is_peer || !self.unreachable.contains(node));
+            }
+        }
+        chosen
+    }
+
+    /// Whether `node` is connected by any means, as in a small cluster.
+    pub(super) fn is_in_full_mesh(&self, node: &NodeId) -> bool {
+        !self.list.is_large() || (self.groups.is_empty() && !self.list.is_temporary(node))
+    }
+
+    pub(super) fn wants(&self, now: Instant, node: &NodeId) -> bool {
+        self.is_in_full_mesh(node)
+            || self.standing.contains(node)
+            || self.is_awaited(now, node)
+            || self
+                .peers
+                .get(node)
+                .is_some_and(|at| now < *at + IN_USE_FOR)
+    }
+
+    pub(super) fn is_awaited(&self, now: Instant, node: &NodeId) -> bool {
+        self.needs
+            .get(node)
+            .is_some_and(|need| now < need.since + NEED_PATIENCE)
+    }
+
+    pub(super) fn peer_count(&self) -> usize {
+        self.peers.len()
+    }
+
+    /// Returns the members to dial so that one of `nodes` is connected: two at first, then ever more,
+    /// and the hubs of those that are late.
+    pub(super) fn need(&mut self, now: Instant, nodes: &[NodeId]) -> Vec<NodeId> {
+        let connected: Vec<NodeId> = nodes
+            .iter()
+            .copied()
+            .filter(|node| self.peers.contains_key(node))
+            .take(FIRST_DIALS)
+            .collect();
+        if !connected.is_empty() {
+            self.peers
+                .extend(connected.into_iter().map(|node| (node, now)));
+            return Vec::new();
+        }
+        self.needs.retain(|_, need| now < need.since + ABSENT_FOR);
+        let (tried, mut due): (Vec<NodeId>, Vec<NodeId>) = nodes
+            .iter()
+            .filter(|node| self.list.members.contains_key(node) && !self.is_in_full_mesh(node))
+            .partition(|node| self.needs.contains_key(node));
+        if tried
+            .iter()
+            .any(|node| now < self.needs[node].since + NEED_STEP)
+        {
+            return Vec::new();
+        }
+        due.sort_by_key(|node| self.unreachable.contains(node));
+        due.truncate((tried.len() + FIRST_DIALS).min(STEP_DIALS_MAX));
+        for node in tried {
+            if let Some(need) = self.needs.get_mut(&node)
+                && !std::mem::replace(&mut need.has_tried_hubs, true)
+            {
+                for group in Group::hubs_of(&self.list, node) {
+                    due.extend(self.choose(&group, |_| false));
+                }
+            }
+        }
+        due.retain(|node| !self.peers.contains_key(node) && !self.needs.contains_key(node));
+        for node in &due {
+            self.needs.insert(
+                *node,
+                Need {
+                    since: now,
+                    has_tried_hubs: false,
+                },
+            );
+        }
+        due
+    }
+
+    /// Those of the `dialed` peers to disconnect. Beyond a bound, those that were needed longest ago
+    /// do not linger.
+    pub(super) fn surplus(
+        &mut self,
+        now: Instant,
+        mut dialed: Vec<NodeId>,
+        is_busy: impl Fn(&NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        for (node, wanted_at) in &mut self.peers {
+            if self.standing.contains(node) {
+                *wanted_at = now;
+            }
+        }
+        dialed.retain(|node| self.peers.contains_key(node) && !self.wants(now, node));
+        dialed.sort_by_key(|node| self.peers[node]);
+        let lingering = dialed.split_off(dialed.len().saturating_sub(LINGERING_MAX));
+        let limits = self.list.limits;
+        dialed.extend(
+            lingering
+                .into_iter()
+                .filter(|node| now >= self.peers[node] + limits.linger && !is_busy(node)),
+        );
+        // Any peer is better than none.
+        dialed.truncate(self.peers.len().saturating_sub(limits.standing));
+        dialed
+    }
+}
+
+/// Members of one group that are dialed, if most are off.
+const CANDIDATES_MAX: usize = 128;
+const FIRST_DIALS: usize = 2;
+const STEP_DIALS_MAX: usize = 16;
+/// A member that did not answer keeps nobody waiting again for this long.
+const ABSENT_FOR: Duration = Duration::from_secs(30);
+/// A download repeats its need more often than this.
+const IN_USE_FOR: Duration = Duration::from_secs(2);
+const LINGERING_MAX: usize = 64;

@@ -1,0 +1,191 @@
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{at, named, node};
+use crate::dialer::{Dialer, NEED_PATIENCE, NEED_STEP, Origin};
+use crate::ids::NodeId;
+use crate::member_list::{Member, MemberList};
+use crate::record::Hub;
+
+/// One node of a cluster, whose dials end at once.
+struct Host {
+    dialer: Dialer,
+    now: Instant,
+    peers: BTreeSet<NodeId>,
+    off: BTreeSet<NodeId>,
+}
+
+impl Host {
+    fn settled(me: NodeId, list: &Arc<MemberList>) -> Host {
+        let mut host = Host {
+            dialer: Dialer::new(me, 7),
+            now: Instant::now(),
+            peers: BTreeSet::new(),
+            off: BTreeSet::new(),
+        };
+        host.dialer.set_members(Arc::clone(list));
+        host.run(SETTLED);
+        host
+    }
+
+    fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            for dial in self
+                .dialer
+                .due(self.now, self.dialer.room(self.peers.len()))
+            {
+                let node = dial.target.node().unwrap();
+                if self.off.contains(&node) {
+                    self.dialer.failed(self.now, &dial.target);
+                } else {
+                    self.connect(node);
+                }
+            }
+            for node in self
+                .dialer
+                .surplus(self.now, self.peers.iter().copied().collect(), |_| false)
+            {
+                self.disconnect(node);
+            }
+            self.now += NEED_STEP;
+        }
+    }
+
+    fn connect(&mut self, node: NodeId) {
+        self.peers.insert(node);
+        self.dialer.peer_up(self.now, node);
+        self.dialer.connected(self.now, node, None);
+    }
+
+    fn disconnect(&mut self, node: NodeId) {
+        self.peers.remove(&node);
+        self.dialer.peer_down(self.now, node);
+    }
+
+    fn reaches(&mut self, nodes: &[NodeId]) -> bool {
+        for _ in 0..NEED_PATIENCE.as_millis() / NEED_STEP.as_millis() {
+            self.dialer.need(self.now, nodes);
+            self.run(NEED_STEP);
+            if nodes.iter().any(|node| self.peers.contains(node)) {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn unconnected(&self) -> Vec<NodeId> {
+        (1..=255)
+            .map(node)
+            .filter(|node| !self.peers.contains(node))
+            .collect()
+    }
+}
+
+const SETTLED: Duration = Duration::from_secs(90);
+
+fn list(change: impl Fn(u8, &mut Member)) -> Arc<MemberList> {
+    let mut list = MemberList::default();
+    for seed in 0..=255 {
+        let member = list.members.entry(node(seed)).or_default();
+        member.addresses.push(at(1));
+        change(seed, member);
+    }
+    Arc::new(list)
+}
+
+fn among_equals() -> Host {
+    Host::settled(node(0), &list(|_, _| {}))
+}
+
+#[test]
+fn every_member_is_reached_when_needed_and_let_go_afterwards() {
+    let mut host = among_equals();
+    let standing = host.peers.clone();
+    assert!((16..=17).contains(&standing.len()));
+    for node in host.unconnected() {
+        assert!(host.reaches(&[node]));
+        assert!(host.peers.len() < 128);
+    }
+    host.run(SETTLED);
+    assert_eq!(host.peers, standing);
+}
+
+#[test]
+fn standing_peers_are_replaced_while_they_are_off() {
+    let mut host = among_equals();
+    let standing = host.peers.clone();
+    host.off.clone_from(&standing);
+    for node in &standing {
+        host.disconnect(*node);
+    }
+    host.run(SETTLED);
+    assert!((16..=17).contains(&host.peers.len()));
+    host.off.clear();
+    host.run(2 * SETTLED);
+    assert_eq!(host.peers, standing);
+}
+
+#[test]
+fn the_one_holder_that_is_on_is_found_and_the_others_are_waited_for_once() {
+    let mut host = among_equals();
+    let holders = &host.unconnected()[..100];
+    host.off.extend(&holders[..99]);
+    assert!(host.reaches(holders));
+    host.run(NEED_PATIENCE);
+    assert_eq!(host.dialer.need(host.now, &holders[..1]), []);
+    assert!(!host.dialer.is_awaited(host.now, &holders[0]));
+}
+
+/// The member that prints the tickets would otherwise run out of connections.
+#[test]
+fn the_member_in_a_ticket_is_let_go_and_a_configured_one_is_not() {
+    for (origin, stays) in [(Origin::Ticket, false), (Origin::Configured, true)] {
+        let mut host = among_equals();
+        let other = host.unconnected()[0];
+        host.dialer.add(host.now, &named(1, other), origin);
+        host.connect(other);
+        host.run(SETTLED);
+        assert_eq!(host.peers.contains(&other), stays);
+    }
+}
+
+#[test]
+fn many_jobs_leave_the_full_mesh_of_the_others() {
+    let mut host = Host::settled(
+        node(0),
+        &list(|seed, member| member.is_temporary = seed >= 128),
+    );
+    assert_eq!(host.peers, (1..128).map(node).collect());
+    assert!(host.reaches(&[node(200)]));
+}
+
+#[test]
+fn a_member_behind_a_router_is_looked_for_at_its_hubs() {
+    let list = list(|seed, member| member.hub = (seed > 200).then_some(Hub::Public));
+    let mut host = Host::settled(node(0), &list);
+    let holder = host.unconnected()[0];
+    host.off.insert(holder);
+    assert!(!host.reaches(&[holder]));
+    let its_peers = Host::settled(holder, &list).peers;
+    assert!(
+        its_peers
+            .intersection(&host.peers)
+            .filter(|node| list.is_hub(node))
+            .count()
+            >= 2
+    );
+}
+
+#[test]
+fn rare_members_of_special_use_are_standing_peers() {
+    let list = list(|seed, member| {
+        member.is_keeper = seed <= 1;
+        member.keeps_all = seed == 2;
+        member.can_succeed = seed == 3;
+        member.hub = (seed == 4).then_some(Hub::Configured);
+    });
+    let host = Host::settled(node(0), &list);
+    assert!((1..=4).all(|seed| host.peers.contains(&node(seed))));
+}

@@ -1,0 +1,57 @@
+//! Opens and closes the connections that a large cluster makes on demand.
+
+use std::time::Instant;
+
+use crate::control::REQUEST_DEADLINE;
+use crate::dialer::NEED_STEP;
+use crate::ids::NodeId;
+use crate::network::swarm::Task;
+
+impl Task<'_> {
+    /// Returns whether one of the nodes may still connect.
+    pub(super) fn need(&mut self, nodes: &[NodeId]) -> bool {
+        let now = Instant::now();
+        let due = self.state.dialer.need(now, nodes);
+        for node in due.iter().filter(|node| nodes.contains(node)) {
+            self.searches.start(*node, now + NEED_STEP);
+        }
+        if !due.is_empty() {
+            self.dial_due();
+        }
+        nodes
+            .iter()
+            .any(|node| self.state.dialer.is_awaited(now, node))
+    }
+
+    pub(super) fn close_unneeded(&mut self, now: Instant) {
+        if !self.state.dialer.members().is_large() {
+            return;
+        }
+        let dialed = self
+            .peers
+            .iter()
+            .filter(|(node, peer)| peer.is_dialed() && !self.carries_circuits(**node))
+            .map(|(node, _)| *node)
+            .collect();
+        let is_busy = |node: &NodeId| {
+            let peer = &self.peers[node];
+            now < peer.heard_at + REQUEST_DEADLINE
+                || self.swarm.behaviour().bulk.has_streams(peer.best().id)
+                || self
+                    .requests
+                    .values()
+                    .any(|(request, _)| request.node == *node)
+        };
+        for node in self.state.dialer.surplus(now, dialed, is_busy) {
+            tracing::debug!(%node, "peer no longer needed");
+            // Fails if it has just gone.
+            let _ = self.swarm.disconnect_peer_id(self.peers[&node].id);
+        }
+    }
+
+    fn carries_circuits(&self, node: NodeId) -> bool {
+        let server = self.swarm.behaviour().relay.as_ref();
+        server.is_some_and(|server| server.relays_for(&self.peers[&node].id))
+            || self.peers.values().any(|peer| peer.relay() == Some(node))
+    }
+}
