@@ -557,6 +557,13 @@ pub enum PeerState {
 }
 
 impl PeerState {
+    /// The state of a member of a large cluster that may well be on, but is not needed.
+    pub fn not_dialed() -> PeerState {
+        PeerState::Away {
+            reason: Some("dialed only when needed".to_owned()),
+        }
+    }
+
     /// The state in one word, as in JSON.
     pub fn word(&self) -> &'static str {
         match self {

@@ -61,6 +61,9 @@ pub(crate) async fn wait_until_durable(
         left = waiting;
         let now = Instant::now();
         if left.is_empty() || now >= deadline {
+            if !left.is_empty() && !context.am_keeper() {
+                context.network.reach(&context.view.keepers()).await;
+            }
             let error = match backlog.and_then(|backlog| backlog.progress().error) {
                 None if !opens => Some(NO_KEYS.to_owned()),
                 None if !reaches_keeper(context) => Some(NO_KEEPER.to_owned()),

@@ -238,11 +238,21 @@ impl Cluster {
     }
 
     pub(crate) fn name_of(&self, node: NodeId) -> String {
-        self.names.name_of(&self.context.network, node)
+        self.label_of(node).name.unwrap_or_else(|| node.to_string())
     }
 
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
-        self.names.label_of(&self.context.network, node)
+        let met = self.names.label_of(&self.context.network, node);
+        if !self.context.network.dials_on_demand() || self.context.answers(&node) {
+            return met;
+        }
+        match self.view.directory().contact(node) {
+            Some(contact) => NodeLabel {
+                last_seen: met.last_seen,
+                ..NodeLabel::of(&contact.agent)
+            },
+            None => met,
+        }
     }
 
     pub(crate) fn paths(&self) -> &Arc<ClusterPaths> {

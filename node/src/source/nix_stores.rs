@@ -18,7 +18,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -61,6 +61,9 @@ pub(crate) struct NixStores {
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Paths that a member has just built, and that its filter may still lack.
     expected: Mutex<Recent<StorePathHash, NodeId>>,
+    /// The members asked for each narinfo that was served. A large cluster may disconnect them before
+    /// Nix asks for the NAR.
+    offered_by: Mutex<Recent<StorePathHash, Vec<NodeId>>>,
 }
 
 impl Source for NixStores {
@@ -75,6 +78,20 @@ impl Source for NixStores {
                 return None;
             }
             let hash = query.path?;
+            if scope == SearchScope::LastResort {
+                let owners = self
+                    .offered_by
+                    .lock()
+                    .find(&hash, Instant::now())
+                    .cloned()
+                    .unwrap_or_default();
+                join_all(
+                    owners
+                        .chunks(1)
+                        .map(|owner| self.context.network.reach(owner)),
+                )
+                .await;
+            }
             self.find(&query.cache, hash, Some(query.nar), scope).await
         })
     }
@@ -96,6 +113,7 @@ impl NixStores {
             tasks,
             upstreams,
             members: Mutex::default(),
+            offered_by: Mutex::new(recent(OFFERED_FOR, OFFERED_MAX)),
             expected: Mutex::new(recent(EXPECTED_FOR, EXPECTED_MAX)),
         }
     }
@@ -183,6 +201,10 @@ impl NixStores {
         let info = found?;
         if self.is_hidden(cache, &info).await {
             return None;
+        }
+        if nar.is_none() && self.context.network.dials_on_demand() {
+            let owners = members.iter().map(|member| member.link.node).collect();
+            self.offered_by.lock().keep(hash, owners, 1, Instant::now());
         }
         let info = Arc::unwrap_or_clone(info);
         let alternative = (scope == SearchScope::Likely).then(|| Alternative {
@@ -351,5 +373,7 @@ const MEMBERS_MAX: usize = 4;
 /// A member checks a large path before it sends it. Nix gives up after five minutes.
 const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
 const LINGER: Duration = Duration::from_secs(2);
+const OFFERED_FOR: Duration = Duration::from_secs(3600);
+const OFFERED_MAX: usize = 16_384;
 const EXPECTED_FOR: Duration = Duration::from_secs(60);
 const EXPECTED_MAX: usize = 4096;

@@ -50,7 +50,7 @@ impl Dialer {
 
     /// Whether a member that was needed may still connect.
     pub(crate) fn is_awaited(&self, now: Instant, node: &NodeId) -> bool {
-        self.selection.is_awaited(now, node)
+        *node != self.me && self.selection.is_awaited(now, node)
     }
 
     /// Whether this node has a use for a connection to `node`.

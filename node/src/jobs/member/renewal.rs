@@ -63,6 +63,9 @@ fn until_due(members: &Members) -> Duration {
 /// Asks each peer in turn for a renewal. Returns whether one succeeded.
 async fn request(members: &Arc<Members>, context: &ClusterContext, certificate: Bytes) -> bool {
     let query = Query::Renew { certificate };
+    let mut admins = context.view.admins();
+    admins.retain(|node| *node != context.me);
+    context.network.reach(&admins).await;
     for peer in context.network.peers() {
         if let Some(Reply::Renew(Some(bytes))) = query.send(&context.network, peer.node).await
             && let Ok(renewed) = Signed::decode(&bytes)

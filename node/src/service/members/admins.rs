@@ -49,6 +49,7 @@ pub(crate) async fn set_rights(
     announce(cluster, member.node, terms, |rights| rights).await?;
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
     let is_older = is_of_older_version(cluster, member.node);
+    cluster.context.network.reach(&[member.node]).await;
     let waits = cluster.context.answers(&member.node) && !is_older;
     let pending = !if waits {
         until(cluster, has_arrived).await
@@ -76,6 +77,7 @@ pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsRepl
     let has_key = || async {
         is_admin(&cluster.context, node).await && !cluster.view.has_pending_rights(node)
     };
+    cluster.context.network.reach(&[node]).await;
     let is_done = node == cluster.context.me
         || (cluster.context.answers(&node) && until(cluster, has_key).await);
     Ok(reply(Role::Keeper, &Scopes::all(), !is_done))
@@ -99,6 +101,7 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     announce(cluster, node, all(), |rights| rights).await?;
+    cluster.context.network.reach(&[node]).await;
     let pending = node != cluster.context.me && !cluster.context.answers(&node);
     Ok(reply(Role::Keeper, &Scopes::all(), pending))
 }

@@ -263,6 +263,7 @@ impl RemoteSigning {
         if shown.is_empty() {
             return Err(self.no_key());
         }
+        self.cluster.context.network.reach(&shown).await;
         let peers = self.cluster.context.network.peers().into_iter();
         let direct: BTreeSet<NodeId> = peers
             .filter(|peer| peer.carries_paths)

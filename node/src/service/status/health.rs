@@ -230,6 +230,10 @@ fn handover(cluster: &ClusterStatus) -> Option<Problem> {
 }
 
 fn absent_members(peers: &[PeerView]) -> Option<Problem> {
+    let peers: Vec<&PeerView> = peers
+        .iter()
+        .filter(|peer| peer.state != PeerState::not_dialed())
+        .collect();
     let absent = peers
         .iter()
         .filter(|peer| !peer.temporary)

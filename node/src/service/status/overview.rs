@@ -226,9 +226,13 @@ fn is_lasting(cluster: &Cluster) -> bool {
 
 /// The members that need a renewal by now, if no administrator is there to make it.
 fn lapsing(cluster: &Cluster) -> Vec<String> {
-    let is_present =
-        |node: &NodeId| *node == cluster.context.me || cluster.context.is_connected(node);
-    if cluster.view.admins().iter().any(is_present) {
+    let status = cluster.context.network.status();
+    let may_be_present = |node: &NodeId| {
+        *node == cluster.context.me
+            || cluster.context.is_connected(node)
+            || status.is_on_demand(node)
+    };
+    if cluster.view.admins().iter().any(may_be_present) {
         return Vec::new();
     }
     let needs_renewal = |member: &Certificate| {

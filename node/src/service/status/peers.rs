@@ -88,7 +88,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         name,
         version,
         last_seen,
-    } = cluster.names.of(&node, peer);
+    } = cluster.label_of(node);
     let lag = cluster.view.lag(node);
     let moved = cluster.exchange.traffic().of(&node);
     // The node may have presented a newer certificate than its log has.
@@ -159,6 +159,9 @@ fn state(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) ->
         (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
         (None, None, None) => {
             let reason = away_reason(cluster, node, entries.member.as_ref());
+            if reason.is_none() && cluster.context.network.status().is_on_demand(&node) {
+                return (PeerState::not_dialed(), started_at);
+            }
             (PeerState::Away { reason }, started_at)
         }
     }

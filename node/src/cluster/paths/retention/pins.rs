@@ -16,6 +16,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Pin, Record};
 use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
 use thiserror::Error;
+use tokio::runtime::Handle;
 
 use crate::caches::SharedCache;
 use crate::cluster::network::context::ClusterContext;
@@ -128,14 +129,17 @@ impl Retention {
 }
 
 /// The peers that must receive a pin of `root` before it is effective: holders of the closure's
-/// non-local paths, and keepers for paths that only the bucket has.
+/// non-local paths, and keepers for paths that only the bucket has. Blocks, also for dials.
 pub(crate) fn members_needing_pin(
     context: &ClusterContext,
     cache: &SharedCache,
     root: &StorePathHash,
 ) -> Result<BTreeSet<NodeId>, PinError> {
-    let connected = context.connected();
-    let keepers = context.connected_keepers();
+    let connected_among = |mut nodes: Vec<NodeId>| {
+        Handle::current().block_on(context.network.reach(&nodes));
+        nodes.retain(|node| context.is_connected(node));
+        nodes
+    };
     let mut todo = vec![*root];
     let mut seen = BTreeSet::from([*root]);
     let mut recipients = BTreeSet::new();
@@ -147,16 +151,12 @@ pub(crate) fn members_needing_pin(
                 let Some(record) = context.view.path(cache.id, &hash) else {
                     continue;
                 };
-                let mut holders = context
-                    .view
-                    .holders(&record.info.nar_hash)
-                    .into_iter()
-                    .filter(|node| connected.contains(node))
-                    .peekable();
-                if holders.peek().is_none() {
+                let holders = connected_among(context.view.holders(&record.info.nar_hash));
+                if holders.is_empty() {
                     if !context.view.is_durable(cache.id, hash) {
                         return Err(PinError::OutOfReach(record.info.path));
                     }
+                    let keepers = connected_among(context.view.keepers());
                     if keepers.is_empty() && !context.am_keeper() {
                         return Err(PinError::NoKeeper(record.info.path));
                     }
