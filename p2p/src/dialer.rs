@@ -384,7 +384,7 @@ impl Dialer {
     }
 
     /// When the next dial becomes due, apart from those that are waiting for room.
-    pub fn next_due_after(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn next_due_after(&self, now: Instant) -> Option<Instant> {
         self.targets
             .values()
             .filter_map(Entry::next_dial)

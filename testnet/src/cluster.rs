@@ -27,6 +27,7 @@ pub struct Cluster {
     nodes: Vec<TestNode>,
     hosts: Hosts,
     config: String,
+    env: &'static [(&'static str, &'static str)],
 }
 
 #[derive(Debug)]
@@ -81,6 +82,7 @@ impl Cluster {
             nodes: Vec::new(),
             hosts,
             config: config.to_owned(),
+            env: &[],
         };
         for _ in 0..count {
             cluster.add();
@@ -115,6 +117,13 @@ impl Cluster {
         self
     }
 
+    /// The nodes that are added from now on take five members for too many to connect to all. Only a
+    /// program with the feature `testing` heeds that.
+    pub fn with_few_peers(mut self) -> Cluster {
+        self.env = &[("ATTIC_NODE_TEST_FEW_PEERS", "1")];
+        self
+    }
+
     /// Adds a node, in no cluster yet, and gives its number.
     #[track_caller]
     pub fn add(&mut self) -> usize {
@@ -122,7 +131,7 @@ impl Cluster {
         let node = match &mut self.hosts {
             Hosts::Namespaces(network) => {
                 let host = network.add_host();
-                TestNode::on_host(network.place(host), &self.config, &[])
+                TestNode::on_host(network.place(host), &self.config, self.env)
             }
             Hosts::Sites(_) => return self.add_at(Site::Public),
             Hosts::Loopback([a, b, c]) => {
@@ -133,7 +142,7 @@ impl Cluster {
                     // The machine's interfaces do not belong to this node.
                     ("ATTIC_NODE_MESH_MDNS", "false"),
                 ];
-                TestNode::on_host(Place::machine(), &self.config, &env)
+                TestNode::on_host(Place::machine(), &self.config, &[&env, self.env].concat())
             }
         };
         self.nodes.push(node);
@@ -144,7 +153,8 @@ impl Cluster {
     #[track_caller]
     pub fn add_at(&mut self, site: Site) -> usize {
         let place = self.sites().add_host(site);
-        self.nodes.push(TestNode::on_host(place, &self.config, &[]));
+        self.nodes
+            .push(TestNode::on_host(place, &self.config, self.env));
         self.nodes.len() - 1
     }
 

@@ -18,6 +18,7 @@ use attic_store::StorePathHash;
 
 use crate::content::NarIndex;
 use crate::credentials::{Credentials, EPOCH};
+use crate::dialing::Dialing;
 use crate::disk::Disk;
 use crate::download::Download;
 use crate::gate::HostGate;
@@ -58,6 +59,8 @@ pub(crate) struct Host {
     /// Connected peers and their session ids.
     pub(crate) links: BTreeMap<Index, u64>,
     pub(crate) liveness: Liveness,
+    /// Present while it runs, if the scenario has dialers.
+    pub(crate) dialing: Option<Dialing>,
     /// Banned peers and the end of each ban.
     pub(crate) bans: BTreeMap<Index, Duration>,
     pub(crate) gossip: Gossip,
@@ -182,6 +185,7 @@ impl Host {
             store: Store::default(),
             links: BTreeMap::new(),
             liveness: Liveness::default(),
+            dialing: None,
             bans: BTreeMap::new(),
             gossip: Gossip::default(),
             pending_requests: BTreeMap::new(),
@@ -244,6 +248,7 @@ impl Host {
         }
         self.state = State::Down;
         self.links.clear();
+        self.dialing = None;
         self.liveness = Liveness::default();
         self.bans.clear();
         self.gossip = Gossip::default();

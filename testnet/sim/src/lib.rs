@@ -35,6 +35,7 @@ pub mod collection;
 mod content;
 pub mod copies;
 pub mod credentials;
+mod dialing;
 mod disk;
 mod download;
 mod event_queue;

@@ -73,6 +73,9 @@ pub(crate) struct Cluster {
     /// Replicas of each pushed path.
     #[serde(default = "one")]
     pub(crate) copies: usize,
+    /// Whether the node's dialer decides which hosts connect. Otherwise all do.
+    #[serde(default)]
+    pub(crate) dialers: bool,
 }
 
 /// How a host behaves.
@@ -203,7 +206,7 @@ fn one() -> usize {
 }
 
 /// Names of all figures. Times are virtual.
-pub(crate) const FIGURES: [&str; 20] = [
+pub(crate) const FIGURES: [&str; 21] = [
     // Each host's fetch time, divided by the time at its full link rate.
     "completion_p50",
     "completion_p99",
@@ -220,6 +223,8 @@ pub(crate) const FIGURES: [&str; 20] = [
     "gossip_bytes_per_path",
     // Gossip and log comparison that a host sends, with the pings of its connections.
     "control_bytes_per_second",
+    // The most connections of a host at the end.
+    "connections_max",
     // From the last step until settled.
     "settled_seconds",
     // From the end of a partition until settled.

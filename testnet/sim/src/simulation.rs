@@ -9,6 +9,7 @@ use attic_p2p::segment::{Place, Segment, SegmentId};
 
 use crate::content::{Content, Ledger};
 use crate::credentials::{Credentials, EPOCH};
+use crate::dialing::member_list;
 use crate::event_queue::{EventQueue, Trace};
 use crate::host::Host;
 use crate::index::Index;
@@ -68,6 +69,7 @@ fn initial_world(scenario: &Scenario, options: &Options) -> World {
         linger: scenario.expect.linger.0,
     };
     let mut world = World {
+        members: member_list(by_node.keys().copied()),
         events: EventQueue::default(),
         random,
         links: Links::new(count, scenario.network),
@@ -135,7 +137,10 @@ fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome
         lens: lens.collect(),
         rates: world.hosts.iter().map(|host| host.down.rate).collect(),
     };
-    let figures = world.measurements.figures(&sums);
+    let mut figures = world.measurements.figures(&sums);
+    if let Some(most) = world.hosts.iter().map(|host| host.links.len()).max() {
+        figures.insert("connections_max".to_owned(), most as f64);
+    }
     let samples = Samples {
         completion: world.measurements.completions(&sums),
         visible_ms: thinned(world.measurements.visible_millis()),

@@ -1,9 +1,11 @@
 //! The simulated world: hosts, network and event loop.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
+use attic_p2p::member_list::MemberList;
 use attic_p2p::provider;
 use attic_p2p::wire::Frame;
 
@@ -24,6 +26,7 @@ use crate::seed::Seed;
 
 pub(crate) mod byzantine;
 pub(crate) mod connect;
+mod dialing;
 pub(crate) mod exchange;
 mod gossip;
 mod lines;
@@ -42,6 +45,7 @@ pub(crate) struct World {
     pub(crate) flows: BTreeMap<FlowId, Flow>,
     pub(crate) hosts: Vec<Host>,
     pub(crate) by_node: BTreeMap<NodeId, Index>,
+    pub(crate) members: Arc<MemberList>,
     pub(crate) content: Content,
     pub(crate) ledger: Ledger,
     pub(crate) script: Script,
@@ -83,6 +87,8 @@ pub(crate) enum WorldEvent {
 /// An event within one host.
 pub(crate) enum Timer {
     Request(u64),
+    Dialer,
+    Dialed(Index),
     Replica,
     Fetch(NarIndex),
     Provider(provider::Event),
@@ -166,6 +172,8 @@ impl World {
     fn fire(&mut self, at: Index, timer: Timer) {
         match timer {
             Timer::Request(id) => self.check_request(at, id),
+            Timer::Dialer => _ = self.dialer_tick(at),
+            Timer::Dialed(other) => _ = self.dial_ended(at, other),
             Timer::Replica => self.replica_wake(at),
             Timer::Fetch(nar) => self.fetch_wake(at, nar),
             Timer::Provider(event) => self.drive_provider(at, event),

@@ -26,6 +26,7 @@ mod long {
     mod crowd;
     mod discovery;
     mod far_holder;
+    mod large;
     mod last_copies;
     mod losses;
     mod private;

@@ -1,4 +1,5 @@
-//! Connections: every pair of reachable hosts connects if both gates admit the other.
+//! Connections: every pair of reachable hosts connects if both gates admit the other, unless the
+//! scenario has dialers.
 
 use std::time::Duration;
 
@@ -14,6 +15,9 @@ use crate::world::{World, WorldEvent};
 impl World {
     /// Schedules dials from `at` to all other hosts.
     pub(crate) fn schedule_dials(&mut self, at: Index) {
+        if self.cluster.dialers {
+            return self.start_dialer(at);
+        }
         for other in 0..self.hosts.len() {
             if other != at {
                 self.schedule_dial(at, other, RECONNECT_MAX);
@@ -50,7 +54,11 @@ impl World {
     pub(crate) fn schedule_dial(&mut self, one: Index, other: Index, spread: Duration) {
         let (one, other) = (one.min(other), one.max(other));
         let alive = |at: Index| matches!(self.hosts[at].state, State::Running | State::Asleep);
-        if alive(one) && alive(other) && self.dials_pending.insert((one, other)) {
+        if !self.cluster.dialers
+            && alive(one)
+            && alive(other)
+            && self.dials_pending.insert((one, other))
+        {
             let after = Duration::from_nanos(self.random.below(spread.as_nanos() as u64 + 1));
             self.events.after(after, WorldEvent::Dial(one, other));
         }
@@ -72,25 +80,25 @@ impl World {
             .after(handshake, WorldEvent::Connected(one, other));
     }
 
-    fn can_connect(&self, one: Index, other: Index) -> bool {
+    pub(super) fn can_connect(&self, one: Index, other: Index) -> bool {
         let running = self.hosts[one].is_running() && self.hosts[other].is_running();
         running && self.links.connects(one, other)
     }
 
     /// Whether both have the same connection.
-    fn are_linked(&self, one: Index, other: Index) -> bool {
+    pub(super) fn are_linked(&self, one: Index, other: Index) -> bool {
         let of = |at: Index, to: Index| self.hosts[at].links.get(&to);
         of(one, other).is_some() && of(one, other) == of(other, one)
     }
 
-    fn banned_until(&self, one: Index, other: Index) -> Option<Duration> {
+    pub(super) fn banned_until(&self, one: Index, other: Index) -> Option<Duration> {
         let ban = |at: Index, of: Index| self.hosts[at].bans.get(&of).copied();
         let until = ban(one, other).max(ban(other, one));
         until.filter(|until| *until > self.now())
     }
 
     /// Whether both gates let the other in.
-    fn admits(&self, one: Index, other: Index) -> bool {
+    pub(super) fn admits(&self, one: Index, other: Index) -> bool {
         let dialer = &self.hosts[one];
         let listener = &self.hosts[other];
         for host in [dialer, listener] {
@@ -137,6 +145,7 @@ impl World {
         self.hosts[at].liveness.forget(other);
         self.mesh_lost(at, other);
         let node = self.hosts[other].node;
+        self.dialer_lost(at, node);
         self.drive_replica(at, Event::PeerDown(node));
         self.lost_peer(at, other);
         if self.hosts[other].links.get(&at) == Some(&session) {

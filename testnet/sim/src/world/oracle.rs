@@ -52,6 +52,9 @@ impl World {
 
     /// A host's logs never become shorter.
     pub(crate) fn oracle_view(&mut self, at: Index) {
+        if at >= WATCHED_MAX {
+            return;
+        }
         let host = &self.hosts[at];
         let Some(directory) = host.directory() else {
             return;
@@ -201,6 +204,9 @@ impl World {
 
     /// Checks that no honest host is quarantined and no segment past a revocation is applied.
     fn inspect_membership(&mut self, at: Index) {
+        if at >= WATCHED_MAX {
+            return;
+        }
         let Some(directory) = self.hosts[at].directory() else {
             return;
         };
@@ -238,7 +244,7 @@ impl World {
         }
         let mut states = Vec::<(Vec<LogTip>, [u8; 32], Index)>::new();
         let mut differing = Vec::new();
-        for (at, host) in self.hosts.iter().enumerate() {
+        for (at, host) in self.hosts.iter().enumerate().take(WATCHED_MAX) {
             let Some(directory) = host.directory() else {
                 continue;
             };
@@ -274,5 +280,7 @@ const INSPECT_EVERY: Duration = Duration::from_secs(1);
 /// Inspection interval after the last step.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 const WHOLE_EVERY: Duration = Duration::from_secs(10);
+/// Hosts that get the checks which go through all members.
+const WATCHED_MAX: usize = 128;
 const VIOLATIONS_MAX: usize = 10;
 const GOSSIP_SECONDS_MAX: usize = SEEN_FOR.as_secs() as usize + 1;

@@ -54,13 +54,16 @@ impl World {
         let holders = host
             .directory()
             .map(|directory| directory.holders(tag))
-            .into_iter()
-            .flatten();
-        let mut sources: Vec<Index> = holders.filter_map(|node| self.index(node)).collect();
+            .unwrap_or_default();
+        let mut sources: Vec<Index> = holders
+            .iter()
+            .filter_map(|node| self.index(*node))
+            .collect();
         sources.extend(host.fetching.get(&nar).into_iter().flatten());
         sources.sort_unstable();
         sources.dedup();
         sources.retain(|source| *source != at && host.links.contains_key(source));
+        self.need(at, &holders);
         for source in sources {
             self.query_holder(at, source, nar);
         }

@@ -1,6 +1,6 @@
 //! One test per scenario. The expectations are in the scenario files.
 
-use testnet_sim::{Scale, Scenario};
+use testnet_sim::{Scale, Scenario, report};
 
 use super::{holds, options};
 
@@ -18,6 +18,20 @@ fn a_removed_path_is_gone_within_five_seconds() {
 #[test]
 fn a_removal_survives_a_partition() {
     holds("removal-vs-partition");
+}
+
+#[test]
+fn without_a_full_mesh_every_path_is_known_and_fetched() {
+    let scenario = Scenario::load("many-members").unwrap();
+    let mut options = options(1);
+    let mut seeds = 3;
+    if std::env::var("ATTIC_NODE_TEST_LARGE").is_ok_and(|value| value == "1") {
+        options.scale = Scale::Long;
+        seeds = 1;
+    }
+    let outcomes = testnet_sim::run_seeds(&scenario, &options, seeds, 1);
+    println!("{}", report::table(&scenario, &outcomes));
+    assert_eq!(report::failures(&outcomes), "");
 }
 
 #[test]

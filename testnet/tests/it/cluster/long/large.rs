@@ -1,0 +1,86 @@
+//! Clusters that are too large for a full mesh, under a lowered limit.
+
+use attic_node_core::api::{PeerState, Route};
+use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
+use testnet::nix::random_path;
+use testnet::program::{soon, until};
+
+use crate::cluster::realise;
+use crate::support::narinfo_status;
+
+/// Lets all join, and returns a path of each that all have heard of.
+fn join_and_push(cluster: &Cluster) -> Vec<String> {
+    let ticket = cluster.invite(0, &["--write", "*", "--uses", "100"]);
+    for node in 1..cluster.size() {
+        cluster.join(node, &ticket).succeeds();
+    }
+    let mut paths = Vec::new();
+    for node in 0..cluster.size() {
+        cluster.wait_writable(node, "main");
+        until("all members to have a name", || {
+            let peers = cluster.peers(node);
+            peers.iter().filter(|peer| peer.name.is_some()).count() == cluster.size() - 1
+        });
+        let path = random_path("large", 20_000);
+        cluster[node].push(&[&path]).succeeds();
+        paths.push(path);
+    }
+    cluster.wait_listed(paths.len() as u64);
+    paths
+}
+
+fn does_not_dial(cluster: &Cluster, node: usize, other: usize) -> bool {
+    cluster
+        .peer(node, &cluster[other].id())
+        .is_some_and(|peer| peer.state == PeerState::not_dialed())
+}
+
+/// Two members, of which the first has no use for the second.
+fn apart(cluster: &Cluster) -> (usize, usize) {
+    soon("two members to be apart", || {
+        (1..cluster.size())
+            .flat_map(|node| (1..cluster.size()).map(move |other| (node, other)))
+            .find(|(node, other)| {
+                does_not_dial(cluster, *node, *other) && does_not_dial(cluster, *other, *node)
+            })
+    })
+}
+
+#[test]
+fn a_holder_is_dialed_when_it_is_needed_and_let_go_afterwards() {
+    let mut cluster =
+        Cluster::with_config(0, &format!("{ONE_COPY}mdns = false\n")).with_few_peers();
+    for _ in 0..8 {
+        cluster.add();
+    }
+    let paths = join_and_push(&cluster);
+    let (node, holder) = apart(&cluster);
+    let status = cluster[node].run_ok(&["status"]);
+    assert!(!status.stdout.contains("dialed only"), "{status}");
+    assert_eq!(narinfo_status(&cluster[node], &paths[holder]), 200);
+    until("the holder to be let go", || {
+        does_not_dial(&cluster, node, holder)
+    });
+
+    cluster[holder].run_ok(&["pin", "add", "main", "far", &paths[node]]);
+    cluster[node].crash_and_restart();
+    let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
+    realise(&cluster, node, &paths);
+}
+
+#[test]
+fn a_holder_behind_a_router_is_reached_through_a_hub() {
+    let mut cluster = Cluster::in_sites(ONE_COPY).with_few_peers();
+    cluster.add_at(Site::Public);
+    for _ in 0..6 {
+        let home = cluster.sites().add_site(Nat::RandomPorts);
+        cluster.add_at(home);
+    }
+    let paths = join_and_push(&cluster);
+    let route = |holder: usize| cluster.peer(6, &cluster[holder].id())?.route;
+    let holder = soon("a member that is not connected", || {
+        (1..6).find(|holder| route(*holder) != Some(Route::Relayed))
+    });
+    realise(&cluster, 6, &[&paths[holder]]);
+    assert_eq!(route(holder), Some(Route::Relayed));
+}
