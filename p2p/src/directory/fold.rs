@@ -191,13 +191,14 @@ impl Directory {
             .or_insert_with(|| Author::new(segment.head().node, &self.cluster));
         match author.advance(segment) {
             Step::Append => self.fold_segment(number, segment, log),
-            Step::Complete if self.can_enact(number, &[]) => self.enact(&[number], log),
+            Step::Complete if self.can_enact(number, &[]) => self.enact(&[number], log)?,
             // A blocked checkpoint is handled together with the other pending ones.
-            Step::Complete | Step::Nothing => Ok(()),
+            Step::Complete | Step::Nothing => {}
         }
+        Ok(())
     }
 
-    fn fold_segment(&mut self, by: u16, segment: &Segment, log: &dyn Log) -> Result<(), LogError> {
+    fn fold_segment(&mut self, by: u16, segment: &Segment, log: &dyn Log) {
         for entry in segment.entries() {
             let Some(position) = Position::of(&entry.dot(segment.head().node)) else {
                 continue;
@@ -209,10 +210,8 @@ impl Directory {
                 derived.path_bytes += entry.record.body.len() as u64;
             }
             match opened.record.filter(|_| is_admitted) {
-                Some(Record::Del(del)) => self.fold_removals(by, del.reason, &del.dots, log)?,
-                Some(Record::Unpin(dots)) => {
-                    self.fold_removals(by, DelReason::Removed, &dots, log)?
-                }
+                Some(Record::Del(del)) => self.fold_removals(by, del.reason, &del.dots, log),
+                Some(Record::Unpin(dots)) => self.fold_removals(by, DelReason::Removed, &dots, log),
                 other => {
                     let folded =
                         other.and_then(|other| self.fold(by, position, opened.seal, other));
@@ -220,7 +219,6 @@ impl Directory {
                 }
             }
         }
-        Ok(())
     }
 
     /// Notes the cache of a sealed record. `None` if `author` has too many caches.
@@ -406,13 +404,7 @@ impl Directory {
         }
     }
 
-    fn fold_removals(
-        &mut self,
-        by: u16,
-        reason: DelReason,
-        dots: &[Dot],
-        log: &dyn Log,
-    ) -> Result<(), LogError> {
+    fn fold_removals(&mut self, by: u16, reason: DelReason, dots: &[Dot], log: &dyn Log) {
         for dot in dots {
             let place = match Position::of(dot) {
                 Some(position) if !self.never_counts(dot.node, dot.seq) => {
@@ -433,13 +425,16 @@ impl Directory {
             if self.changes.everything {
                 continue;
             }
-            match self.open_dot(dot, log)?.and_then(|opened| opened.record) {
+            let Ok(opened) = self.open_dot(dot, log) else {
+                self.changes.everything();
+                continue;
+            };
+            match opened.and_then(|opened| opened.record) {
                 Some(Record::Path(path)) => self.changes.add(change_of(&path)),
                 Some(Record::Pin(pin)) => self.changes.add(Change::Pins(pin.cache)),
                 Some(_) | None => {}
             }
         }
-        Ok(())
     }
 
     /// Authority is checked at query time. Claims about a log that does not count are kept but have

@@ -5,6 +5,8 @@
 //! This node's segments are synced before they are published. Other nodes' segments can be fetched
 //! again, and are synced only when this node relies on them.
 //!
+//! Every CI job adds a log, so at most two files stay open: this node's, and the last that has grown.
+//!
 //! Readers share the lock around the logs, so a change only notes what it leaves to be synced.
 //! [`LogFiles::sync_due`] and [`LogFiles::sync_all`] do that, and release the lock while they wait.
 
@@ -32,6 +34,9 @@ pub(crate) struct LogFiles {
     /// This node.
     own: NodeId,
     logs: BTreeMap<NodeId, LogFile>,
+    /// The other node whose file is open, until the next sync. Folding a segment reads its log back,
+    /// and must not fail halfway for want of a file descriptor.
+    open: Option<NodeId>,
     /// Numbers the changes of all logs.
     changes: u64,
     /// The logs that may have unsynced changes, each with the number of the last.
@@ -66,7 +71,11 @@ impl LogFiles {
                 .and_then(|name| name.to_str())
                 .and_then(|name| name.strip_suffix(".log")?.parse().ok());
             if let Some(node) = node {
-                logs.insert(node, LogFile::open(&path, node)?);
+                let mut log = LogFile::open(&path, node)?;
+                if node != own {
+                    log.close();
+                }
+                logs.insert(node, log);
                 // A crash may have left a copy, which only takes space.
                 let _ = fs::remove_file(path.with_extension(COPY_EXTENSION));
             }
@@ -80,6 +89,7 @@ impl LogFiles {
         Ok(LogFiles {
             dir: dir.to_owned(),
             own,
+            open: None,
             changes: 0,
             unsynced: others.map(|node| (*node, 0)).collect(),
             rewritten: BTreeMap::new(),
@@ -114,12 +124,24 @@ impl LogFiles {
 
     /// Opens or creates the log of `node`.
     fn of(&mut self, node: NodeId) -> io::Result<&mut LogFile> {
+        if node != self.own && self.open != Some(node) {
+            self.close_other();
+            self.open = Some(node);
+        }
         if !self.logs.contains_key(&node) {
             let log = LogFile::open(&self.path(&node), node)?;
             self.note_change(node);
             self.logs.insert(node, log);
         }
-        Ok(self.logs.get_mut(&node).expect("it was just put there"))
+        let log = self.logs.get_mut(&node).expect("it was just put there");
+        log.keep_open()?;
+        Ok(log)
+    }
+
+    fn close_other(&mut self) {
+        if let Some(log) = self.open.take().and_then(|node| self.logs.get_mut(&node)) {
+            log.close();
+        }
     }
 
     /// Restores a corrupt or lost segment.

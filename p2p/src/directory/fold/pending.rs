@@ -85,7 +85,7 @@ impl Directory {
             let node = self.nodes.name(*number);
             for seq in self.first_needed(node)..=self.seq(node) {
                 if let Some(segment) = log.segment(node, seq)? {
-                    self.fold_segment(*number, &segment, log)?;
+                    self.fold_segment(*number, &segment, log);
                 }
             }
         }

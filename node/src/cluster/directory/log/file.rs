@@ -20,6 +20,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::segment::Segment;
@@ -29,7 +30,8 @@ pub(super) struct LogFile {
     author: NodeId,
     /// Ends with `.next` from a rewrite until [`LogFile::put_in_place`].
     pub(super) path: PathBuf,
-    file: File,
+    /// `None` once the log is [closed](LogFile::close).
+    file: Option<Arc<File>>,
     /// A segment that is written behind the last entry, and is no entry yet.
     pub(super) ahead: Option<Bytes>,
     /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in
@@ -72,15 +74,36 @@ impl LogFile {
             entries: BTreeMap::new(),
             len: 0,
             ahead: None,
-            file,
+            file: Some(Arc::new(file)),
         };
         log.scan()?;
         Ok(log)
     }
 
+    /// From now on, each access opens the file anew.
+    pub(super) fn close(&mut self) {
+        self.file = None;
+    }
+
+    pub(super) fn keep_open(&mut self) -> io::Result<()> {
+        self.file = Some(self.file()?);
+        Ok(())
+    }
+
+    fn file(&self) -> io::Result<Arc<File>> {
+        match &self.file {
+            Some(file) => Ok(Arc::clone(file)),
+            None => File::options()
+                .read(true)
+                .write(true)
+                .open(&self.path)
+                .map(Arc::new),
+        }
+    }
+
     /// Indexes the entries and truncates a torn tail.
     fn scan(&mut self) -> io::Result<()> {
-        let end = self.file.metadata()?.len();
+        let end = self.file()?.metadata()?.len();
         while self.len < end {
             let at = self.len;
             if let Some((seq, entry, _)) = self.whole_at(at, end)? {
@@ -93,7 +116,7 @@ impl LogFile {
                 None if self.is_torn(at, end)? => {
                     let lost = end - at;
                     tracing::warn!(file = %self.path.display(), lost, "cut off the torn end of a log");
-                    self.file.set_len(at)?;
+                    self.file()?.set_len(at)?;
                     return Ok(());
                 }
                 None => self.note_corrupt_end(at, end)?,
@@ -116,7 +139,7 @@ impl LogFile {
         if !follows {
             return Ok(None);
         }
-        let segment = read_entry(&self.file, seq, entry)?;
+        let segment = read_entry(&*self.file()?, seq, entry)?;
         Ok(segment.map(|segment| (seq, entry, segment)))
     }
 
@@ -125,7 +148,7 @@ impl LogFile {
         let mut window = vec![0; SEARCH_LEN];
         while from + HEAD_LEN as u64 <= end {
             let len = window.len().min((end - from) as usize);
-            self.file.read_exact_at(&mut window[..len], from)?;
+            self.file()?.read_exact_at(&mut window[..len], from)?;
             for (at, head) in (from..).zip(window[..len].windows(HEAD_LEN)) {
                 let (len, seq, _) = split(head.first_chunk().expect("that long"));
                 // A cheap filter that passes only about one offset in 10^9.
@@ -162,7 +185,7 @@ impl LogFile {
             // A page that was allocated but never written.
             let page = at.max((end - 1) / PAGE_LEN * PAGE_LEN);
             let mut last = vec![0; (end - page) as usize];
-            self.file.read_exact_at(&mut last, page)?;
+            self.file()?.read_exact_at(&mut last, page)?;
             if last.iter().all(|byte| *byte == 0) {
                 return Ok(true);
             }
@@ -171,7 +194,8 @@ impl LogFile {
             return Ok(false);
         }
         let mut rest = vec![0; left as usize];
-        self.file.read_exact_at(&mut rest, at + HEAD_LEN as u64)?;
+        self.file()?
+            .read_exact_at(&mut rest, at + HEAD_LEN as u64)?;
         // A complete segment with a corrupt length ends exactly at the end of the file.
         Ok(check(seq, &rest) != written_check)
     }
@@ -237,7 +261,7 @@ impl LogFile {
             return Ok(None);
         }
         let mut head = [0; HEAD_LEN];
-        self.file.read_exact_at(&mut head, offset)?;
+        self.file()?.read_exact_at(&mut head, offset)?;
         Ok(Some(head))
     }
 
@@ -257,7 +281,7 @@ impl LogFile {
             entries: BTreeMap::new(),
             len: 0,
             ahead: None,
-            file: next.file().try_clone()?,
+            file: Some(Arc::new(next.file().try_clone()?)),
         };
         let mut seqs: BTreeSet<_> = self.entries.range(first..).map(|(seq, _)| *seq).collect();
         seqs.extend(patch.map(|(seq, _)| seq));
@@ -272,6 +296,9 @@ impl LogFile {
             }
         }
         next.commit_unsynced()?;
+        if self.file.is_none() {
+            log.close();
+        }
         *self = log;
         Ok(())
     }
@@ -291,7 +318,7 @@ impl LogFile {
             return Ok(false);
         };
         let bytes = entry_bytes(seq, segment, check(seq, segment));
-        self.file
+        self.file()?
             .write_all_at(&bytes, entry.offset - HEAD_LEN as u64)?;
         Ok(true)
     }
@@ -299,7 +326,7 @@ impl LogFile {
     /// Reads segment `seq`, if it is present and intact.
     pub(super) fn read(&self, seq: u64) -> io::Result<Option<Bytes>> {
         let entry = self.entries.get(&seq);
-        entry.map_or(Ok(None), |entry| read_entry(&self.file, seq, *entry))
+        entry.map_or(Ok(None), |entry| read_entry(&*self.file()?, seq, *entry))
     }
 
     pub(super) fn append(&mut self, seq: u64, segment: &[u8]) -> io::Result<()> {
@@ -323,12 +350,12 @@ impl LogFile {
     pub(super) fn write_ahead(&mut self, seq: u64, segment: &Bytes) -> io::Result<File> {
         self.write_at_end(seq, segment, check(seq, segment))?;
         self.ahead = Some(segment.clone());
-        self.file.try_clone()
+        self.file()?.try_clone()
     }
 
     pub(super) fn discard_ahead(&mut self) -> io::Result<()> {
         if self.ahead.is_some() {
-            self.file.set_len(self.len)?;
+            self.file()?.set_len(self.len)?;
             self.ahead = None;
         }
         Ok(())
@@ -341,9 +368,10 @@ impl LogFile {
         }
         self.discard_ahead()?;
         let bytes = entry_bytes(seq, segment, check);
-        if let Err(error) = self.file.write_all_at(&bytes, self.len) {
+        let file = self.file()?;
+        if let Err(error) = file.write_all_at(&bytes, self.len) {
             // If this fails, the next start truncates the partial entry.
-            let _ = self.file.set_len(self.len);
+            let _ = file.set_len(self.len);
             return Err(error);
         }
         Ok(())
@@ -358,7 +386,7 @@ impl LogFile {
         if let Some(entry) = beyond.values().next() {
             self.ahead = None;
             self.len = entry.offset - HEAD_LEN as u64;
-            self.file.set_len(self.len)?;
+            self.file()?.set_len(self.len)?;
         }
         Ok(())
     }

@@ -126,6 +126,8 @@ fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result
         drop(logs);
         dir.sync_all().map_err(at(own, 0))?;
     }
-    lock().unsynced.retain(|_, change| *change > changes);
+    let mut logs = lock();
+    logs.close_other();
+    logs.unsynced.retain(|_, change| *change > changes);
     Ok(true)
 }

@@ -295,3 +295,29 @@ fn an_abandoned_segment_gives_way_to_another_with_its_number() {
     assert_eq!(log.range(node(1)), Some((1, 2)));
     assert_eq!(get(&log, 1, 2).unwrap(), "two");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_logs_of_other_nodes_hold_no_open_files() {
+    let (dir, mut log) = filled(1, &["own"]);
+    let open_files = || {
+        let files = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        files
+            .filter(|file| {
+                fs::read_link(file.path()).is_ok_and(|path| path.starts_with(dir.path()))
+            })
+            .count()
+    };
+    for author in 2..50 {
+        put(&mut log, author, 1, "first");
+    }
+    assert_eq!(open_files(), 2);
+    put(&mut log, 2, 2, "second");
+    log.sync().unwrap();
+    assert_eq!(open_files(), 1);
+
+    drop(log);
+    let log = open(dir.path());
+    assert_eq!(get(&log, 2, 2).as_deref(), Some("second"));
+    assert_eq!(open_files(), 1);
+}
