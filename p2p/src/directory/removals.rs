@@ -155,9 +155,9 @@ impl Directory {
     /// Whether tombstones may have been dropped since `me` last heard of another member.
     pub fn may_have_missed_removals(&self, me: NodeId, now: UnixTime) -> bool {
         let others = self
-            .members()
+            .members_at(now)
             .map(|member| member.node)
-            .filter(|node| *node != me && self.is_current(*node));
+            .filter(|node| *node != me);
         let heard_at = others.map(|node| UnixTime(self.hlc(node) / 1000)).max();
         heard_at.is_some_and(|at| Directory::is_too_long_ago(at, now))
     }

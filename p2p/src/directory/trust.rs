@@ -1,6 +1,7 @@
 //! Authorisation checks, made at query time.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use attic_store::CacheName;
 
@@ -34,6 +35,14 @@ impl Directory {
     pub fn members(&self) -> impl Iterator<Item = &Certificate> {
         let nodes = self.members.subjects();
         nodes.filter_map(|node| self.member(*node))
+    }
+
+    /// The nodes that are neither revoked nor [gone](Self::gone_since), ascending.
+    pub fn members_at(&self, now: UnixTime) -> impl Iterator<Item = &Certificate> {
+        let nodes = self.members.subjects().copied();
+        nodes
+            .filter(move |node| self.gone_since(*node, now).is_none() && !self.is_revoked(*node))
+            .filter_map(|node| self.member(node))
     }
 
     /// The rights that replace those in the certificate of `node`. They do not affect its records.
@@ -91,6 +100,21 @@ impl Directory {
     /// Whether a member has neither been revoked nor left.
     pub fn is_current(&self, node: NodeId) -> bool {
         !self.is_revoked(node) && self.left_at(node).is_none()
+    }
+
+    /// Whether `node` is that of a CI job.
+    pub fn is_temporary(&self, node: NodeId) -> bool {
+        self.presence(node)
+            .is_some_and(|presence| presence.is_temporary)
+    }
+
+    /// Like [`left_at`](Self::left_at), but a job that has missed its daily sign of life was killed,
+    /// and counts as gone since the last one.
+    pub fn gone_since(&self, node: NodeId, now: UnixTime) -> Option<UnixTime> {
+        let killed = self
+            .presence(node)
+            .filter(|presence| presence.is_temporary && now.since(presence.at) > JOB_SILENCE_MAX);
+        self.left_at(node).or(killed.map(|presence| presence.at))
     }
 
     /// Whether `node` is to write the bucket now.
@@ -212,3 +236,6 @@ pub(super) fn is_unmerged(other: &CacheConfig, newest: &CacheConfig) -> bool {
     let is_tie = other.version == newest.version && other.has_history() && newest.has_history();
     is_tie || merged != *newest
 }
+
+/// A day between two signs of life, and a margin for clocks.
+const JOB_SILENCE_MAX: Duration = Duration::from_secs(26 * 60 * 60);

@@ -21,6 +21,7 @@ use proptest::prelude::*;
 use crate::cluster::{Cluster, Writer, del, del_for, node, path_hash, tag};
 
 mod fewer_rights;
+mod jobs;
 mod placement;
 mod quarantine;
 

@@ -592,6 +592,15 @@ impl DirectoryView {
     pub(crate) fn members(&self) -> Vec<Certificate> {
         let directory = self.directory();
         directory
+            .members_at(UnixTime(unix_now()))
+            .map(|member| directory.in_force(member))
+            .collect()
+    }
+
+    /// Like `members`, with the jobs that seem killed: one whose clock is wrong needs its keys too.
+    pub(crate) fn key_recipients(&self) -> Vec<Certificate> {
+        let directory = self.directory();
+        directory
             .members()
             .filter(|member| directory.is_current(member.node))
             .map(|member| directory.in_force(member))
@@ -600,16 +609,17 @@ impl DirectoryView {
 
     /// Whether there is no current member other than this node.
     pub(crate) fn is_only_member(&self) -> bool {
-        let directory = self.directory();
-        let mut members = directory.members();
-        !members.any(|member| member.node != self.me && directory.is_current(member.node))
+        self.directory()
+            .members_at(UnixTime(unix_now()))
+            .all(|member| member.node == self.me)
     }
 
     /// Former members and their self-reported departure times.
     pub(crate) fn members_left(&self) -> Vec<(Certificate, UnixTime)> {
+        let now = UnixTime(unix_now());
         let directory = self.directory();
         let left = directory.members().filter_map(|member| {
-            let at = directory.left_at(member.node)?;
+            let at = directory.gone_since(member.node, now)?;
             (!directory.is_revoked(member.node)).then(|| (member.clone(), at))
         });
         left.collect()
@@ -672,8 +682,7 @@ impl DirectoryView {
 
     /// Whether a member is about to vanish, like the node of a CI job.
     pub(crate) fn is_temporary(&self, node: NodeId) -> bool {
-        let presence = self.directory().presence(node);
-        presence.is_some_and(|presence| presence.is_temporary)
+        self.directory().is_temporary(node)
     }
 
     /// Whether a node forked its log.

@@ -118,7 +118,7 @@ impl PrivateKeys {
         let key = self.current_key(genesis, owner_seed)?;
         let given = self.given(cache, key.epoch());
         let mut records = Vec::new();
-        for reader in self.view.members() {
+        for reader in self.view.key_recipients() {
             let node = reader.node;
             let name = &genesis.name;
             let has_key = node == self.view.me

@@ -73,7 +73,7 @@ impl CacheConfigs {
         let owner = Identity::from_seed(*seed);
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
         let name = &config.genesis.name;
-        let writers = self.view.members().into_iter().filter(|member| {
+        let writers = self.view.key_recipients().into_iter().filter(|member| {
             member.scopes.may_write(name) && !self.writer.keys.is_excluded(member.node, name)
         });
         let writers = writers.map(|member| (member.node, Ok(member.sealing_key)));
