@@ -3,7 +3,7 @@
 //! Each node sends its name and version to its peers. Names are unverified and only for display;
 //! decisions use ids. Stored values are truncated and safe to print on a terminal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{Network, PeerInfo};
@@ -46,7 +46,7 @@ impl Names {
             Some((node.parse().ok()?, label))
         });
         Names {
-            labels: Mutex::new(labels.take(NAMES_MAX).collect()),
+            labels: Mutex::new(labels.collect()),
             written: Mutex::new(text.to_owned()),
         }
     }
@@ -75,16 +75,25 @@ impl Names {
     pub(crate) fn note(&self, peers: &[PeerInfo]) {
         let mut labels = self.labels.lock();
         for peer in peers.iter().filter(|peer| !peer.agent.is_empty()) {
-            if labels.len() < NAMES_MAX || labels.contains_key(&peer.node) {
-                let last_seen = Some(unix_now());
-                labels.insert(
-                    peer.node,
-                    NodeLabel {
-                        last_seen,
-                        ..NodeLabel::of(&peer.agent)
-                    },
-                );
-            }
+            let label = NodeLabel {
+                last_seen: Some(unix_now()),
+                ..NodeLabel::of(&peer.agent)
+            };
+            labels.insert(peer.node, label);
+        }
+    }
+
+    /// Forgets all but the `members`, and the [`FORMER_MAX`] other nodes that were seen last.
+    pub(crate) fn trim(&self, members: &BTreeSet<NodeId>) {
+        let mut labels = self.labels.lock();
+        let mut former: Vec<_> = labels
+            .iter()
+            .filter(|(node, _)| !members.contains(*node))
+            .map(|(node, label)| (label.last_seen, *node))
+            .collect();
+        former.sort_unstable();
+        for (_, node) in former.iter().rev().skip(FORMER_MAX) {
+            labels.remove(node);
         }
     }
 
@@ -151,8 +160,8 @@ fn name_of(text: &str) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-/// Nodes whose name is remembered.
-const NAMES_MAX: usize = 1024;
+/// Former members whose name is remembered.
+const FORMER_MAX: usize = 1024;
 const PROGRAM: &str = "attic-node/";
 
 #[cfg(test)]
@@ -189,6 +198,24 @@ mod tests {
         assert_eq!(label.name.as_deref(), Some("build-1"));
         assert_eq!(label.version.as_deref(), Some(env!("CARGO_PKG_VERSION")));
         assert!(NodeLabel::of(&agent(None)).name.is_some());
+    }
+
+    #[test]
+    fn the_oldest_jobs_make_room_for_new_names() {
+        let nodes: Vec<_> = (0..FORMER_MAX + 2)
+            .map(|_| Identity::generate().node_id())
+            .collect();
+        let lines = nodes
+            .iter()
+            .enumerate()
+            .map(|(seen, node)| format!("{node} runner\t1\t{seen}\n"));
+        let names = Names::read(&lines.collect::<String>());
+        names.trim(&BTreeSet::from([nodes[0]]));
+        let nameless: Vec<_> = nodes
+            .iter()
+            .filter(|node| names.of(node, None).name.is_none())
+            .collect();
+        assert_eq!(nameless, [&nodes[1]]);
     }
 
     #[test]

@@ -65,6 +65,10 @@ pub(crate) async fn save_names(
     let mut new_peers = context.events.subscribe(ClusterEvent::PeerConnected);
     loop {
         let is_new = timeout(SAVE_EVERY, new_peers.next()).await.is_ok();
+        if is_new {
+            let members = records.blocking(|records| records.view.members()).await;
+            names.trim(&members.iter().map(|member| member.node).collect());
+        }
         for _ in 0..if is_new { NAME_TRIES } else { 1 } {
             // The name arrives shortly after the connection.
             sleep(NAME_PAUSE).await;
