@@ -28,6 +28,7 @@ use attic_store::StorePathHash;
 use crate::directory::author::Author;
 use crate::directory::changes::Changes;
 use crate::directory::holders::Holders;
+use crate::directory::interner::Interner;
 use crate::directory::position::Position;
 use crate::directory::statements::{Permanent, Versions};
 use crate::directory::table::Table;
@@ -43,7 +44,7 @@ use crate::segment::ForkProof;
 use crate::signed::Signed;
 
 pub use crate::directory::author::LogTip;
-pub(crate) use crate::directory::author::needs;
+pub(crate) use crate::directory::author::{NODES_MAX, needs};
 pub use crate::directory::changes::{Change, Folded};
 pub use crate::directory::checkpoint::{Live, LiveRecord};
 pub use crate::directory::refused::Refused;
@@ -60,6 +61,7 @@ mod checkpoint;
 mod digest;
 mod fold;
 mod holders;
+mod interner;
 mod live;
 mod notes;
 mod parts;
@@ -87,9 +89,9 @@ pub struct Directory {
     genesis: Genesis,
     cluster: ClusterId,
     unseal: Arc<dyn Unseal>,
-    nodes: Interner<NodeId>,
-    cache_numbers: Interner<CacheId>,
-    authors: BTreeMap<u16, Author>,
+    nodes: Interner<NodeId, u32>,
+    cache_numbers: Interner<CacheId, u16>,
+    authors: BTreeMap<u32, Author>,
     paths: Table<PathRow>,
     by_nar: Table<NarRow>,
     holders: Holders,
@@ -102,17 +104,17 @@ pub struct Directory {
     notes: Table<NoteRow>,
     attachments: Table<AttachmentRow>,
     /// The `key`, `hash` and `author` of each attachment.
-    attached_keys: Table<([u8; 8], [u8; 20], u16)>,
+    attached_keys: Table<([u8; 8], [u8; 20], u32)>,
     durable: Table<Durable>,
     touches: Table<TouchRow>,
     /// Keyed by token mark and revoking author.
-    revoked_tokens: BTreeMap<([u8; 16], u16), UnixTime>,
+    revoked_tokens: BTreeMap<([u8; 16], u32), UnixTime>,
     members: Versions<NodeId, Signed<Certificate>>,
     rights: Versions<NodeId, Signed<MemberRights>>,
     caches: Versions<CacheId, Signed<CacheConfig>>,
     /// Each grant with the dot of its record.
     grants: Versions<(CacheId, NodeId, Right), (Signed<Grant>, Dot)>,
-    pins: BTreeMap<(u16, Position), Pin>,
+    pins: BTreeMap<(u32, Position), Pin>,
     forks: Permanent<NodeId, ForkProof>,
     revocations: Permanent<(Subject, [u8; 32]), Signed<Revocation>>,
     /// Set when a new revocation or fork may require removing a log.
@@ -174,8 +176,8 @@ impl Directory {
             cluster: genesis.cluster_id(),
             genesis,
             unseal,
-            nodes: Interner::default(),
-            cache_numbers: Interner::default(),
+            nodes: Interner::new(NODES_MAX),
+            cache_numbers: Interner::new(1 << 16),
             authors: BTreeMap::new(),
             paths: Table::default(),
             by_nar: Table::default(),
@@ -312,11 +314,11 @@ impl Directory {
     }
 
     /// The author's number and the position of a record, if both can exist.
-    fn place(&self, dot: &Dot) -> Option<(u16, Position)> {
+    fn place(&self, dot: &Dot) -> Option<(u32, Position)> {
         Some((self.nodes.number(&dot.node)?, Position::of(dot)?))
     }
 
-    fn dot(&self, author: u16, position: Position) -> Dot {
+    fn dot(&self, author: u32, position: Position) -> Dot {
         Dot {
             node: self.nodes.name(author),
             seq: u64::from(position.seq),
@@ -333,7 +335,7 @@ struct PathRow {
     cache: u16,
     /// Last byte first, see [`StorePathHash`].
     hash: [u8; 20],
-    author: u16,
+    author: u32,
     position: Position,
     tag: NarTag,
 }
@@ -383,9 +385,9 @@ struct NarRow {
 /// own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Removal {
-    author: u16,
+    author: u32,
     position: Position,
-    by: u16,
+    by: u32,
     reason: DelReason,
 }
 
@@ -394,7 +396,7 @@ struct Removal {
 struct Tombstone {
     cache: u16,
     hash: [u8; 20],
-    by: u16,
+    by: u32,
     /// In seconds since 1970.
     at: u32,
     reason: DelReason,
@@ -405,7 +407,7 @@ struct Tombstone {
 struct NoteRow {
     cache: u16,
     hash: [u8; 20],
-    author: u16,
+    author: u32,
     position: Position,
 }
 
@@ -416,16 +418,16 @@ struct AttachmentRow {
     hash: [u8; 20],
     /// The first bytes of the key's hash.
     key: [u8; 8],
-    author: u16,
+    author: u32,
     position: Position,
 }
 
 /// A claim, by node `by`, that the data of the record at `position` of `author` is in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Durable {
-    author: u16,
+    author: u32,
     position: Position,
-    by: u16,
+    by: u32,
 }
 
 /// The latest hour in which `author` reported a read of a path.
@@ -433,47 +435,6 @@ struct Durable {
 struct TouchRow {
     cache: u16,
     tag: PathTag,
-    author: u16,
+    author: u32,
     hour: u32,
-}
-
-/// Interns long names as small numbers, in first-seen order.
-#[derive(Clone, Debug)]
-struct Interner<N> {
-    names: Vec<N>,
-    numbers: BTreeMap<N, u16>,
-}
-
-impl<N> Default for Interner<N> {
-    fn default() -> Interner<N> {
-        Interner {
-            names: Vec::new(),
-            numbers: BTreeMap::new(),
-        }
-    }
-}
-
-impl<N: Copy + Ord> Interner<N> {
-    fn number(&self, name: &N) -> Option<u16> {
-        self.numbers.get(name).copied()
-    }
-
-    fn name(&self, number: u16) -> N {
-        self.names[usize::from(number)]
-    }
-
-    fn is_full(&self) -> bool {
-        self.names.len() > usize::from(u16::MAX)
-    }
-
-    /// Returns or assigns the number of `name`. `None` when numbers are exhausted.
-    fn intern(&mut self, name: N) -> Option<u16> {
-        if let Some(number) = self.number(&name) {
-            return Some(number);
-        }
-        let number = u16::try_from(self.names.len()).ok()?;
-        self.names.push(name);
-        self.numbers.insert(name, number);
-        Some(number)
-    }
 }

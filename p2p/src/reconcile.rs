@@ -186,7 +186,7 @@ pub(crate) fn tips_in(tips: &[LogTip], buckets: u64) -> (Vec<TipHint>, u64) {
         let of_bucket = tips.iter().filter(|tip| bucket(&tip.node) == number);
         let before = hints.len();
         hints.extend(of_bucket.map(TipHint::from));
-        // A single bucket always fits: there are at most 2^16 nodes, 1,024 to a bucket.
+        // A single bucket always fits: there are at most 2^19 nodes, 8,192 to a bucket.
         if before > 0 && hints.len() > TIPS_MAX {
             hints.truncate(before);
             left |= 1 << number;

@@ -71,7 +71,7 @@ impl Directory {
 
     pub(super) fn fold_attachment(
         &mut self,
-        author: u16,
+        author: u32,
         position: Position,
         attachment: &Attachment,
     ) -> Option<()> {
@@ -100,7 +100,7 @@ impl Directory {
     /// Whether a checkpoint has to restate the attachment.
     pub(super) fn is_live_attachment(
         &self,
-        author: u16,
+        author: u32,
         position: Position,
         attachment: &Attachment,
     ) -> bool {

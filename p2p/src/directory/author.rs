@@ -108,7 +108,7 @@ impl CheckpointParts {
         let needs = needs(segment);
         let is_new = |node: &&NodeId| !self.needs.contains_key(*node);
         let count = self.needs.len() + needs.keys().filter(is_new).count();
-        (count <= NEEDS_MAX).then_some(Fit { first, last, needs })
+        (count <= NODES_MAX).then_some(Fit { first, last, needs })
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -341,5 +341,5 @@ pub(crate) fn needs(segment: &Segment) -> BTreeMap<NodeId, Need> {
     needs
 }
 
-/// A checkpoint may depend on every possible log.
-const NEEDS_MAX: usize = u16::MAX as usize;
+/// Most logs at a time. A checkpoint may depend on all of them.
+pub(crate) const NODES_MAX: usize = 1 << 19;

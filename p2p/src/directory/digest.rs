@@ -45,17 +45,14 @@ impl Directory {
         }
         for (cache, promises) in &self.promises {
             for (tag, numbers) in promises.beginning_with(shard) {
-                for number in numbers
-                    .iter()
-                    .filter(|number| !self.is_sealed(**number, cache))
-                {
-                    sum = sum.wrapping_add(of("promise", (cache, tag, self.nodes.name(*number))));
+                for number in numbers.filter(|number| !self.is_sealed(*number, cache)) {
+                    sum = sum.wrapping_add(of("promise", (cache, tag, self.nodes.name(number))));
                 }
             }
         }
         for (tag, numbers) in self.holders.beginning_with(shard) {
             for number in numbers {
-                let node = self.nodes.name(*number);
+                let node = self.nodes.name(number);
                 sum = sum.wrapping_add(of("holder", (tag, node)));
             }
         }
@@ -63,13 +60,13 @@ impl Directory {
     }
 
     /// Whether `author` has sealed records for `cache`.
-    fn is_sealed(&self, author: u16, cache: &CacheId) -> bool {
+    fn is_sealed(&self, author: u32, cache: &CacheId) -> bool {
         let author = self.authors.get(&author);
         author.is_some_and(|author| author.derived.sealed_caches.contains(cache))
     }
 
     fn statements_sum(&self) -> u128 {
-        let name = |number: &u16| self.nodes.name(*number);
+        let name = |number: &u32| self.nodes.name(*number);
         let mut sum = 0u128;
         let mut add = |hash: u128| sum = sum.wrapping_add(hash);
         for removal in self.removals.iter() {

@@ -184,7 +184,7 @@ impl Directory {
         log.append(node, seq, segment.bytes().clone())
     }
 
-    fn advance(&mut self, number: u16, segment: &Segment, log: &dyn Log) -> Result<(), LogError> {
+    fn advance(&mut self, number: u32, segment: &Segment, log: &dyn Log) -> Result<(), LogError> {
         let author = self
             .authors
             .entry(number)
@@ -198,7 +198,7 @@ impl Directory {
         Ok(())
     }
 
-    fn fold_segment(&mut self, by: u16, segment: &Segment, log: &dyn Log) {
+    fn fold_segment(&mut self, by: u32, segment: &Segment, log: &dyn Log) {
         for entry in segment.entries() {
             let Some(position) = Position::of(&entry.dot(segment.head().node)) else {
                 continue;
@@ -222,7 +222,7 @@ impl Directory {
     }
 
     /// Notes the cache of a sealed record. `None` if `author` has too many caches.
-    fn note_seal(&mut self, author: u16, opened: &Opened) -> Option<()> {
+    fn note_seal(&mut self, author: u32, opened: &Opened) -> Option<()> {
         let Some(cache) = opened.seal else {
             return Some(());
         };
@@ -240,7 +240,7 @@ impl Directory {
     }
 
     /// Decodes a record of `author`, decrypting it if possible.
-    pub(super) fn open(&self, author: u16, raw: &RawRecord<'_>) -> Opened {
+    pub(super) fn open(&self, author: u32, raw: &RawRecord<'_>) -> Opened {
         let mut opened = Opened::default();
         match raw.read() {
             Record::Unknown { .. } => {}
@@ -257,7 +257,7 @@ impl Directory {
     }
 
     /// Folds a record other than a removal. `None` if it is invalid or over a limit.
-    fn fold(&mut self, author: u16, position: Position, seal: Seal, record: Record) -> Option<()> {
+    fn fold(&mut self, author: u32, position: Position, seal: Seal, record: Record) -> Option<()> {
         match record {
             Record::Path(path) => self.fold_path(author, position, &path)?,
             Record::PathPart(part) => self.derived(author)?.parts.add(position, &part)?,
@@ -326,7 +326,7 @@ impl Directory {
         Some(())
     }
 
-    fn fold_path(&mut self, author: u16, position: Position, path: &PathRecord) -> Option<()> {
+    fn fold_path(&mut self, author: u32, position: Position, path: &PathRecord) -> Option<()> {
         let cache = self.cache_number(author, path.cache)?;
         let hash = *path.info.path.hash();
         let row = PathRow {
@@ -392,7 +392,7 @@ impl Directory {
         same.filter(move |row| row.tag == link.tag)
     }
 
-    fn fold_holds(&mut self, author: u16, seal: Seal, tags: Vec<NarTag>, holds: bool) {
+    fn fold_holds(&mut self, author: u32, seal: Seal, tags: Vec<NarTag>, holds: bool) {
         let holders = match seal {
             None => &mut self.holders,
             Some(cache) => self.sealed_holders.entry(cache).or_default(),
@@ -404,7 +404,7 @@ impl Directory {
         }
     }
 
-    fn fold_removals(&mut self, by: u16, reason: DelReason, dots: &[Dot], log: &dyn Log) {
+    fn fold_removals(&mut self, by: u32, reason: DelReason, dots: &[Dot], log: &dyn Log) {
         for dot in dots {
             let place = match Position::of(dot) {
                 Some(position) if !self.never_counts(dot.node, dot.seq) => {
@@ -439,7 +439,7 @@ impl Directory {
 
     /// Authority is checked at query time. Claims about a log that does not count are kept but have
     /// no effect.
-    fn fold_durable(&mut self, by: u16, dots: &[Dot]) {
+    fn fold_durable(&mut self, by: u32, dots: &[Dot]) {
         for dot in dots {
             match (Position::of(dot), self.nodes.intern(dot.node)) {
                 (Some(position), Some(author)) => {
@@ -455,7 +455,7 @@ impl Directory {
         self.changes.add(Change::Durable(self.nodes.name(by)));
     }
 
-    fn fold_member(&mut self, author: u16, signed: Signed<Certificate>) -> Option<()> {
+    fn fold_member(&mut self, author: u32, signed: Signed<Certificate>) -> Option<()> {
         let node = self.nodes.name(author);
         if !self.is_certificate(node, &signed) {
             return None;
@@ -468,14 +468,14 @@ impl Directory {
         Some(())
     }
 
-    fn set_left(&mut self, author: u16, left: Option<UnixTime>) -> Option<()> {
+    fn set_left(&mut self, author: u32, left: Option<UnixTime>) -> Option<()> {
         if std::mem::replace(&mut self.derived(author)?.left, left) != left {
             self.changes.add(Change::Member(self.nodes.name(author)));
         }
         Some(())
     }
 
-    fn add_revocation(&mut self, signed: Signed<Revocation>, carrier: Option<u16>) {
+    fn add_revocation(&mut self, signed: Signed<Revocation>, carrier: Option<u32>) {
         let subject = signed.value().subject;
         let key = (subject, hash(&signed.encode()));
         if self.revocations.insert(key, signed, carrier) {
@@ -489,7 +489,7 @@ impl Directory {
         }
     }
 
-    fn fold_fork(&mut self, proof: ForkProof, carrier: Option<u16>) {
+    fn fold_fork(&mut self, proof: ForkProof, carrier: Option<u32>) {
         let has_room = self.forks.len() < FORKS_MAX;
         match has_room.then(|| proof.culprit(&self.cluster)).flatten() {
             Some(culprit) => self.has_new_cut |= self.forks.insert(culprit, proof, carrier),
@@ -497,16 +497,16 @@ impl Directory {
         }
     }
 
-    pub(super) fn derived(&mut self, author: u16) -> Option<&mut Derived> {
+    pub(super) fn derived(&mut self, author: u32) -> Option<&mut Derived> {
         Some(&mut self.authors.get_mut(&author)?.derived)
     }
 
     /// Counts an in-memory record against its author's quota. `None` if there is no room.
-    fn take_room(&mut self, author: u16, seal: Seal) -> Option<()> {
+    fn take_room(&mut self, author: u32, seal: Seal) -> Option<()> {
         self.derived(author)?.statements.take(seal, STATEMENTS_MAX)
     }
 
-    pub(super) fn cache_number(&mut self, author: u16, cache: CacheId) -> Option<u16> {
+    pub(super) fn cache_number(&mut self, author: u32, cache: CacheId) -> Option<u16> {
         let author = &mut self.authors.get_mut(&author)?.derived;
         // Sealed caches were counted separately, since not every node can read their records.
         if author.sealed_caches.contains(&cache) {
@@ -526,7 +526,7 @@ impl Directory {
     }
 
     /// Removes the contribution of `author`.
-    fn clear(&mut self, author: u16) {
+    fn clear(&mut self, author: u32) {
         let mut gone = Vec::new();
         self.paths.retain(|row| {
             if row.author == author {
@@ -609,7 +609,7 @@ impl Directory {
     }
 
     /// The first author with a segment that no longer counts.
-    fn void_log(&self) -> Option<u16> {
+    fn void_log(&self) -> Option<u32> {
         self.authors.iter().find_map(|(number, author)| {
             let last = author.received();
             self.never_counts(last.node, last.seq).then_some(*number)
@@ -617,7 +617,7 @@ impl Directory {
     }
 
     fn drop_void_removals(&mut self) {
-        let authors: BTreeSet<u16> = self.removals.iter().map(|removal| removal.author).collect();
+        let authors: BTreeSet<u32> = self.removals.iter().map(|removal| removal.author).collect();
         for author in authors {
             let node = self.nodes.name(author);
             if let Some(cut) = self.forks.contains(&node).then_some(0).or(self.cut(node)) {
@@ -677,7 +677,7 @@ const STATEMENTS_MAX: u32 = 4096;
 /// Most caches one author can name.
 const CACHES_PER_AUTHOR_MAX: usize = 1024;
 
-/// Most nodes in quarantine; there are no more nodes than that.
+/// Most nodes in quarantine.
 const FORKS_MAX: usize = 1 << 16;
 
 /// Most records that [`Directory::uncarried`] lists at a time.

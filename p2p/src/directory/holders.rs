@@ -26,23 +26,26 @@ impl Holders {
     }
 
     /// The holders of a NAR, ascending.
-    pub(crate) fn of(&self, tag: NarTag) -> &[u16] {
-        self.row(tag).map_or(&[], |row| self.sets.members(row.set))
+    pub(crate) fn of(&self, tag: NarTag) -> impl Iterator<Item = u32> {
+        decode(self.row(tag).map_or(&[], |row| self.sets.members(row.set)))
     }
 
     /// The NARs whose tags begin with this byte, with their holders, ascending.
-    pub(crate) fn beginning_with(&self, byte: u8) -> impl Iterator<Item = (NarTag, &[u16])> {
+    pub(crate) fn beginning_with(
+        &self,
+        byte: u8,
+    ) -> impl Iterator<Item = (NarTag, impl Iterator<Item = u32>)> {
         let tag = NarTag::from_bytes([byte, 0, 0, 0, 0, 0, 0, 0]);
         let rows = self
             .rows
             .from(&HolderRow { tag, set: 0 })
             .take_while(move |row| row.tag.as_bytes()[0] == byte);
-        rows.map(|row| (row.tag, self.sets.members(row.set)))
+        rows.map(|row| (row.tag, decode(self.sets.members(row.set))))
     }
 
     /// Adds or removes a holder. Returns whether that changed the set.
-    pub(crate) fn set(&mut self, tag: NarTag, node: u16, holds: bool) -> bool {
-        let mut members = self.of(tag).to_vec();
+    pub(crate) fn set(&mut self, tag: NarTag, node: u32, holds: bool) -> bool {
+        let mut members: Vec<u32> = self.of(tag).collect();
         match members.binary_search(&node) {
             Err(at) if holds => members.insert(at, node),
             Ok(at) if !holds => _ = members.remove(at),
@@ -53,14 +56,14 @@ impl Holders {
             self.sets.release(row.set);
         }
         if !members.is_empty() {
-            let set = self.sets.intern(&members);
+            let set = self.sets.intern(&encode(&members));
             self.rows.insert(HolderRow { tag, set });
         }
         true
     }
 
     /// Removes `node` from all sets and returns the NARs it held.
-    pub(crate) fn remove_node(&mut self, node: u16) -> Vec<NarTag> {
+    pub(crate) fn remove_node(&mut self, node: u32) -> Vec<NarTag> {
         let held = self.held_by(node);
         for tag in &held {
             self.set(*tag, node, false);
@@ -69,8 +72,9 @@ impl Holders {
     }
 
     /// The NARs that `node` holds, ascending.
-    pub(crate) fn held_by(&self, node: u16) -> Vec<NarTag> {
-        let holds = |row: &&HolderRow| self.sets.members(row.set).binary_search(&node).is_ok();
+    pub(crate) fn held_by(&self, node: u32) -> Vec<NarTag> {
+        let holds =
+            |row: &&HolderRow| decode(self.sets.members(row.set)).any(|holder| holder == node);
         self.rows.iter().filter(holds).map(|row| row.tag).collect()
     }
 
@@ -84,8 +88,8 @@ impl Holders {
 #[derive(Clone, Debug, Default)]
 struct Sets {
     sets: Vec<Set>,
-    /// Members of all sets, end to end; freed ones leave holes.
-    arena: Vec<u16>,
+    /// The [encoded](encode) members of all sets, end to end; freed ones leave holes.
+    arena: Vec<u8>,
     holes: usize,
     free: Vec<u32>,
     /// `(hash of the members, id)`.
@@ -95,18 +99,18 @@ struct Sets {
 #[derive(Clone, Copy, Debug)]
 struct Set {
     start: u32,
-    len: u16,
+    len: u32,
     /// 0 when the id is free.
     users: u32,
 }
 
 impl Sets {
-    fn members(&self, id: u32) -> &[u16] {
+    fn members(&self, id: u32) -> &[u8] {
         let set = &self.sets[id as usize];
-        &self.arena[set.start as usize..][..usize::from(set.len)]
+        &self.arena[set.start as usize..][..set.len as usize]
     }
 
-    fn intern(&mut self, members: &[u16]) -> u32 {
+    fn intern(&mut self, members: &[u8]) -> u32 {
         let hash = hash(members);
         let same_hash = self.by_hash.from(&(hash, 0));
         let found = same_hash
@@ -118,12 +122,12 @@ impl Sets {
         id
     }
 
-    fn add(&mut self, members: &[u16], hash: u32) -> u32 {
+    fn add(&mut self, members: &[u8], hash: u32) -> u32 {
         grow_gently(&mut self.arena, members.len());
         let set = Set {
-            // 2^32 members would be 8 GiB of memory; that bound is hit long before.
+            // Memory runs out long before the arena has 4 GiB.
             start: self.arena.len() as u32,
-            len: members.len() as u16,
+            len: members.len() as u32,
             users: 0,
         };
         self.arena.extend_from_slice(members);
@@ -144,7 +148,7 @@ impl Sets {
         if set.users > 0 {
             return;
         }
-        self.holes += usize::from(set.len);
+        self.holes += set.len as usize;
         set.len = 0;
         self.by_hash.remove(&(hash, id));
         self.free.push(id);
@@ -158,13 +162,28 @@ impl Sets {
     fn compact(&mut self) {
         let mut arena = Vec::with_capacity(self.arena.len() - self.holes);
         for set in &mut self.sets {
-            let members = &self.arena[set.start as usize..][..usize::from(set.len)];
+            let members = &self.arena[set.start as usize..][..set.len as usize];
             set.start = arena.len() as u32;
             arena.extend_from_slice(members);
         }
         self.arena = arena;
         self.holes = 0;
     }
+}
+
+/// Varints, since most holders have low numbers.
+fn encode(members: &[u32]) -> Vec<u8> {
+    members.iter().fold(Vec::new(), |bytes, member| {
+        postcard::to_extend(member, bytes).expect("plain data")
+    })
+}
+
+fn decode(mut bytes: &[u8]) -> impl Iterator<Item = u32> {
+    std::iter::from_fn(move || {
+        let (member, rest) = postcard::take_from_bytes(bytes).ok()?;
+        bytes = rest;
+        Some(member)
+    })
 }
 
 /// Reserves room for `more`, growing by a sixteenth instead of doubling.
@@ -175,12 +194,12 @@ fn grow_gently<T>(vec: &mut Vec<T>, more: usize) {
 }
 
 /// FNV-1a. The hash only finds candidates, which are then compared by members.
-fn hash(members: &[u16]) -> u32 {
-    let step = |hash: u32, member: &u16| (hash ^ u32::from(*member)).wrapping_mul(0x0100_0193);
+fn hash(members: &[u8]) -> u32 {
+    let step = |hash: u32, member: &u8| (hash ^ u32::from(*member)).wrapping_mul(0x0100_0193);
     members.iter().fold(0x811c_9dc5, step)
 }
 
-/// Holes, in members, that are not worth closing.
+/// Holes, in bytes, that are not worth closing.
 const ARENA_HOLES_MIN: usize = 4096;
 
 #[cfg(test)]
@@ -197,9 +216,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_map_of_sets(steps in proptest::collection::vec((any::<bool>(), 0u8..20, 0u16..8), 0..600)) {
+        fn behaves_like_a_map_of_sets(steps in proptest::collection::vec((any::<bool>(), 0u8..20, 0u32..8), 0..600)) {
             let mut holders = Holders::default();
-            let mut twin = BTreeMap::<NarTag, BTreeSet<u16>>::new();
+            let mut twin = BTreeMap::<NarTag, BTreeSet<u32>>::new();
             for (add, number, node) in steps {
                 let set = twin.entry(tag(number)).or_default();
                 let changed = if add { set.insert(node) } else { set.remove(&node) };
@@ -210,8 +229,8 @@ mod tests {
                 set.remove(&3);
             }
             for number in 0..20 {
-                let expected: Vec<u16> = twin.get(&tag(number)).into_iter().flatten().copied().collect();
-                prop_assert_eq!(holders.of(tag(number)), &expected[..]);
+                let expected: Vec<u32> = twin.get(&tag(number)).into_iter().flatten().copied().collect();
+                prop_assert_eq!(holders.of(tag(number)).collect::<Vec<_>>(), expected);
             }
             let users: u32 = holders.sets.sets.iter().map(|set| set.users).sum();
             prop_assert_eq!(users as usize, holders.len());
@@ -221,14 +240,14 @@ mod tests {
     #[test]
     fn holes_are_closed() {
         let mut holders = Holders::default();
-        for round in 0..10u16 {
+        for round in 0..10u32 {
             for number in 0..5000u64 {
                 let tag = NarTag::from_bytes((number * 7919).to_be_bytes());
-                holders.set(tag, (number % 500) as u16 * 10 + round, true);
+                holders.set(tag, (number % 500) as u32 * 10 + round, true);
             }
         }
         let sets = &holders.sets;
-        let live: usize = sets.sets.iter().map(|set| usize::from(set.len)).sum();
+        let live: usize = sets.sets.iter().map(|set| set.len as usize).sum();
         assert!(sets.arena.len() <= live + live / 4 + 2 * ARENA_HOLES_MIN);
     }
 }

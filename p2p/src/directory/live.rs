@@ -15,7 +15,7 @@ use crate::record::{Del, NarTag, Promises, Record};
 struct Walk<'a> {
     directory: &'a Directory,
     log: &'a dyn Log,
-    author: u16,
+    author: u32,
     live: Live,
     /// Publicly held NARs not restated yet.
     held: BTreeSet<NarTag>,
@@ -121,7 +121,7 @@ impl Directory {
     }
 
     /// Whether a record that can only be restated as a whole is live.
-    fn is_worth_keeping(&self, author: u16, position: Position, record: &Record) -> bool {
+    fn is_worth_keeping(&self, author: u32, position: Position, record: &Record) -> bool {
         let is_removed = |position, cache| {
             let config = self.cache(cache);
             config.is_some_and(|config| self.is_removed(author, position, &config.genesis.name))

@@ -23,7 +23,7 @@ impl Directory {
         };
         let hash = *path.info.path.hash();
         let counts =
-            |author: u16| self.records_count(self.nodes.name(author), &config.genesis.name);
+            |author: u32| self.records_count(self.nodes.name(author), &config.genesis.name);
         let fingerprint = path.info.fingerprint(&config.store_dir);
         let is_valid = |signature: &Signature| {
             config.public_keys.iter().any(|key| {
@@ -69,7 +69,7 @@ impl Directory {
 
     pub(super) fn fold_notes(
         &mut self,
-        author: u16,
+        author: u32,
         position: Position,
         notes: Notes,
     ) -> Option<()> {
@@ -105,7 +105,7 @@ impl Directory {
     /// Drops the notes that a checkpoint need not restate. Returns whether anything is left.
     pub(super) fn retain_live_notes(
         &self,
-        author: u16,
+        author: u32,
         position: Position,
         notes: &mut Notes,
     ) -> bool {

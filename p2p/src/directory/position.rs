@@ -4,6 +4,8 @@ use crate::ids::Dot;
 
 /// Place of a record in its author's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+// Padding would add four bytes to the row of every path.
+#[repr(C, packed(2))]
 pub(crate) struct Position {
     /// 0 for a checkpoint's own records.
     pub(crate) seq: u32,

@@ -13,8 +13,10 @@ impl Directory {
     /// The nodes that promise a build, whether or not their promise still counts.
     pub fn promisers(&self, cache: CacheId, build: BuildTag) -> impl Iterator<Item = NodeId> {
         let of_cache = self.promises.get(&cache);
-        let numbers = of_cache.map_or(&[][..], |promises| promises.of(build.0));
-        numbers.iter().map(|number| self.nodes.name(*number))
+        let numbers = of_cache
+            .into_iter()
+            .flat_map(move |promises| promises.of(build.0));
+        numbers.map(|number| self.nodes.name(number))
     }
 
     /// The builds that `node` promises, ascending. Scans all promises of the cache.
@@ -121,7 +123,7 @@ impl Directory {
 
     pub(super) fn fold_promises(
         &mut self,
-        author: u16,
+        author: u32,
         promises: &Promises,
         keeps: bool,
     ) -> Option<()> {
@@ -135,7 +137,7 @@ impl Directory {
         Some(())
     }
 
-    pub(super) fn fold_presence(&mut self, author: u16, presence: Presence) -> Option<()> {
+    pub(super) fn fold_presence(&mut self, author: u32, presence: Presence) -> Option<()> {
         let last = self.derived(author)?.presence.replace(presence);
         if !last.is_some_and(|last| last.agrees_with(&presence)) {
             self.changes.add(Change::Member(self.nodes.name(author)));

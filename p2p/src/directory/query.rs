@@ -161,7 +161,7 @@ impl Directory {
     /// were revoked or left.
     pub fn holders(&self, tag: NarTag) -> Vec<NodeId> {
         let all = std::iter::once(&self.holders).chain(self.sealed_holders.values());
-        let named: BTreeSet<u16> = all.flat_map(|holders| holders.of(tag)).copied().collect();
+        let named: BTreeSet<u32> = all.flat_map(|holders| holders.of(tag)).collect();
         let nodes = named.into_iter().map(|number| self.nodes.name(number));
         nodes.filter(|node| self.is_current(*node)).collect()
     }
@@ -230,7 +230,7 @@ impl Directory {
         found
     }
 
-    fn is_durable_at(&self, author: u16, position: Position) -> bool {
+    fn is_durable_at(&self, author: u32, position: Position) -> bool {
         let first = Durable {
             author,
             position,
@@ -422,7 +422,7 @@ impl Directory {
     }
 
     /// Whether the record was removed by its author or by a writer of the cache `name`.
-    pub(super) fn is_removed(&self, author: u16, position: Position, name: &CacheName) -> bool {
+    pub(super) fn is_removed(&self, author: u32, position: Position, name: &CacheName) -> bool {
         self.removals_of(author, position, name).next().is_some()
     }
 

@@ -483,7 +483,7 @@ impl Directory {
         from.take_while(move |row| row.cache == cache && row.hash == hash)
     }
 
-    pub(super) fn fold_tombstones(&mut self, by: u16, tombstones: &Tombstones) -> Option<()> {
+    pub(super) fn fold_tombstones(&mut self, by: u32, tombstones: &Tombstones) -> Option<()> {
         let cache = self.cache_number(by, tombstones.cache)?;
         let at = seconds(tombstones.at);
         for hash in &tombstones.paths {
@@ -513,7 +513,7 @@ impl Directory {
     }
 
     /// Drops the tombstones that a checkpoint need not restate. Returns whether any is left.
-    pub(super) fn retain_live_tombstones(&self, by: u16, tombstones: &mut Tombstones) -> bool {
+    pub(super) fn retain_live_tombstones(&self, by: u32, tombstones: &mut Tombstones) -> bool {
         // Unlike the clock of the log, the time of a presence recovers from a jump into the future.
         let presence = self.presence(self.nodes.name(by));
         if presence

@@ -16,7 +16,7 @@ pub(crate) type Rank = (u64, [u8; 32]);
 pub(crate) struct Carried<T> {
     pub(crate) value: T,
     /// Numbers of the logs' authors.
-    pub(crate) carriers: BTreeSet<u16>,
+    pub(crate) carriers: BTreeSet<u32>,
 }
 
 impl<K, T> Default for Versions<K, T> {
@@ -26,7 +26,7 @@ impl<K, T> Default for Versions<K, T> {
 }
 
 impl<K: Copy + Ord, T> Versions<K, T> {
-    pub(crate) fn insert(&mut self, subject: K, rank: Rank, value: T, carrier: u16) {
+    pub(crate) fn insert(&mut self, subject: K, rank: Rank, value: T, carrier: u32) {
         let versions = self.0.entry(subject).or_default();
         let carriers = BTreeSet::new();
         let carried = versions.entry(rank).or_insert(Carried { value, carriers });
@@ -34,7 +34,7 @@ impl<K: Copy + Ord, T> Versions<K, T> {
     }
 
     /// Removes `carrier` and the statements that only it carries. Returns the affected subjects.
-    pub(crate) fn remove_carrier(&mut self, carrier: u16) -> Vec<K> {
+    pub(crate) fn remove_carrier(&mut self, carrier: u32) -> Vec<K> {
         let mut touched = Vec::new();
         self.0.retain(|subject, versions| {
             let mut was_carried = false;
@@ -83,7 +83,7 @@ impl<K, T> Default for Permanent<K, T> {
 
 impl<K: Copy + Ord, T> Permanent<K, T> {
     /// Adds a statement, without a `carrier` if it was detected locally. Returns whether it is new.
-    pub(crate) fn insert(&mut self, key: K, value: T, carrier: Option<u16>) -> bool {
+    pub(crate) fn insert(&mut self, key: K, value: T, carrier: Option<u32>) -> bool {
         let is_new = !self.contains(&key);
         let carriers = BTreeSet::new();
         let carried = self.0.entry(key).or_insert(Carried { value, carriers });
@@ -91,7 +91,7 @@ impl<K: Copy + Ord, T> Permanent<K, T> {
         is_new
     }
 
-    pub(crate) fn remove_carrier(&mut self, carrier: u16) {
+    pub(crate) fn remove_carrier(&mut self, carrier: u32) {
         for carried in self.0.values_mut() {
             carried.carriers.remove(&carrier);
         }

@@ -11,13 +11,13 @@ use crate::record::RevokedToken;
 impl Directory {
     /// The members that revoked `mark`, with the revocation times.
     pub fn token_revokers(&self, mark: &[u8; 16]) -> Vec<(NodeId, UnixTime)> {
-        let found = self.revoked_tokens.range((*mark, 0)..=(*mark, u16::MAX));
+        let found = self.revoked_tokens.range((*mark, 0)..=(*mark, u32::MAX));
         found
             .map(|((_, author), at)| (self.nodes.name(*author), *at))
             .collect()
     }
 
-    pub(super) fn fold_revoked_tokens(&mut self, author: u16, all: &[RevokedToken]) -> Option<()> {
+    pub(super) fn fold_revoked_tokens(&mut self, author: u32, all: &[RevokedToken]) -> Option<()> {
         let of_author = &mut self.authors.get_mut(&author)?.derived;
         for token in all {
             let key = (token.mark, author);

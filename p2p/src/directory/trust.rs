@@ -200,7 +200,7 @@ impl Directory {
     fn configs(&self, cache: CacheId) -> impl Iterator<Item = &Carried<Signed<CacheConfig>>> {
         self.caches.of(&cache).filter(|carried| {
             let name = &carried.value.value().genesis.name;
-            let may = |number: &u16| self.records_count(self.nodes.name(*number), name);
+            let may = |number: &u32| self.records_count(self.nodes.name(*number), name);
             carried.carriers.iter().any(may)
         })
     }

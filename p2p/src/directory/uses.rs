@@ -83,7 +83,7 @@ impl Directory {
         })
     }
 
-    pub(super) fn fold_touch(&mut self, author: u16, seal: Seal, touch: &Touch) -> Option<()> {
+    pub(super) fn fold_touch(&mut self, author: u32, seal: Seal, touch: &Touch) -> Option<()> {
         let cache = self.cache_number(author, touch.cache)?;
         let hour = touch.hour;
         for &tag in &touch.paths {
@@ -109,7 +109,7 @@ impl Directory {
     }
 
     /// Whether a touch is too old, by its author's clock, to retain any path.
-    fn is_forgotten(&self, author: u16, touch: &Touch) -> bool {
+    fn is_forgotten(&self, author: u32, touch: &Touch) -> bool {
         let period = self.cache(touch.cache).and_then(|config| config.retention);
         let now = self.authors.get(&author).map(|author| author.hlc / 1000);
         let (Some(period), Some(now)) = (period, now) else {
@@ -121,7 +121,7 @@ impl Directory {
     }
 
     /// The paths for which the record is its author's latest touch, unless it is too old.
-    pub(super) fn live_touches(&self, author: u16, touch: &Touch) -> Vec<PathTag> {
+    pub(super) fn live_touches(&self, author: u32, touch: &Touch) -> Vec<PathTag> {
         let Some(cache) = self.cache_numbers.number(&touch.cache) else {
             return Vec::new();
         };
@@ -133,7 +133,7 @@ impl Directory {
         touch.paths.iter().copied().filter(is_last).collect()
     }
 
-    fn last_touch(&self, cache: u16, tag: PathTag, author: u16) -> Option<TouchRow> {
+    fn last_touch(&self, cache: u16, tag: PathTag, author: u32) -> Option<TouchRow> {
         let mut of_path = self.touches_of(cache, tag);
         of_path.find(|row| row.author == author).copied()
     }
@@ -152,7 +152,7 @@ impl Directory {
     /// The valid removals of a record: by its author or by a writer of the cache `name`.
     pub(super) fn removals_of(
         &self,
-        author: u16,
+        author: u32,
         position: Position,
         name: &CacheName,
     ) -> impl Iterator<Item = &Removal> {
@@ -163,7 +163,7 @@ impl Directory {
     }
 
     /// The removals of a record, authorised or not.
-    pub(super) fn all_removals(&self, place: (u16, Position)) -> impl Iterator<Item = &Removal> {
+    pub(super) fn all_removals(&self, place: (u32, Position)) -> impl Iterator<Item = &Removal> {
         let from = self.removals.from(&Removal {
             author: place.0,
             position: place.1,

@@ -4,6 +4,7 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
+use crate::directory::NODES_MAX;
 use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{RESPONSE_LEN_MAX, Range, Summary, SyncRequest, SyncResponse, tips_in};
@@ -198,7 +199,7 @@ impl<L: Log> Replica<L> {
                 let wants = tips.iter().filter_map(|tip| self.want(tip));
                 session.wants.extend(wants);
                 // A peer that defers every bucket would hold the session for ever.
-                if complete != 0 && deferred != 0 && session.wants.len() < WANTS_MAX {
+                if complete != 0 && deferred != 0 && session.wants.len() < NODES_MAX {
                     self.request_tips(now, session, deferred)
                 } else {
                     self.pull(now, session)
@@ -233,9 +234,6 @@ impl<L: Log> Replica<L> {
         self.send_request(now, session, step, SyncRequest::Tips { buckets });
     }
 }
-
-/// Maximum logs per session.
-const WANTS_MAX: usize = 1 << 16;
 
 /// Overhead in bytes, per response and per segment.
 const RESPONSE_HEAD_MAX: usize = 16;

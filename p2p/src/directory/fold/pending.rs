@@ -72,7 +72,7 @@ impl Directory {
     }
 
     /// Replaces the contributions of these authors with their pending checkpoints.
-    pub(super) fn enact(&mut self, numbers: &[u16], log: &dyn Log) -> Result<(), LogError> {
+    pub(super) fn enact(&mut self, numbers: &[u32], log: &dyn Log) -> Result<(), LogError> {
         // Enact all before folding any, because they depend on each other.
         for number in numbers {
             if let Some(author) = self.authors.get_mut(number) {
@@ -94,8 +94,8 @@ impl Directory {
 
     /// Whether the dependencies of an author's pending checkpoint are met once those of the authors
     /// `with`, in ascending order, take effect.
-    pub(super) fn can_enact(&self, number: u16, with: &[u16]) -> bool {
-        let pending = |number: u16| self.authors.get(&number)?.pending();
+    pub(super) fn can_enact(&self, number: u32, with: &[u32]) -> bool {
+        let pending = |number: u32| self.authors.get(&number)?.pending();
         pending(number).is_some_and(|run| {
             run.needs.iter().all(|(node, need)| {
                 let other = self

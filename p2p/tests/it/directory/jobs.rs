@@ -1,9 +1,11 @@
 //! The nodes of CI jobs come and go in any number.
 
+use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Abilities, Presence, Record};
 
 use super::{CLUSTER, fold};
+use crate::cluster::tag;
 
 #[test]
 fn a_silent_job_is_no_member_but_a_silent_machine_is() {
@@ -17,6 +19,28 @@ fn a_silent_job_is_no_member_but_a_silent_machine_is() {
     assert_eq!(fold.directory.gone_since(job.node(), day(2)), Some(day(0)));
     fold.append(&mut job, presence(2, true));
     assert_eq!(fold.directory.members_at(day(2)).count(), 2);
+}
+
+#[test]
+fn a_log_is_taken_after_more_than_65_536_nodes() {
+    let mut keeper = CLUSTER.writer(1);
+    keeper.append(&[CLUSTER.config(1)]);
+    // A node that a record names takes a number as an author does, and costs no signatures.
+    let dots: Vec<_> = (0..66_000_u32)
+        .map(|number| Dot {
+            node: NodeId::from_bytes(blake3::hash(&number.to_le_bytes()).into()),
+            seq: 1,
+            index: 0,
+        })
+        .collect();
+    for dots in dots.chunks(1000) {
+        keeper.append(&[Record::Durable(dots.to_vec())]);
+    }
+    let mut job = CLUSTER.writer(2);
+    job.append(&[Record::Path(CLUSTER.path(7)), Record::Hold(vec![tag(7)])]);
+    let fold = fold(&[&keeper, &job]);
+    assert!(fold.has(7));
+    assert_eq!(fold.directory.holders(tag(7)), [job.node()]);
 }
 
 /// The certificates of the tests are issued on day 0.

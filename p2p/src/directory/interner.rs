@@ -1,0 +1,47 @@
+//! Small numbers for the long names of nodes and caches.
+
+use std::collections::BTreeMap;
+
+/// Numbers names of type `N` in first-seen order.
+#[derive(Clone, Debug)]
+pub(super) struct Interner<N, I> {
+    pub(super) names: Vec<N>,
+    numbers: BTreeMap<N, I>,
+    len_max: usize,
+}
+
+impl<N: Copy + Ord, I: Copy + Into<u32> + TryFrom<usize>> Interner<N, I> {
+    pub(super) fn new(len_max: usize) -> Interner<N, I> {
+        Interner {
+            names: Vec::new(),
+            numbers: BTreeMap::new(),
+            len_max,
+        }
+    }
+
+    pub(super) fn number(&self, name: &N) -> Option<I> {
+        self.numbers.get(name).copied()
+    }
+
+    pub(super) fn name(&self, number: I) -> N {
+        self.names[number.into() as usize]
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.numbers.len() >= self.len_max
+    }
+
+    /// Returns or assigns the number of `name`. `None` when numbers are exhausted.
+    pub(super) fn intern(&mut self, name: N) -> Option<I> {
+        if let Some(number) = self.number(&name) {
+            return Some(number);
+        }
+        if self.is_full() {
+            return None;
+        }
+        let number = I::try_from(self.names.len()).ok()?;
+        self.names.push(name);
+        self.numbers.insert(name, number);
+        Some(number)
+    }
+}
