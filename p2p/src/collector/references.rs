@@ -14,10 +14,10 @@ use crate::journal::{Condemnations, Reference};
 /// The references of all journals. A reference is never withdrawn and counts while its record is
 /// live. It names all packs that the record needs, so any one reference is enough.
 ///
-/// **Memory**: 16 bytes for each reference, 8 for each pack that it names.
+/// **Memory**: 20 bytes for each reference, 8 for each pack that it names.
 #[derive(Debug, Default)]
 pub struct References {
-    nodes: Numbered<NodeId, u16>,
+    nodes: Numbered<NodeId, u32>,
     pub(super) packs: Numbered<PackId, u32>,
     rows: Vec<Row>,
     needs: Vec<Need>,
@@ -26,7 +26,7 @@ pub struct References {
 /// A reference, without its packs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Row {
-    node: u16,
+    node: u32,
     index: u16,
     seq: u32,
     /// Index of its first pack in `needs`.
@@ -36,7 +36,7 @@ struct Row {
 
 impl Row {
     /// The dot, with the node replaced by its number.
-    fn record(&self) -> (u16, u32, u16) {
+    fn record(&self) -> (u32, u32, u16) {
         (self.node, self.seq, self.index)
     }
 }
@@ -160,7 +160,7 @@ impl References {
 
     fn dot(&self, row: &Row) -> Dot {
         Dot {
-            node: self.nodes.values[usize::from(row.node)],
+            node: self.nodes.values[row.node as usize],
             seq: u64::from(row.seq),
             index: row.index,
         }
@@ -190,5 +190,25 @@ impl<T: Copy + Eq + Hash, N: Copy + TryFrom<usize>> Numbered<T, N> {
         self.values.push(value);
         self.numbers.insert(value, number);
         Ok(number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_paths_of_more_than_65_536_nodes_are_numbered() {
+        let mut references = References::default();
+        for number in 0..66_000_u32 {
+            let node = NodeId::from_bytes(blake3::hash(&number.to_le_bytes()).into());
+            let dot = Dot {
+                node,
+                seq: 1,
+                index: 0,
+            };
+            let packs = Vec::new();
+            assert_eq!(references.add(&Reference { dot, packs }), Ok(()));
+        }
     }
 }
