@@ -82,7 +82,7 @@ mod views;
 pub const SHARDS: usize = 256;
 /// The version of the fold rules. Digests are comparable only with equal versions and log tips.
 /// Increase it whenever the same logs fold to different rows.
-pub const FOLD_VERSION: u64 = 6;
+pub const FOLD_VERSION: u64 = 7;
 
 /// The state derived from all logs.
 pub struct Directory {

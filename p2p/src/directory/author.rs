@@ -155,6 +155,7 @@ pub(crate) struct Author {
 pub(crate) struct Derived {
     /// Records that are kept in memory.
     pub(crate) statements: Quota,
+    pub(crate) grants: Quota,
     /// Paths whose last touch is kept.
     pub(crate) touched: Quota,
     /// Caches named in unsealed records and in no earlier sealed record.

@@ -299,7 +299,7 @@ impl Directory {
                 self.changes.add(Change::Cache(cache));
             }
             Record::Grant(signed) => {
-                self.take_room(author, None)?;
+                self.derived(author)?.grants.take(None, GRANTS_MAX)?;
                 let grant = signed.value();
                 let dot = self.dot(author, position);
                 let subject = (grant.cache, grant.node, grant.right);
@@ -670,9 +670,11 @@ fn hash(bytes: &[u8]) -> [u8; 32] {
     *blake3::hash(bytes).as_bytes()
 }
 
-/// Maximum in-memory records per author: certificates, configurations, grants, pins and proofs.
+/// Maximum in-memory records per author: certificates, configurations, pins and proofs.
 /// Every node ignores the same excess records.
 const STATEMENTS_MAX: u32 = 4096;
+/// The same for grants, of which every CI job gets one or two for each cache.
+const GRANTS_MAX: u32 = 1 << 20;
 
 /// Most caches one author can name.
 const CACHES_PER_AUTHOR_MAX: usize = 1024;

@@ -2,10 +2,10 @@
 
 use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, Presence, Record};
+use attic_p2p::record::{Abilities, Presence, Record, Right};
 
 use super::{CLUSTER, fold};
-use crate::cluster::tag;
+use crate::cluster::{node, tag};
 
 #[test]
 fn a_silent_job_is_no_member_but_a_silent_machine_is() {
@@ -41,6 +41,23 @@ fn a_log_is_taken_after_more_than_65_536_nodes() {
     let fold = fold(&[&keeper, &job]);
     assert!(fold.has(7));
     assert_eq!(fold.directory.holders(tag(7)), [job.node()]);
+}
+
+#[test]
+fn grants_to_many_jobs_crowd_out_no_other_record() {
+    let mut owner = CLUSTER.writer(1);
+    let grants = vec![CLUSTER.read_grant(2, 1, CLUSTER.owner()); 100];
+    for _ in 0..42 {
+        owner.append(&grants);
+    }
+    owner.append(&[CLUSTER.config(1), CLUSTER.read_grant(3, 1, CLUSTER.owner())]);
+    let directory = fold(&[&owner]).directory;
+    assert_eq!(
+        directory
+            .grants(CLUSTER.cache(), node(3), Right::Read)
+            .len(),
+        1
+    );
 }
 
 /// The certificates of the tests are issued on day 0.
