@@ -102,6 +102,8 @@ pub struct Directory {
     removals: Table<Removal>,
     tombstones: Table<Tombstone>,
     notes: Table<NoteRow>,
+    /// The keys that notes name as ended, by cache and author.
+    ended_keys: BTreeMap<(u16, u32), BTreeSet<String>>,
     attachments: Table<AttachmentRow>,
     /// The `key`, `hash` and `author` of each attachment.
     attached_keys: Table<([u8; 8], [u8; 20], u32)>,
@@ -119,6 +121,8 @@ pub struct Directory {
     revocations: Permanent<(Subject, [u8; 32]), Signed<Revocation>>,
     /// Set when a new revocation or fork may require removing a log.
     has_new_cut: bool,
+    /// The authors whose checkpoint may be waiting for other logs.
+    pending: BTreeSet<u32>,
     /// Nodes whose checkpoint took effect since the last `settle`.
     enacted: BTreeSet<NodeId>,
     /// The changes since the last `settle`.
@@ -187,6 +191,7 @@ impl Directory {
             removals: Table::default(),
             tombstones: Table::default(),
             notes: Table::default(),
+            ended_keys: BTreeMap::new(),
             attachments: Table::default(),
             attached_keys: Table::default(),
             durable: Table::default(),
@@ -200,6 +205,7 @@ impl Directory {
             forks: Permanent::default(),
             revocations: Permanent::default(),
             has_new_cut: false,
+            pending: BTreeSet::new(),
             enacted: BTreeSet::new(),
             changes: Changes::default(),
             ignored: 0,

@@ -620,7 +620,7 @@ impl<L: Log> Replica<L> {
             self.too_long.insert(author, now.plus(TOO_LONG_PAUSE));
             return Err(Refused::TooLong);
         }
-        let outcome = self.take(&segment);
+        let outcome = checked.and_then(|()| self.take_checked(&segment));
         match &outcome {
             Err(Refused::Gap { next: 1 }) => {}
             Err(Refused::Gap { .. } | Refused::Waiting(_)) => {
@@ -655,7 +655,12 @@ impl<L: Log> Replica<L> {
     }
 
     fn take(&mut self, segment: &Segment) -> Result<(), Refused> {
-        let folded = self.directory.take(segment, &mut self.log)?;
+        self.directory.check(segment, &self.log)?;
+        self.take_checked(segment)
+    }
+
+    fn take_checked(&mut self, segment: &Segment) -> Result<(), Refused> {
+        let folded = self.directory.take_checked(segment, &mut self.log)?;
         self.too_long.remove(&segment.head().node);
         if !folded.changes.is_empty() {
             self.actions.push(Action::Changed(folded.changes));

@@ -170,8 +170,6 @@ pub(crate) struct Derived {
     pub(crate) contact: Option<Box<Contact>>,
     /// Its latest sign of life.
     pub(crate) presence: Option<Presence>,
-    /// The keys that its notes name as ended, by cache.
-    pub(crate) ended_keys: BTreeMap<u16, BTreeSet<String>>,
     /// How many tokens it revoked.
     pub(crate) revoked_tokens: usize,
     pub(crate) parts: Parts,

@@ -30,6 +30,15 @@ impl Directory {
     /// **Errors**: after [`Refused::Log`] the directory may be stale and must be reloaded.
     pub fn take<L: Log>(&mut self, segment: &Segment, log: &mut L) -> Result<Folded, Refused> {
         self.check(segment, log)?;
+        self.take_checked(segment, log)
+    }
+
+    /// Like `take`, for a segment that has just passed [`Directory::check`].
+    pub(crate) fn take_checked<L: Log>(
+        &mut self,
+        segment: &Segment,
+        log: &mut L,
+    ) -> Result<Folded, Refused> {
         self.put(segment, log)?;
         let number = self
             .nodes
@@ -193,7 +202,8 @@ impl Directory {
             Step::Append => self.fold_segment(number, segment, log),
             Step::Complete if self.can_enact(number, &[]) => self.enact(&[number], log)?,
             // A blocked checkpoint is handled together with the other pending ones.
-            Step::Complete | Step::Nothing => {}
+            Step::Complete => _ = self.pending.insert(number),
+            Step::Nothing => {}
         }
         Ok(())
     }
@@ -553,6 +563,7 @@ impl Directory {
             }
         }
         self.tombstones.retain(|tombstone| tombstone.by != author);
+        self.ended_keys.retain(|(_, by), _| *by != author);
         self.notes.retain(|note| note.author != author);
         self.attachments.retain(|row| row.author != author);
         self.attached_keys.retain(|(.., by)| *by != author);

@@ -31,10 +31,9 @@ impl Directory {
             })
         };
         let is_ended = |signature: &Signature| {
-            self.authors.iter().any(|(number, author)| {
-                let names = author.derived.ended_keys.get(&cache);
-                names.is_some_and(|names| names.contains(signature.key_name())) && counts(*number)
-            })
+            let mut of_cache = self.ended_keys.range((cache, 0)..=(cache, u32::MAX));
+            of_cache
+                .any(|((_, author), names)| names.contains(signature.key_name()) && counts(*author))
         };
         path.info
             .signatures
@@ -75,7 +74,7 @@ impl Directory {
     ) -> Option<()> {
         let cache = self.cache_number(author, notes.cache)?;
         for name in notes.ended_keys {
-            let names = self.derived(author)?.ended_keys.entry(cache).or_default();
+            let names = self.ended_keys.entry((cache, author)).or_default();
             if names.len() < ENDED_KEYS_MAX && name.len() <= KEY_NAME_MAX {
                 names.insert(name);
             }

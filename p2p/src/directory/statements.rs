@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 ///
 /// A statement exists as long as any log carries it.
 #[derive(Clone, Debug)]
-pub(crate) struct Versions<K, T>(BTreeMap<K, BTreeMap<Rank, Carried<T>>>);
+pub(crate) struct Versions<K, T>(BTreeMap<(K, Rank), Carried<T>>);
 
 /// Its version, then its hash, so that no two statements are of equal rank.
 pub(crate) type Rank = (u64, [u8; 32]);
@@ -27,47 +27,44 @@ impl<K, T> Default for Versions<K, T> {
 
 impl<K: Copy + Ord, T> Versions<K, T> {
     pub(crate) fn insert(&mut self, subject: K, rank: Rank, value: T, carrier: u32) {
-        let versions = self.0.entry(subject).or_default();
         let carriers = BTreeSet::new();
-        let carried = versions.entry(rank).or_insert(Carried { value, carriers });
+        let carried = self
+            .0
+            .entry((subject, rank))
+            .or_insert(Carried { value, carriers });
         carried.carriers.insert(carrier);
     }
 
     /// Removes `carrier` and the statements that only it carries. Returns the affected subjects.
     pub(crate) fn remove_carrier(&mut self, carrier: u32) -> Vec<K> {
         let mut touched = Vec::new();
-        self.0.retain(|subject, versions| {
-            let mut was_carried = false;
-            versions.retain(|_, carried| {
-                was_carried |= carried.carriers.remove(&carrier);
-                !carried.carriers.is_empty()
-            });
-            if was_carried {
+        self.0.retain(|(subject, _), carried| {
+            if carried.carriers.remove(&carrier) && touched.last() != Some(subject) {
                 touched.push(*subject);
             }
-            !versions.is_empty()
+            !carried.carriers.is_empty()
         });
         touched
     }
 
     /// The statements about `subject`, highest rank first.
     pub(crate) fn of(&self, subject: &K) -> impl Iterator<Item = &Carried<T>> + use<'_, K, T> {
-        let versions = self.0.get(subject).into_iter();
-        versions.flat_map(BTreeMap::values).rev()
+        let ranks = (*subject, (0, [0; 32]))..=(*subject, (u64::MAX, [u8::MAX; 32]));
+        self.0.range(ranks).rev().map(|(_, carried)| carried)
     }
 
     /// Everything, by subject and rising rank.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &Rank, &Carried<T>)> {
-        self.0.iter().flat_map(|(subject, versions)| {
-            versions
-                .iter()
-                .map(move |(rank, carried)| (subject, rank, carried))
-        })
+        self.0
+            .iter()
+            .map(|((subject, rank), carried)| (subject, rank, carried))
     }
 
     /// All subjects, ascending.
     pub(crate) fn subjects(&self) -> impl Iterator<Item = &K> {
-        self.0.keys()
+        let mut last = None;
+        let all = self.0.keys().map(|(subject, _)| subject);
+        all.filter(move |subject| last.replace(**subject) != Some(**subject))
     }
 }
 

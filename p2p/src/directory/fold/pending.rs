@@ -55,10 +55,11 @@ impl Directory {
     /// Applies the checkpoints that wait for nothing but each other, and folds the segments after
     /// them. Returns whether there were any.
     pub(super) fn enact_pending(&mut self, log: &dyn Log) -> Result<bool, LogError> {
-        let authors = self.authors.iter();
-        let mut ready: Vec<_> = authors
-            .filter_map(|(number, author)| author.pending().map(|_| *number))
-            .collect();
+        self.pending.retain(|number| {
+            let author = self.authors.get(number);
+            author.is_some_and(|author| author.pending().is_some())
+        });
+        let mut ready: Vec<_> = self.pending.iter().copied().collect();
         let mut before = Vec::new();
         while ready != before {
             before.clone_from(&ready);
