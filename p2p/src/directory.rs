@@ -14,6 +14,7 @@
 //!   counts only in its own node's log.
 //! - A node that forks its log is quarantined, and all its records are ignored. A revocation states
 //!   how much of the revoked node's log counts.
+//! - The log of a CI job is dropped once an administrator has repeated its live records.
 //! - Records of private caches are folded by nodes with the keys ([`crate::private`]). Their state
 //!   is kept separate, so digests and public holders are the same with and without keys.
 //!
@@ -27,6 +28,7 @@ use attic_store::StorePathHash;
 
 use crate::directory::author::Author;
 use crate::directory::changes::Changes;
+use crate::directory::forgotten::Forgotten;
 use crate::directory::holders::Holders;
 use crate::directory::interner::Interner;
 use crate::directory::position::Position;
@@ -60,6 +62,7 @@ mod check;
 mod checkpoint;
 mod digest;
 mod fold;
+mod forgotten;
 mod holders;
 mod interner;
 mod live;
@@ -119,6 +122,7 @@ pub struct Directory {
     pins: BTreeMap<(u32, Position), Pin>,
     forks: Permanent<NodeId, ForkProof>,
     revocations: Permanent<(Subject, [u8; 32]), Signed<Revocation>>,
+    forgotten: Forgotten,
     /// Set when a new revocation or fork may require removing a log.
     has_new_cut: bool,
     /// The authors whose checkpoint may be waiting for other logs.
@@ -204,6 +208,7 @@ impl Directory {
             pins: BTreeMap::new(),
             forks: Permanent::default(),
             revocations: Permanent::default(),
+            forgotten: Forgotten::default(),
             has_new_cut: false,
             pending: BTreeSet::new(),
             enacted: BTreeSet::new(),
@@ -311,8 +316,11 @@ impl Directory {
         self.authors.get(&self.nodes.number(&node)?)
     }
 
-    /// The last valid segment of `node`, if a revocation sets a limit.
+    /// The last valid segment of `node`, if it is forgotten or a revocation sets a limit.
     fn cut(&self, node: NodeId) -> Option<u64> {
+        if self.is_forgotten(node) {
+            return Some(0);
+        }
         let revocations = self.revocations_of(Subject::Node(node));
         revocations
             .filter_map(|revocation| revocation.upto_seq)

@@ -71,6 +71,12 @@ pub trait Log {
     /// **Errors**: some may be left.
     fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError>;
 
+    /// Forgets the whole log of `node`, which gets no segment again. As with [`Log::forget_before`],
+    /// it must survive a crash until all other logs are durable as they are now.
+    fn forget(&mut self, node: NodeId) -> Result<(), LogError> {
+        self.forget_after(node, 0)
+    }
+
     /// All nodes of which segments are kept, ascending.
     fn nodes(&self) -> Vec<NodeId>;
 

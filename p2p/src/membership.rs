@@ -36,6 +36,7 @@ pub mod address;
 pub mod backup;
 mod bounded;
 pub mod certificate;
+pub mod ended_jobs;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod gate;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::membership::certificate::Certificate;
+use crate::membership::ended_jobs::EndedJobs;
 use crate::membership::revocation::Revocation;
 use crate::membership::rights::MemberRights;
 use crate::membership::time::UnixTime;
@@ -92,6 +93,8 @@ pub enum Record {
     Presence(Presence),
     /// A build log or a realisation that goes with a path.
     Attachment(Attachment),
+    /// Drops the logs of CI jobs. The author's log has repeated their live records.
+    Forget(Signed<EndedJobs>),
     /// A record of a newer version, kept as it is.
     Unknown {
         /// Its kind.
@@ -352,6 +355,7 @@ impl Record {
             Record::Contact(contact) => (kind::CONTACT, contact.encode()),
             Record::Presence(presence) => (kind::PRESENCE, presence.encode()),
             Record::Attachment(attachment) => (kind::ATTACHMENT, plain(attachment)),
+            Record::Forget(signed) => (kind::FORGET, signed.encode()),
             Record::Unknown { kind, body } => (*kind, body.to_vec()),
         }
     }
@@ -389,6 +393,7 @@ fn read_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::CONTACT => Record::Contact(Contact::decode(body)?),
         kind::PRESENCE => Record::Presence(Presence::decode(body)?),
         kind::ATTACHMENT => Record::Attachment(read(body)?),
+        kind::FORGET => Record::Forget(Signed::decode(body).ok()?),
         _ => return None,
     })
 }
@@ -445,6 +450,7 @@ pub(crate) mod kind {
     pub(crate) const WITHDRAW: u8 = 23;
     pub(crate) const PRESENCE: u8 = 24;
     pub(crate) const ATTACHMENT: u8 = 25;
+    pub(crate) const FORGET: u8 = 26;
     pub(crate) const CONTACT: u8 = 27;
 }
 

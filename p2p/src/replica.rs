@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::directory::{Change, Directory, Refused, Unseal};
+use crate::directory::{Change, Directory, Folded, Refused, Unseal};
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::log::{Log, LogError};
@@ -251,7 +251,7 @@ enum Phase {
     },
     /// The log is writable.
     Running,
-    /// Never again: this node's log was forked.
+    /// Never again: this node's log was forked or dropped.
     Retired,
 }
 
@@ -436,7 +436,7 @@ impl<L: Log> Replica<L> {
 
     /// Enables writing once the tip of this node's log is known.
     fn settle(&mut self, now: Millis) {
-        if self.directory.is_quarantined(self.me) {
+        if self.directory.is_quarantined(self.me) || self.directory.is_forgotten(self.me) {
             self.phase = Phase::Retired;
         }
         let last = self.log.last_seq(self.me);
@@ -585,6 +585,7 @@ impl<L: Log> Replica<L> {
 
     fn receive_from_bucket(&mut self, now: Millis, segments: Vec<Bytes>) {
         for bytes in segments {
+            self.foresee(bytes.clone());
             if self.receive_one(now, self.me, bytes).is_ok() {
                 self.retry_waiting();
             }
@@ -662,6 +663,11 @@ impl<L: Log> Replica<L> {
     fn take_checked(&mut self, segment: &Segment) -> Result<(), Refused> {
         let folded = self.directory.take_checked(segment, &mut self.log)?;
         self.too_long.remove(&segment.head().node);
+        self.report(folded);
+        Ok(())
+    }
+
+    fn report(&mut self, folded: Folded) {
         if !folded.changes.is_empty() {
             self.actions.push(Action::Changed(folded.changes));
         }
@@ -669,7 +675,21 @@ impl<L: Log> Replica<L> {
             let outcome = self.log.forget_before(node, seq);
             self.actions.extend(outcome.err().map(Action::LogFailed));
         }
-        Ok(())
+    }
+
+    /// Goes on with the segments that wait for logs which this one drops.
+    fn foresee(&mut self, bytes: Bytes) {
+        let Ok(segment) = Segment::decode(bytes) else {
+            return;
+        };
+        match self.directory.foresee(&segment, &mut self.log) {
+            Ok(Some(folded)) => {
+                self.report(folded);
+                self.retry_waiting();
+            }
+            Ok(None) => {}
+            Err(error) => self.actions.push(Action::LogFailed(error)),
+        }
     }
 
     fn retry_waiting(&mut self) {

@@ -1,7 +1,9 @@
 //! Checks segments before they are folded.
 
+use std::collections::BTreeMap;
+
 use crate::directory::Directory;
-use crate::directory::author::{Author, needs};
+use crate::directory::author::{Author, Need, needs};
 use crate::directory::refused::Refused;
 use crate::ids::NodeId;
 use crate::log::{Log, LogError};
@@ -87,12 +89,34 @@ impl Directory {
     /// Whether the author signed a segment with this or a higher number, even if earlier segments
     /// are missing. Prevents removing a record before it is written.
     pub(super) fn has_received(&self, node: NodeId, seq: u64) -> bool {
-        self.next_wanted(node) > seq || self.never_counts(node, seq)
+        self.next_wanted(node) > seq || self.will_never_count(node, seq)
     }
 
     /// Whether the log is folded up to `seq` or will never count that far.
     pub(super) fn has_folded(&self, node: NodeId, seq: u64) -> bool {
-        self.seq(node) >= seq || self.never_counts(node, seq)
+        self.seq(node) >= seq || self.will_never_count(node, seq)
+    }
+
+    fn will_never_count(&self, node: NodeId, seq: u64) -> bool {
+        self.never_counts(node, seq) || self.forgotten.foreseen.contains(&node)
+    }
+
+    /// For each of `segments` and each waiting checkpoint, the first log of which it lacks a part.
+    pub(crate) fn awaited<'a>(&self, segments: impl Iterator<Item = &'a Segment>) -> Vec<NodeId> {
+        let first = |needs: &BTreeMap<NodeId, Need>| {
+            let lacking = needs
+                .iter()
+                .find(|(node, need)| !self.has_received(**node, need.received.max(need.folded)));
+            lacking.map(|(node, _)| *node)
+        };
+        let checkpoints = self
+            .pending
+            .iter()
+            .filter_map(|number| first(&self.authors.get(number)?.pending()?.needs));
+        segments
+            .filter_map(|segment| first(&needs(segment)))
+            .chain(checkpoints)
+            .collect()
     }
 
     /// Whether a quarantine or a revocation excludes the segment.

@@ -137,6 +137,9 @@ impl Directory {
         for (node, _) in self.forks.iter() {
             add(of("fork", node));
         }
+        for node in self.forgotten.nodes() {
+            add(of("forgotten", node));
+        }
         for ((_, id), _) in self.revocations.iter() {
             add(of("revocation", id));
         }

@@ -18,10 +18,11 @@ use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::membership::revocation::{Revocation, Subject};
 use crate::membership::time::UnixTime;
-use crate::record::{DelReason, NarTag, PathRecord, RawRecord, Record, SealedRecord};
+use crate::record::{DelReason, Grant, NarTag, PathRecord, RawRecord, Record, SealedRecord};
 use crate::segment::{ForkProof, Segment};
 use crate::signed::Signed;
 
+mod forget;
 mod pending;
 
 impl Directory {
@@ -60,13 +61,21 @@ impl Directory {
     pub fn uncarried(&self) -> Vec<Record> {
         let forks = self.forks.uncarried().cloned().map(Record::Fork);
         let revocations = self.revocations.uncarried().cloned().map(Record::Revoke);
-        forks.chain(revocations).take(UNCARRIED_MAX).collect()
+        let jobs = self.forgotten.uncarried().cloned().map(Record::Forget);
+        forks
+            .chain(revocations)
+            .chain(jobs)
+            .take(UNCARRIED_MAX)
+            .collect()
     }
 
     /// Copies the uncarried proofs and revocations from `old`.
     pub(super) fn inherit(&mut self, old: &Directory, log: &mut dyn Log) -> Result<(), LogError> {
         for proof in old.forks.uncarried() {
             self.fold_fork(proof.clone(), None);
+        }
+        for signed in old.forgotten.uncarried() {
+            self.forgotten.insert(signed.clone(), None);
         }
         for signed in old.revocations.uncarried() {
             self.add_revocation(signed.clone(), None);
@@ -88,7 +97,7 @@ impl Directory {
         let authors = self.authors.iter();
         let unopened = authors.filter(|(_, author)| author.derived.has_unopened);
         for number in unopened.map(|(number, _)| *number).collect::<Vec<_>>() {
-            self.clear(number);
+            self.clear(&BTreeSet::from([number]));
             self.authors.remove(&number);
             self.resume(self.nodes.name(number), log)?;
         }
@@ -97,6 +106,24 @@ impl Directory {
 
     /// Folds all of `log` into an empty directory.
     pub(super) fn reload(&mut self, log: &mut dyn Log) -> Result<(), LogError> {
+        let mut waiting = self.replay_all(log)?;
+        if self.foresee_stored(log)? {
+            waiting = self.replay_all(log)?;
+        }
+        waiting.retain(|node| !self.is_forgotten(*node));
+        for node in waiting {
+            // These segments will never count.
+            if self.forks.contains(&node) || (self.cut(node).is_some() && !self.has_pending(node)) {
+                log.forget_after(node, self.next_wanted(node) - 1)?;
+            } else {
+                self.unfolded.insert(node);
+            }
+        }
+        self.settle(log).map(drop)
+    }
+
+    /// Folds all logs as far as they go, and returns the nodes of those that have segments left.
+    fn replay_all(&mut self, log: &dyn Log) -> Result<Vec<NodeId>, LogError> {
         let mut waiting = log.nodes();
         // A log may have to wait for another's certificates or records; each round folds one more.
         while !waiting.is_empty() {
@@ -111,15 +138,7 @@ impl Directory {
                 break;
             }
         }
-        for node in waiting {
-            // These segments will never count.
-            if self.forks.contains(&node) || (self.cut(node).is_some() && !self.has_pending(node)) {
-                log.forget_after(node, self.next_wanted(node) - 1)?;
-            } else {
-                self.unfolded.insert(node);
-            }
-        }
-        self.settle(log).map(drop)
+        Ok(waiting)
     }
 
     /// Replays the log of `node`, and marks it for another attempt if segments are left.
@@ -308,14 +327,10 @@ impl Directory {
                 self.caches.insert(cache, rank, signed, author);
                 self.changes.add(Change::Cache(cache));
             }
-            Record::Grant(signed) => {
-                self.derived(author)?.grants.take(None, GRANTS_MAX)?;
-                let grant = signed.value();
-                let dot = self.dot(author, position);
-                let subject = (grant.cache, grant.node, grant.right);
-                let rank = (u64::from(grant.epoch), hash(&signed.encode()));
-                self.changes.add(Change::Grant(grant.node));
-                self.grants.insert(subject, rank, (signed, dot), author);
+            Record::Grant(signed) => self.fold_grant(author, position, signed)?,
+            Record::Forget(signed) => {
+                signed.check(&self.genesis)?;
+                self.forgotten.insert(signed, Some((author, position)));
             }
             Record::Pin(pin) => {
                 self.take_room(author, seal)?;
@@ -332,6 +347,19 @@ impl Directory {
             Record::Del(_) | Record::Unpin(_) | Record::Sealed(_) | Record::Unknown { .. } => {
                 return None;
             }
+        }
+        Some(())
+    }
+
+    fn fold_grant(&mut self, author: u32, position: Position, signed: Signed<Grant>) -> Option<()> {
+        self.derived(author)?.grants.take(None, GRANTS_MAX)?;
+        let grant = signed.value();
+        if !self.is_forgotten(grant.node) {
+            let dot = self.dot(author, position);
+            let subject = (grant.cache, grant.node, grant.right);
+            let rank = (u64::from(grant.epoch), hash(&signed.encode()));
+            self.changes.add(Change::Grant(grant.node));
+            self.grants.insert(subject, rank, (signed, dot), author);
         }
         Some(())
     }
@@ -416,6 +444,9 @@ impl Directory {
 
     fn fold_removals(&mut self, by: u32, reason: DelReason, dots: &[Dot], log: &dyn Log) {
         for dot in dots {
+            if self.is_forgotten(dot.node) {
+                continue;
+            }
             let place = match Position::of(dot) {
                 Some(position) if !self.never_counts(dot.node, dot.seq) => {
                     self.nodes.intern(dot.node).map(|author| (author, position))
@@ -451,6 +482,9 @@ impl Directory {
     /// no effect.
     fn fold_durable(&mut self, by: u32, dots: &[Dot]) {
         for dot in dots {
+            if self.is_forgotten(dot.node) {
+                continue;
+            }
             match (Position::of(dot), self.nodes.intern(dot.node)) {
                 (Some(position), Some(author)) => {
                     _ = self.durable.insert(Durable {
@@ -535,14 +569,14 @@ impl Directory {
         Some(number)
     }
 
-    /// Removes the contribution of `author`.
-    fn clear(&mut self, author: u32) {
+    /// Removes the contributions of `authors`.
+    fn clear(&mut self, authors: &BTreeSet<u32>) {
         let mut gone = Vec::new();
         self.paths.retain(|row| {
-            if row.author == author {
+            if authors.contains(&row.author) {
                 gone.push(*row);
             }
-            row.author != author
+            !authors.contains(&row.author)
         });
         for row in gone {
             self.unlink(&row);
@@ -553,49 +587,58 @@ impl Directory {
         }
         let sealed = self.sealed_holders.values_mut();
         for holders in std::iter::once(&mut self.holders).chain(sealed) {
-            let released = holders.remove_node(author).into_iter();
+            let released = holders.remove_nodes(authors).into_iter();
             released.for_each(|tag| self.changes.add(Change::Holders(tag)));
         }
         self.sealed_holders.retain(|_, holders| holders.len() > 0);
         for (cache, promises) in &mut self.promises {
-            if !promises.remove_node(author).is_empty() {
+            if !promises.remove_nodes(authors).is_empty() {
                 self.changes.add(Change::Withdrawn(*cache));
             }
         }
-        self.tombstones.retain(|tombstone| tombstone.by != author);
-        self.ended_keys.retain(|(_, by), _| *by != author);
-        self.notes.retain(|note| note.author != author);
-        self.attachments.retain(|row| row.author != author);
-        self.attached_keys.retain(|(.., by)| *by != author);
-        self.durable.retain(|durable| durable.by != author);
-        self.touches.retain(|touch| touch.author != author);
-        self.revoked_tokens.retain(|(_, by), _| *by != author);
+        self.tombstones
+            .retain(|tombstone| !authors.contains(&tombstone.by));
+        self.ended_keys.retain(|(_, by), _| !authors.contains(by));
+        self.notes.retain(|note| !authors.contains(&note.author));
+        self.attachments
+            .retain(|row| !authors.contains(&row.author));
+        self.attached_keys.retain(|(.., by)| !authors.contains(by));
+        self.durable
+            .retain(|durable| !authors.contains(&durable.by));
+        self.touches
+            .retain(|touch| !authors.contains(&touch.author));
+        self.revoked_tokens
+            .retain(|(_, by), _| !authors.contains(by));
         let before = self.removals.len();
-        self.removals.retain(|removal| removal.by != author);
+        self.removals
+            .retain(|removal| !authors.contains(&removal.by));
         if self.removals.len() < before {
             // The affected paths are not in memory.
             self.changes.everything();
         }
-        let rights = self.rights.remove_carrier(author);
-        for node in [self.members.remove_carrier(author), rights].concat() {
+        let rights = self.rights.remove_carriers(authors);
+        for node in [self.members.remove_carriers(authors), rights].concat() {
             self.changes.add(Change::Member(node));
         }
-        for cache in self.caches.remove_carrier(author) {
+        for cache in self.caches.remove_carriers(authors) {
             self.changes.add(Change::Cache(cache));
         }
-        for (_, node, _) in self.grants.remove_carrier(author) {
+        for (_, node, _) in self.grants.remove_carriers(authors) {
             self.changes.add(Change::Grant(node));
         }
         self.pins.retain(|(by, _), pin| {
-            if *by == author {
+            if authors.contains(by) {
                 self.changes.add(Change::Pins(pin.cache));
             }
-            *by != author
+            !authors.contains(by)
         });
-        self.forks.remove_carrier(author);
-        self.revocations.remove_carrier(author);
-        if let Some(derived) = self.derived(author) {
-            *derived = Derived::default();
+        self.forks.remove_carriers(authors);
+        self.revocations.remove_carriers(authors);
+        self.forgotten.remove_carriers(authors);
+        for &author in authors {
+            if let Some(derived) = self.derived(author) {
+                *derived = Derived::default();
+            }
         }
     }
 
@@ -603,16 +646,18 @@ impl Directory {
     ///
     /// Removing a log cannot restore another, since proofs and revocations are never forgotten.
     fn enforce(&mut self, log: &mut dyn Log) -> Result<(), LogError> {
+        self.drop_forgotten(log)?;
         while std::mem::take(&mut self.has_new_cut) {
             self.drop_void_removals();
             while let Some(number) = self.void_log() {
                 let node = self.nodes.name(number);
                 self.changes.add(Change::Member(node));
-                self.clear(number);
+                self.clear(&BTreeSet::from([number]));
                 self.authors.remove(&number);
                 if !self.forks.contains(&node) {
                     log.forget_after(node, self.cut(node).unwrap_or(u64::MAX))?;
                     self.resume(node, log)?;
+                    self.drop_forgotten(log)?;
                 }
             }
         }

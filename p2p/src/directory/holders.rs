@@ -3,6 +3,8 @@
 //! Holder sets repeat, since the nodes of an office store mostly the same NARs, so sets are
 //! interned. Even a unique set of ten holders costs only about 50 bytes.
 
+use std::collections::BTreeSet;
+
 use crate::directory::table::Table;
 use crate::record::NarTag;
 
@@ -51,30 +53,41 @@ impl Holders {
             Ok(at) if !holds => _ = members.remove(at),
             Ok(_) | Err(_) => return false,
         }
+        self.replace(tag, &members);
+        true
+    }
+
+    fn replace(&mut self, tag: NarTag, members: &[u32]) {
         if let Some(row) = self.row(tag) {
             self.rows.remove(&row);
             self.sets.release(row.set);
         }
         if !members.is_empty() {
-            let set = self.sets.intern(&encode(&members));
+            let set = self.sets.intern(&encode(members));
             self.rows.insert(HolderRow { tag, set });
         }
-        true
     }
 
-    /// Removes `node` from all sets and returns the NARs it held.
-    pub(crate) fn remove_node(&mut self, node: u32) -> Vec<NarTag> {
-        let held = self.held_by(node);
+    /// Removes `nodes` from all sets and returns the NARs they held.
+    pub(crate) fn remove_nodes(&mut self, nodes: &BTreeSet<u32>) -> Vec<NarTag> {
+        let held = self.held_by_any(|holder| nodes.contains(&holder));
         for tag in &held {
-            self.set(*tag, node, false);
+            let rest: Vec<u32> = self
+                .of(*tag)
+                .filter(|holder| !nodes.contains(holder))
+                .collect();
+            self.replace(*tag, &rest);
         }
         held
     }
 
     /// The NARs that `node` holds, ascending.
     pub(crate) fn held_by(&self, node: u32) -> Vec<NarTag> {
-        let holds =
-            |row: &&HolderRow| decode(self.sets.members(row.set)).any(|holder| holder == node);
+        self.held_by_any(|holder| holder == node)
+    }
+
+    fn held_by_any(&self, is_wanted: impl Fn(u32) -> bool) -> Vec<NarTag> {
+        let holds = |row: &&HolderRow| decode(self.sets.members(row.set)).any(&is_wanted);
         self.rows.iter().filter(holds).map(|row| row.tag).collect()
     }
 
@@ -204,7 +217,7 @@ const ARENA_HOLES_MIN: usize = 4096;
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::collections::BTreeMap;
 
     use proptest::prelude::*;
 
@@ -224,7 +237,7 @@ mod tests {
                 let changed = if add { set.insert(node) } else { set.remove(&node) };
                 prop_assert_eq!(holders.set(tag(number), node, add), changed);
             }
-            holders.remove_node(3);
+            holders.remove_nodes(&BTreeSet::from([3]));
             for set in twin.values_mut() {
                 set.remove(&3);
             }

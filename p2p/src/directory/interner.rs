@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-/// Numbers names of type `N` in first-seen order.
+/// Numbers names of type `N`. A released number is used again.
 #[derive(Clone, Debug)]
 pub(super) struct Interner<N, I> {
     pub(super) names: Vec<N>,
     numbers: BTreeMap<N, I>,
+    free: Vec<I>,
     len_max: usize,
 }
 
@@ -15,6 +16,7 @@ impl<N: Copy + Ord, I: Copy + Into<u32> + TryFrom<usize>> Interner<N, I> {
         Interner {
             names: Vec::new(),
             numbers: BTreeMap::new(),
+            free: Vec::new(),
             len_max,
         }
     }
@@ -39,9 +41,18 @@ impl<N: Copy + Ord, I: Copy + Into<u32> + TryFrom<usize>> Interner<N, I> {
         if self.is_full() {
             return None;
         }
-        let number = I::try_from(self.names.len()).ok()?;
-        self.names.push(name);
+        if self.free.is_empty() {
+            self.free.push(I::try_from(self.names.len()).ok()?);
+            self.names.push(name);
+        }
+        let number = self.free.pop()?;
+        self.names[number.into() as usize] = name;
         self.numbers.insert(name, number);
         Some(number)
+    }
+
+    /// Nothing may hold the number of `name` any more.
+    pub(super) fn release(&mut self, name: &N) {
+        self.free.extend(self.numbers.remove(name));
     }
 }

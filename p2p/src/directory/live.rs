@@ -143,6 +143,7 @@ impl Directory {
                 })
             }
             Record::Rights(signed) => self.rights(signed.value().node) == Some(signed),
+            Record::Grant(signed) if self.is_forgotten(signed.value().node) => false,
             Record::Grant(signed) => {
                 // Any node can publish a grant, and grants can only be verified for known caches.
                 let grant = signed.value();
@@ -271,7 +272,9 @@ impl Walk<'_> {
             .filter(|dot| !directory.is_quarantined(dot.node))
         {
             let author = directory.author(dot.node);
-            if directory.seq(dot.node) < dot.seq || self.is_in_its_log(dot)? {
+            if let Some(end) = directory.checkpoint_that_forgets(dot.node, self.author) {
+                self.live.require(end.node, end.seq);
+            } else if directory.seq(dot.node) < dot.seq || self.is_in_its_log(dot)? {
                 needed.push(*dot);
             } else if let Some(base) = author.and_then(|author| author.base.as_ref()) {
                 self.live.require(dot.node, base.end());

@@ -27,7 +27,7 @@ pub enum Refused {
     /// The author forked its log earlier.
     #[error("author is in quarantine")]
     Quarantined,
-    /// A revocation excludes the segment.
+    /// A revocation excludes the segment, or its author is a forgotten job.
     #[error("author was revoked")]
     Revoked,
     /// The author has published no certificate for this cluster.

@@ -35,16 +35,24 @@ impl<K: Copy + Ord, T> Versions<K, T> {
         carried.carriers.insert(carrier);
     }
 
-    /// Removes `carrier` and the statements that only it carries. Returns the affected subjects.
-    pub(crate) fn remove_carrier(&mut self, carrier: u32) -> Vec<K> {
+    /// Removes `carriers` and the statements that only they carry. Returns the affected subjects.
+    pub(crate) fn remove_carriers(&mut self, carriers: &BTreeSet<u32>) -> Vec<K> {
         let mut touched = Vec::new();
         self.0.retain(|(subject, _), carried| {
-            if carried.carriers.remove(&carrier) && touched.last() != Some(subject) {
+            let before = carried.carriers.len();
+            carried
+                .carriers
+                .retain(|carrier| !carriers.contains(carrier));
+            if carried.carriers.len() < before && touched.last() != Some(subject) {
                 touched.push(*subject);
             }
             !carried.carriers.is_empty()
         });
         touched
+    }
+
+    pub(crate) fn retain(&mut self, keep: impl Fn(&K) -> bool) {
+        self.0.retain(|(subject, _), _| keep(subject));
     }
 
     /// The statements about `subject`, highest rank first.
@@ -88,9 +96,11 @@ impl<K: Copy + Ord, T> Permanent<K, T> {
         is_new
     }
 
-    pub(crate) fn remove_carrier(&mut self, carrier: u32) {
+    pub(crate) fn remove_carriers(&mut self, carriers: &BTreeSet<u32>) {
         for carried in self.0.values_mut() {
-            carried.carriers.remove(&carrier);
+            carried
+                .carriers
+                .retain(|carrier| !carriers.contains(carrier));
         }
     }
 

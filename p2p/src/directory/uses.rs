@@ -109,7 +109,7 @@ impl Directory {
     }
 
     /// Whether a touch is too old, by its author's clock, to retain any path.
-    fn is_forgotten(&self, author: u32, touch: &Touch) -> bool {
+    fn is_too_old(&self, author: u32, touch: &Touch) -> bool {
         let period = self.cache(touch.cache).and_then(|config| config.retention);
         let now = self.authors.get(&author).map(|author| author.hlc / 1000);
         let (Some(period), Some(now)) = (period, now) else {
@@ -125,7 +125,7 @@ impl Directory {
         let Some(cache) = self.cache_numbers.number(&touch.cache) else {
             return Vec::new();
         };
-        if self.is_forgotten(author, touch) {
+        if self.is_too_old(author, touch) {
             return Vec::new();
         }
         let last_hour = |tag: &PathTag| Some(self.last_touch(cache, *tag, author)?.hour);

@@ -79,8 +79,11 @@ impl Abilities {
     /// Its Nix store answers for many paths at once, and sends a piece however long that takes.
     pub const STORE_PATHS: Abilities = Abilities(1 << 1);
 
+    /// It drops the logs of ended CI jobs, and does not wait for those that others have dropped.
+    pub const FORGETS_JOBS: Abilities = Abilities(1 << 4);
     /// The abilities of this program.
-    pub const CURRENT: Abilities = Abilities(Abilities::ATTACHMENTS.0 | Abilities::STORE_PATHS.0);
+    pub const CURRENT: Abilities =
+        Abilities(Abilities::ATTACHMENTS.0 | Abilities::STORE_PATHS.0 | Abilities::FORGETS_JOBS.0);
 
     /// Whether all of `wanted` are among these.
     pub fn contains(self, wanted: Abilities) -> bool {

@@ -16,7 +16,9 @@ impl<L: Log> Replica<L> {
         let behind = known
             .ends
             .iter()
-            .filter(|(author, seq)| **seq > self.directory.seq(**author))
+            .filter(|(author, seq)| {
+                **seq > self.directory.seq(**author) && !self.directory.is_forgotten(**author)
+            })
             .map(|(author, seq)| seq.saturating_sub(self.directory.next_wanted(*author)) + 1);
         Some(Lag {
             behind: behind.fold(0, u64::saturating_add),
@@ -45,7 +47,7 @@ impl<L: Log> Replica<L> {
         let is_fetching = sessions.clone().any(|session| {
             matches!(
                 session.step,
-                Step::Tips { .. } | Step::Pull { .. } | Step::Probe { .. }
+                Step::Tips { .. } | Step::Pull { .. } | Step::Probe { .. } | Step::Awaited
             )
         });
         let left = sessions

@@ -46,6 +46,8 @@ pub(super) struct Session {
     pub(super) step: Step,
     /// The logs to fetch, each with the peer's last segment.
     pub(super) wants: Vec<Want>,
+    /// The logs for which [`Step::Awaited`] was tried.
+    pub(super) awaited: BTreeSet<NodeId>,
     pub(super) has_received: bool,
     /// Whether this node may lack segments even when the session has come to its end.
     pub(super) is_partial: bool,
@@ -59,6 +61,7 @@ impl Session {
             sent_at: Millis(0),
             step: Step::Hello,
             wants: Vec::new(),
+            awaited: BTreeSet::new(),
             has_received: false,
             is_partial: false,
         }
@@ -82,6 +85,8 @@ pub(super) enum Step {
     Probe {
         seq: u64,
     },
+    /// A log that others wait for, and that the peer did not offer: it may have dropped it.
+    Awaited,
     /// Digests of these shards, at this summary of log ends.
     Shards {
         summary: u64,

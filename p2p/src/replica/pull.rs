@@ -1,5 +1,7 @@
 //! Fetches the segments that a comparison has found missing, a window at a time.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use crate::directory::Refused;
@@ -44,6 +46,17 @@ impl<L: Log> Replica<L> {
                 self.missing(want),
             )
         });
+        let window = self.sync.pace(session.peer).window;
+        if let Some(node) = self.next_awaited(&session, &claimed) {
+            session.awaited.insert(node);
+            let ranges = vec![Range {
+                node,
+                from: 1,
+                to: window.min(AWAITED_WINDOW),
+            }];
+            return self.send_request(now, session, Step::Awaited, SyncRequest::Pull { ranges });
+        }
+        let wants = &session.wants;
         let Some(first) = wants.first() else {
             self.sync.has_caught_up |= !session.is_partial;
             if session.has_received {
@@ -51,7 +64,6 @@ impl<L: Log> Replica<L> {
             }
             return;
         };
-        let window = self.sync.pace(session.peer).window;
         let (step, ranges) = match first.live_start {
             Some(LiveStart { after, until }) if until - after > window => {
                 let seq = after + (until - after) / 2;
@@ -65,6 +77,26 @@ impl<L: Log> Replica<L> {
         self.send_request(now, session, step, SyncRequest::Pull { ranges });
     }
 
+    /// A log that holds up others and that no session is fetching, once nothing else is left to do.
+    fn next_awaited(&self, session: &Session, claimed: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let mut blocked = Vec::new();
+        for want in &session.wants {
+            blocked.push(
+                self.waiting
+                    .get(want.node, self.directory.next_wanted(want.node))?,
+            );
+        }
+        self.directory
+            .awaited(blocked.into_iter())
+            .into_iter()
+            .find(|node| {
+                !session.awaited.contains(node)
+                    && !claimed.contains(node)
+                    && !self.too_long.contains_key(node)
+                    && session.wants.iter().all(|want| want.node != *node)
+            })
+    }
+
     fn is_still_wanted(&self, now: Millis, want: &Want) -> bool {
         let is_refused = self
             .too_long
@@ -72,6 +104,7 @@ impl<L: Log> Replica<L> {
             .is_some_and(|until| now < *until);
         !is_refused
             && !self.directory.is_quarantined(want.node)
+            && !self.directory.is_forgotten(want.node)
             && (want.contradicts || self.missing(want) > 0)
     }
 
@@ -188,3 +221,6 @@ impl<L: Log> Replica<L> {
 fn first_of(segments: &[Bytes]) -> Option<Segment> {
     Segment::decode(segments.first()?.clone()).ok()
 }
+
+/// Segments that are asked for in place of a dropped log. The jobs that follow are mostly needed next.
+const AWAITED_WINDOW: u64 = 16;

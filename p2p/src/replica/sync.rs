@@ -62,7 +62,7 @@ impl<L: Log> Replica<L> {
                 SyncResponse::Tips { tips, left }
             }
             Ok(SyncRequest::Pull { ranges }) => {
-                let segments = self.read_ranges(&ranges);
+                let segments = self.read_ranges(&self.in_place_of_dropped(ranges));
                 if let Some(known) = self.lags.get_mut(&from) {
                     known.lacks = known.lacks.saturating_sub(segments.len() as u64);
                 }
@@ -101,6 +101,19 @@ impl<L: Log> Replica<L> {
             yours: self.directory.seq(from),
             buckets: differs.then(|| mine.buckets.to_vec()),
             is_joining: self.is_joining(),
+        }
+    }
+
+    /// A request for one dropped log is answered with the segments that drop it and later jobs.
+    fn in_place_of_dropped(&self, ranges: Vec<Range>) -> Vec<Range> {
+        match ranges[..] {
+            [Range { node, to, .. }] if self.directory.is_forgotten(node) => self
+                .directory
+                .segments_that_forget(node)
+                .take(to as usize)
+                .map(|segment| Range::one(segment.node, segment.seq))
+                .collect(),
+            _ => ranges,
         }
     }
 
@@ -191,7 +204,8 @@ impl<L: Log> Replica<L> {
                     Some(buckets) => self.request_tips(now, session, buckets),
                 }
             }
-            (Step::Tips { buckets, later }, SyncResponse::Tips { tips, left }) => {
+            (Step::Tips { buckets, later }, SyncResponse::Tips { mut tips, left }) => {
+                tips.retain(|tip| !self.directory.is_forgotten(tip.node));
                 // Only buckets that were requested and not deferred are complete.
                 let complete = buckets & !left;
                 let deferred = (buckets & left) | later;
@@ -210,6 +224,12 @@ impl<L: Log> Replica<L> {
             }
             (Step::Probe { seq }, SyncResponse::Segments(segments)) => {
                 self.receive_probe(now, session, seq, &segments);
+            }
+            (Step::Awaited, SyncResponse::Segments(segments)) => {
+                for bytes in segments {
+                    self.foresee(bytes);
+                }
+                self.pull(now, session);
             }
             (Step::Shards { summary, first }, SyncResponse::Shards(theirs)) => {
                 if let Some(theirs) = theirs

@@ -30,6 +30,10 @@ impl Waiting {
         self.segments.insert(key, segment);
     }
 
+    pub(super) fn get(&self, node: NodeId, seq: u64) -> Option<&Segment> {
+        self.segments.get(&(node, seq))
+    }
+
     /// The lowest number, from `seq` on, of a waiting segment of this log.
     pub(super) fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
         let ((_, first), _) = self.segments.range((node, seq)..=(node, u64::MAX)).next()?;
@@ -40,7 +44,11 @@ impl Waiting {
     pub(super) fn take_fitting(&mut self, directory: &Directory) -> Vec<Segment> {
         let mut fitting = Vec::new();
         self.segments.retain(|&(node, seq), segment| {
-            let next = directory.next_wanted(node);
+            let next = if directory.is_forgotten(node) {
+                u64::MAX
+            } else {
+                directory.next_wanted(node)
+            };
             if seq <= next {
                 self.bytes -= segment.bytes().len();
                 if seq == next {

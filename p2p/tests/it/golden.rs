@@ -17,6 +17,7 @@ use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::address::Address;
 use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
+use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::{Admission, Credential, Hello, Join, Refusal, Reply};
 use attic_p2p::membership::invite::{Invite, InviteKey, Invites, Terms};
@@ -514,6 +515,19 @@ fn golden_records_of_policies_quarantines_and_attachments() {
         golden.check(&format!("record-{name}"), record, encode, Record::decode);
     }
     golden.finish("records of policies, quarantines and attachments");
+}
+
+#[test]
+fn golden_record_of_ended_jobs() {
+    let mut golden = Golden::read();
+    let jobs = EndedJobs {
+        cluster: cluster_id(),
+        nodes: vec![node(1), node(2)],
+    };
+    let record = Record::Forget(Signed::new(jobs, &cluster_key()));
+    let encode = |record: &Record| record.encode().unwrap();
+    golden.check("record-forget", record, encode, Record::decode);
+    golden.finish("ended jobs");
 }
 
 #[test]

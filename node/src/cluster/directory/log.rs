@@ -43,6 +43,8 @@ pub(crate) struct LogFiles {
     unsynced: BTreeMap<NodeId, u64>,
     /// The logs whose rewritten copy is not in place yet, each with the number of that change.
     rewritten: BTreeMap<NodeId, u64>,
+    /// The files of forgotten logs, which are deleted after the next sync.
+    dropped: Vec<PathBuf>,
     /// Whether a change should be synced although nobody waits for it.
     wants_sync: bool,
     staged: Option<StagedWrite>,
@@ -93,6 +95,7 @@ impl LogFiles {
             changes: 0,
             unsynced: others.map(|node| (*node, 0)).collect(),
             rewritten: BTreeMap::new(),
+            dropped: Vec::new(),
             wants_sync: false,
             staged: None,
             logs,
@@ -110,7 +113,7 @@ impl LogFiles {
 
     /// Whether [`LogFiles::sync_all`] has no work.
     pub(crate) fn is_synced(&self) -> bool {
-        self.unsynced.is_empty()
+        self.unsynced.is_empty() && self.dropped.is_empty()
     }
 
     pub(crate) fn total_len_bytes(&self) -> u64 {
@@ -259,6 +262,18 @@ impl Log for LogFiles {
         if let Some(log) = self.logs.get_mut(&node) {
             log.cut_after(seq).map_err(at(node, seq))?;
             self.sync_soon(node);
+        }
+        Ok(())
+    }
+
+    fn forget(&mut self, node: NodeId) -> Result<(), LogError> {
+        if let Some(log) = self.logs.remove(&node) {
+            self.unsynced.remove(&node);
+            if self.rewritten.remove(&node).is_some() {
+                self.dropped.push(log.path);
+            }
+            self.dropped.push(self.path(&node));
+            self.wants_sync = true;
         }
         Ok(())
     }

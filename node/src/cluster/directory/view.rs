@@ -432,10 +432,10 @@ impl DirectoryView {
         others.any(|other| other.manifest == path.manifest)
     }
 
-    /// Whether the local copy of a log ends before `seq`. False for revoked and quarantined nodes.
+    /// Whether the local copy of a log ends before `seq`. False for excluded and forgotten nodes.
     pub(crate) fn lacks(&self, node: NodeId, seq: u64) -> bool {
         let end = self.directory().seq(node);
-        end < seq && !self.is_excluded(node)
+        end < seq && !self.is_excluded(node) && !self.is_forgotten(node)
     }
 
     /// The liveness of a path record. `Unknown` on error.
@@ -485,6 +485,9 @@ impl DirectoryView {
             journaled: journaled.clone(),
             is_all: true,
         };
+        beyond
+            .journaled
+            .retain(|node, _| !replica.directory().is_forgotten(*node));
         let mut len = 0;
         for node in log.nodes() {
             let Some((first, last)) = log.range(node) else {
@@ -688,6 +691,11 @@ impl DirectoryView {
     /// Whether a node forked its log.
     pub(crate) fn is_quarantined(&self, node: NodeId) -> bool {
         self.directory().is_quarantined(node)
+    }
+
+    /// Whether a node was a CI job whose log is dropped.
+    pub(crate) fn is_forgotten(&self, node: NodeId) -> bool {
+        self.directory().is_forgotten(node)
     }
 
     /// Whether a node's log exceeds the size limit.

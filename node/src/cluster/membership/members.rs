@@ -330,6 +330,7 @@ impl Members {
             let members = directory.members().map(|member| member.node);
             view.departed = members
                 .filter(|node| directory.left_at(*node).is_some())
+                .chain(directory.forgotten())
                 .collect();
             view.tickets = directory
                 .members()

@@ -158,7 +158,9 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
 /// membership or rights, and needs a new one to come back.
 async fn shares_id(cluster: &Cluster) -> bool {
     let clones = Arc::clone(&cluster.members.clones);
-    cluster.view.is_quarantined(cluster.context.me) || blocking(move || clones.has_run()).await
+    cluster.view.is_quarantined(cluster.context.me)
+        || cluster.view.is_forgotten(cluster.context.me)
+        || blocking(move || clones.has_run()).await
 }
 
 /// Revokes a member, and withdraws the tickets that it used.

@@ -4,6 +4,7 @@
 //! must then take effect together, as the largest set of checkpoints that depend only on folded
 //! segments and on each other.
 
+use std::collections::BTreeSet;
 use std::mem::take;
 
 use crate::directory::Directory;
@@ -82,7 +83,7 @@ impl Directory {
             }
         }
         for number in numbers {
-            self.clear(*number);
+            self.clear(&BTreeSet::from([*number]));
             let node = self.nodes.name(*number);
             for seq in self.first_needed(node)..=self.seq(node) {
                 if let Some(segment) = log.segment(node, seq)? {

@@ -78,7 +78,12 @@ impl Applier {
             Some(cache) if is_rejoining(&cache) => Ok(Pruned::Kept),
             // This node's records are void. It announces them again after rejoining with a new
             // identity.
-            Some(_) if self.view.is_quarantined(self.view.me) => Ok(Pruned::Kept),
+            Some(_)
+                if self.view.is_quarantined(self.view.me)
+                    || self.view.is_forgotten(self.view.me) =>
+            {
+                Ok(Pruned::Kept)
+            }
             // No writers are known yet, so every path would look removed.
             Some(_) if self.view.cache(id).is_none() => {
                 self.unpruned.lock().insert(id);

@@ -3,7 +3,7 @@
 //! Each function gets the logs from `lock`, and releases them before it waits for the disk. Only one
 //! may run at a time.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::mem::take;
 use std::ops::DerefMut;
 
@@ -95,6 +95,7 @@ fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result
         .map(|node| (*node, logs.logs[node].path.clone()))
         .collect();
     let rewritten = logs.rewritten.clone();
+    let dropped = logs.dropped.clone();
     let changes = logs.changes;
     let own = logs.own;
     let dir = File::open(&logs.dir).map_err(at(own, 0))?;
@@ -126,8 +127,13 @@ fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result
         drop(logs);
         dir.sync_all().map_err(at(own, 0))?;
     }
+    for path in &dropped {
+        // The next start drops a log again that is still there.
+        let _ = fs::remove_file(path);
+    }
     let mut logs = lock();
     logs.close_other();
+    logs.dropped.drain(..dropped.len());
     logs.unsynced.retain(|_, change| *change > changes);
     Ok(true)
 }

@@ -321,3 +321,13 @@ fn the_logs_of_other_nodes_hold_no_open_files() {
     assert_eq!(get(&log, 2, 2).as_deref(), Some("second"));
     assert_eq!(open_files(), 1);
 }
+
+#[test]
+fn a_forgotten_log_stays_on_disk_until_the_others_are_synced() {
+    let (dir, mut log) = filled(2, &["job"]);
+    log.forget(node(2)).unwrap();
+    assert_eq!(log.nodes(), []);
+    assert_eq!(open(dir.path()).nodes(), [node(2)]);
+    log.sync().unwrap();
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+}

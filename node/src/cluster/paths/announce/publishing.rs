@@ -27,6 +27,9 @@ impl Announce for PathAnnouncer {
         if self.members.clones.is_running() {
             return Some(CLONED);
         }
+        if self.view.is_forgotten(self.view.me) {
+            return Some(FORGOTTEN);
+        }
         let forked = self.view.is_quarantined(self.view.me).then_some(FORKED);
         forked.or_else(|| self.members.own_revocation().map(|_| REVOKED))
     }
@@ -68,5 +71,7 @@ const CLONED: &str = "a copy of this node's data directory runs too, as on a clo
                       copy, leave, and join with a new ticket";
 const FORKED: &str = "the cluster ignores this node because its log has forked (running a copy \
                       of its data directory causes this): leave, and join with a new ticket";
+const FORGOTTEN: &str = "the cluster has forgotten this node as a CI job that has ended: leave, \
+    and join with a new ticket";
 const REVOKED: &str = "this node was revoked, and the cluster ignores it: leave, and join with a \
                        new ticket";

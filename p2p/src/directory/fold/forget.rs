@@ -1,0 +1,134 @@
+//! Drops the logs that a [`Record::Forget`] names.
+//!
+//! A removal waits for the log whose record it names, and may stand before the record that drops
+//! this log. So that record works in two steps. Once a node has seen it anywhere, nothing waits for
+//! its logs. They are dropped only when it is folded in its place, after their repeated records.
+
+use std::collections::BTreeSet;
+use std::mem::take;
+
+use crate::directory::Directory;
+use crate::directory::changes::Folded;
+use crate::ids::NodeId;
+use crate::log::{Log, LogError};
+use crate::record::{Frontier, Record, kind};
+use crate::segment::Segment;
+
+impl Directory {
+    /// Whether `node` was a CI job whose log is dropped for good.
+    pub fn is_forgotten(&self, node: NodeId) -> bool {
+        !self.forgotten.lists_from(node).is_empty()
+    }
+
+    /// All [forgotten](Self::is_forgotten) nodes, ascending.
+    pub fn forgotten(&self) -> impl Iterator<Item = NodeId> {
+        self.forgotten.nodes()
+    }
+
+    /// Stops waiting for the logs that `segment` drops. It need not be verified. `None` if it names
+    /// no new one.
+    pub(crate) fn foresee(
+        &mut self,
+        segment: &Segment,
+        log: &mut dyn Log,
+    ) -> Result<Option<Folded>, LogError> {
+        if !self.note_foreseen(segment) {
+            return Ok(None);
+        }
+        self.settle(log).map(Some)
+    }
+
+    /// Looks at the segments that are stored but not folded. Returns whether they drop a new log.
+    pub(super) fn foresee_stored(&mut self, log: &dyn Log) -> Result<bool, LogError> {
+        let mut is_news = false;
+        for node in log.nodes() {
+            let mut next = Some(self.seq(node) + 1);
+            while let Some(seq) = next.and_then(|from| log.first_from(node, from)) {
+                next = seq.checked_add(1);
+                if let Some(segment) = log.segment(node, seq)? {
+                    is_news |= self.note_foreseen(&segment);
+                }
+            }
+        }
+        Ok(is_news)
+    }
+
+    fn note_foreseen(&mut self, segment: &Segment) -> bool {
+        let mut is_news = false;
+        for entry in segment.entries() {
+            if entry.record.kind == kind::FORGET
+                && let Record::Forget(signed) = entry.record.read()
+                && let Some(nodes) = signed.check(&self.genesis)
+            {
+                for node in nodes {
+                    is_news |= !self.is_forgotten(*node) && self.forgotten.foreseen.insert(*node);
+                }
+            }
+        }
+        is_news
+    }
+
+    /// The segment that drops the log of `node`, and then those that drop later jobs.
+    pub(crate) fn segments_that_forget(&self, node: NodeId) -> impl Iterator<Item = Frontier> {
+        let segments = self.forgotten.lists_from(node).iter().filter_map(|list| {
+            let (author, position) = list.carriers.first_key_value()?;
+            Some(Frontier {
+                node: self.nodes.name(*author),
+                seq: self.authors.get(author)?.segment_of(*position)?,
+            })
+        });
+        let mut last = None;
+        segments.filter(move |segment| last.replace(*segment) != Some(*segment))
+    }
+
+    /// What a checkpoint of `author` must wait for, if it omits a removal of a record of the forgotten
+    /// `node`. `None` while it has to keep the removal: to wait for anything but the end of another
+    /// checkpoint could be a deadlock.
+    pub(in crate::directory) fn checkpoint_that_forgets(
+        &self,
+        node: NodeId,
+        author: u32,
+    ) -> Option<Frontier> {
+        let list = self.forgotten.lists_from(node).first()?;
+        list.carriers.iter().find_map(|(carrier, position)| {
+            let node = self.nodes.name(*carrier);
+            if *carrier == author {
+                return Some(Frontier { node, seq: 0 });
+            }
+            let base = self.authors.get(carrier)?.base.as_ref()?;
+            (u64::from(position.seq) < base.start).then(|| Frontier {
+                node,
+                seq: base.end(),
+            })
+        })
+    }
+
+    /// Drops the logs of the newly forgotten nodes, and all rows that name them.
+    pub(super) fn drop_forgotten(&mut self, log: &mut dyn Log) -> Result<(), LogError> {
+        let nodes: BTreeSet<NodeId> = take(&mut self.forgotten.due).into_iter().collect();
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        let numbers: BTreeSet<u32> = nodes
+            .iter()
+            .filter_map(|node| self.nodes.number(node))
+            .collect();
+        if numbers
+            .iter()
+            .any(|number| self.authors.contains_key(number))
+        {
+            self.clear(&numbers);
+            self.authors.retain(|number, _| !numbers.contains(number));
+        }
+        if !numbers.is_empty() {
+            self.removals.retain(|row| !numbers.contains(&row.author));
+            self.durable.retain(|row| !numbers.contains(&row.author));
+        }
+        self.grants.retain(|(_, node, _)| !nodes.contains(node));
+        for node in nodes {
+            self.nodes.release(&node);
+            log.forget(node)?;
+        }
+        Ok(())
+    }
+}

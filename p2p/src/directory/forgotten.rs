@@ -1,0 +1,70 @@
+//! The CI jobs whose logs were dropped, and the records that say so.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::directory::position::Position;
+use crate::directory::table::Table;
+use crate::ids::NodeId;
+use crate::membership::ended_jobs::EndedJobs;
+use crate::signed::Signed;
+
+/// Only grows, by 100 bytes for each job.
+#[derive(Default)]
+pub(super) struct Forgotten {
+    /// In the order in which they were folded.
+    lists: Vec<JobList>,
+    /// Each node with the index of its list.
+    nodes: Table<(NodeId, u32)>,
+    /// The nodes of lists that were seen, but are not folded yet.
+    pub(super) foreseen: BTreeSet<NodeId>,
+    /// The nodes whose logs and rows are still to be dropped.
+    pub(super) due: Vec<NodeId>,
+}
+
+pub(super) struct JobList {
+    signed: Signed<EndedJobs>,
+    /// Its place in the log of each author that has it.
+    pub(super) carriers: BTreeMap<u32, Position>,
+}
+
+impl Forgotten {
+    /// Adds a verified list.
+    pub(super) fn insert(&mut self, signed: Signed<EndedJobs>, carrier: Option<(u32, Position)>) {
+        if let Some(known) = self.lists.iter_mut().find(|list| list.signed == signed) {
+            known.carriers.extend(carrier);
+            return;
+        }
+        for node in &signed.value().nodes {
+            self.nodes.insert((*node, self.lists.len() as u32));
+            self.foreseen.remove(node);
+            self.due.push(*node);
+        }
+        let carriers = carrier.into_iter().collect();
+        self.lists.push(JobList { signed, carriers });
+    }
+
+    /// The list that names `node`, and all later ones. Empty if none does.
+    pub(super) fn lists_from(&self, node: NodeId) -> &[JobList] {
+        match self.nodes.from(&(node, 0)).next() {
+            Some((found, index)) if *found == node => &self.lists[*index as usize..],
+            Some(_) | None => &[],
+        }
+    }
+
+    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes.iter().map(|(node, _)| *node)
+    }
+
+    pub(super) fn remove_carriers(&mut self, carriers: &BTreeSet<u32>) {
+        for list in &mut self.lists {
+            list.carriers
+                .retain(|carrier, _| !carriers.contains(carrier));
+        }
+    }
+
+    /// The lists that no log carries, and that must be published again.
+    pub(super) fn uncarried(&self) -> impl Iterator<Item = &Signed<EndedJobs>> {
+        let lost = self.lists.iter().filter(|list| list.carriers.is_empty());
+        lost.map(|list| &list.signed)
+    }
+}

@@ -1,0 +1,36 @@
+//! The statement with which an administrator has all members drop the logs of CI jobs.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{ClusterId, NodeId};
+use crate::membership::genesis::Genesis;
+use crate::signed::{Signed, Statement};
+
+/// Nodes whose logs never count again.
+///
+/// Only the cluster key signs it: without the logs, nobody can check that these were jobs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndedJobs {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// At most [`EndedJobs::NODES_MAX`].
+    pub nodes: Vec<NodeId>,
+}
+
+impl EndedJobs {
+    /// Most nodes in one statement.
+    pub const NODES_MAX: usize = 400;
+}
+
+impl Statement for EndedJobs {
+    const DOMAIN: &'static str = "attic-node ended jobs 1";
+    const LEN_MAX: usize = 16 * 1024;
+}
+
+impl Signed<EndedJobs> {
+    /// The nodes, if the cluster key of `genesis` signed them for this cluster.
+    pub fn check(&self, genesis: &Genesis) -> Option<&[NodeId]> {
+        let jobs = self.verify(&genesis.cluster_key).ok()?;
+        (jobs.cluster == genesis.cluster_id()).then_some(&jobs.nodes[..])
+    }
+}
