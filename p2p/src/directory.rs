@@ -50,6 +50,7 @@ pub(crate) use crate::directory::author::{NODES_MAX, needs};
 pub use crate::directory::changes::{Change, Folded};
 pub use crate::directory::checkpoint::{Live, LiveRecord};
 pub use crate::directory::refused::Refused;
+pub use crate::directory::repeats::Repeats;
 
 pub use crate::directory::views::{
     CacheView, Liveness, PathUse, PinView, StaleRenewal, Standing, fallback_names,
@@ -61,6 +62,7 @@ mod changes;
 mod check;
 mod checkpoint;
 mod digest;
+mod ended_jobs;
 mod fold;
 mod forgotten;
 mod holders;
@@ -73,6 +75,7 @@ mod promises;
 mod query;
 mod refused;
 mod removals;
+mod repeats;
 mod scans;
 mod statements;
 mod table;

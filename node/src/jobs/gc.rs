@@ -2,4 +2,5 @@
 
 pub(crate) mod clock;
 pub(crate) mod collect;
+mod ended_jobs;
 pub(crate) mod retention;

@@ -5,7 +5,7 @@ use attic_store::StorePathHash;
 use crate::directory::changes::Change;
 use crate::directory::position::Position;
 use crate::directory::{AttachmentRow, Directory};
-use crate::ids::CacheId;
+use crate::ids::{CacheId, Dot};
 use crate::log::{Log, LogError};
 use crate::record::{Attachment, Record};
 
@@ -110,6 +110,16 @@ impl Directory {
         let mut rows = self.attachment_rows(number, attachment.path);
         rows.any(|row| row.author == author && row.position == position)
             && !self.dots(attachment.cache, attachment.path).is_empty()
+    }
+
+    /// The record of `author` for the path and the key of `attachment`.
+    pub(super) fn attachment_by(&self, author: u32, attachment: &Attachment) -> Option<Dot> {
+        let cache = self.cache_numbers.number(&attachment.cache)?;
+        let key = key_tag(&attachment.key);
+        let row = self
+            .attachment_rows(cache, attachment.path)
+            .find(|row| row.author == author && row.key == key)?;
+        Some(self.dot(author, row.position))
     }
 
     fn attachment_rows(

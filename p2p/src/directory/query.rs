@@ -390,7 +390,7 @@ impl Directory {
         (!config.destroyed && !self.is_ended(cache)).then_some((number, config))
     }
 
-    fn first_trusted<L: Log>(
+    pub(super) fn first_trusted<L: Log>(
         &self,
         log: &L,
         config: &CacheConfig,

@@ -546,7 +546,7 @@ fn is_announced_long_after_use<L: Log>(
     Ok(path.used_at != UnixTime(0) && written_at.since(path.used_at) > ANNOUNCED_WITHIN)
 }
 
-fn seconds(time: UnixTime) -> u32 {
+pub(super) fn seconds(time: UnixTime) -> u32 {
     u32::try_from(time.0).unwrap_or(u32::MAX)
 }
 

@@ -133,6 +133,19 @@ impl Directory {
         touch.paths.iter().copied().filter(is_last).collect()
     }
 
+    /// Keeps the paths that nobody has read later, and for which `heir` lacks this touch.
+    pub(super) fn retain_last_touches(&self, heir: u32, touch: &mut Touch) {
+        let Some((cache, _)) = self.live_cache(touch.cache) else {
+            touch.paths.clear();
+            return;
+        };
+        touch.paths.retain(|tag| {
+            !self
+                .touches_of(cache, *tag)
+                .any(|row| row.hour > touch.hour || (row.hour == touch.hour && row.author == heir))
+        });
+    }
+
     fn last_touch(&self, cache: u16, tag: PathTag, author: u32) -> Option<TouchRow> {
         let mut of_path = self.touches_of(cache, tag);
         of_path.find(|row| row.author == author).copied()

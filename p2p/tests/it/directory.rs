@@ -20,6 +20,7 @@ use proptest::prelude::*;
 
 use crate::cluster::{Cluster, Writer, del, del_for, node, path_hash, tag};
 
+mod ended_jobs;
 mod fewer_rights;
 mod jobs;
 mod placement;

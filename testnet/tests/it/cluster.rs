@@ -25,6 +25,7 @@ mod long {
     mod copies;
     mod crowd;
     mod discovery;
+    mod ended_jobs;
     mod far_holder;
     mod large;
     mod last_copies;

@@ -1,0 +1,143 @@
+//! On an administrator: repeats the live records of CI jobs that have ended, and has all members drop
+//! their logs.
+
+use std::sync::Arc;
+
+use attic_p2p::directory::Repeats;
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::ended_jobs::EndedJobs;
+use attic_p2p::membership::genesis::ClusterKey;
+use attic_p2p::record::Record;
+use attic_p2p::signed::Signed;
+
+use crate::cluster::membership::members::now;
+use crate::cluster::paths::retention::uses::HOUR;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::{Commit, Unlogged, Writes};
+use crate::exchange::announced::AnnouncedNar;
+use crate::jobs::gc::clock::clock_ahead;
+use crate::jobs::state::JobsCluster;
+use crate::sys::log::chain;
+
+/// With `by_turn`, leaves the work to the first of the connected administrators. If two do it, records
+/// are only repeated twice.
+pub(super) async fn forget_ended_jobs(
+    cluster: Arc<JobsCluster>,
+    by_turn: bool,
+) -> Result<(), ShareError> {
+    let Ok(key) = cluster.owners.member_records.members.admin_key() else {
+        return Ok(());
+    };
+    let writer = Arc::clone(&cluster.owners.writer);
+    let looking = Arc::clone(&cluster);
+    let jobs = writer.blocking(move |_| due_jobs(&looking, by_turn)).await;
+    if jobs.is_empty() {
+        return Ok(());
+    }
+    let ahead = clock_ahead(&cluster.context, cluster.bucket.as_deref()).await;
+    if ahead > Some(HOUR) {
+        tracing::warn!(
+            "the logs of ended CI jobs stay: this machine's clock is more than an hour ahead"
+        );
+        return Ok(());
+    }
+    writer
+        .blocking(move |_| {
+            jobs.chunks(EndedJobs::NODES_MAX)
+                .try_for_each(|jobs| forget(&cluster, &key, jobs))
+        })
+        .await
+}
+
+fn due_jobs(cluster: &JobsCluster, by_turn: bool) -> Vec<NodeId> {
+    let context = &cluster.context;
+    let view = &context.view;
+    let is_level = view.is_only_member() || view.has_all_of_a_peer();
+    let is_first = view
+        .admins()
+        .iter()
+        .all(|admin| *admin >= context.me || !context.is_connected(admin));
+    if !is_level || (by_turn && !is_first) {
+        return Vec::new();
+    }
+    match view.with_directory(|directory| directory.ended_jobs(now())) {
+        Ok(mut jobs) => {
+            jobs.retain(|job| !context.is_connected(job));
+            jobs
+        }
+        Err(node) => {
+            tracing::warn!(%node, "the logs of ended CI jobs stay while a node runs an older version: upgrade it, or revoke it if it is gone");
+            Vec::new()
+        }
+    }
+}
+
+fn forget(cluster: &JobsCluster, key: &ClusterKey, jobs: &[NodeId]) -> Result<(), ShareError> {
+    let writer = &cluster.owners.writer;
+    if writer.is_stuck() {
+        return Err(Unlogged::NotYet.into());
+    }
+    let (_, repeats) = review(cluster, jobs);
+    repeat(cluster, repeats)?.wait()?;
+    let (nodes, _) = review(cluster, jobs);
+    let count = nodes.len();
+    if count > 0 {
+        let cluster = cluster.owners.member_records.members.cluster();
+        let signed = Signed::new(EndedJobs { cluster, nodes }, key);
+        writer.append(vec![Record::Forget(signed)]).wait()?;
+        tracing::info!(count, "dropped the logs of ended CI jobs");
+    }
+    Ok(())
+}
+
+/// The jobs that can go, and the records that the others wait for.
+fn review(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, Repeats) {
+    let view = &cluster.context.view;
+    let mut inherited = Vec::new();
+    let mut repeats = Repeats::default();
+    for &job in jobs {
+        match view.read(|directory, log| directory.has_inherited(log, view.me, job, &mut repeats)) {
+            Ok(true) => inherited.push(job),
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!(cause = chain(&error), %job, "the log of an ended CI job stays")
+            }
+        }
+    }
+    (inherited, repeats)
+}
+
+fn repeat(cluster: &JobsCluster, repeats: Repeats) -> Result<Commit, ShareError> {
+    let writer = &cluster.owners.writer;
+    let caches = &cluster.context.local.caches;
+    let mut commit = Commit::default();
+    for (id, hash) in repeats.paths {
+        let Some(path) = cluster
+            .context
+            .view
+            .read(|directory, log| directory.repeat_of(log, id, hash))?
+        else {
+            continue;
+        };
+        // Members trust an administrator's record with the chunks of private caches.
+        if !cluster.paths.provenance.may_reuse(&AnnouncedNar::of(&path)) {
+            continue;
+        }
+        // The repeat would replace the record of a push that is under way here.
+        if !cluster.owners.announcer.is_noted(id, &hash)
+            && let Some(cache) = caches.find_shared(&id)
+            && let Ok(records) = path.into_records()
+        {
+            commit.add(writer.append_for(&cache, records));
+        }
+    }
+    for (id, record) in repeats.of_caches {
+        if let Some(cache) = caches.find_shared(&id) {
+            commit.add(writer.append_for(&cache, vec![record]));
+        }
+    }
+    for removal in repeats.removals {
+        commit.add(writer.append(vec![removal]));
+    }
+    Ok(commit)
+}

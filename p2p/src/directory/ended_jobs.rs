@@ -1,0 +1,368 @@
+//! Decides when the log of a CI job may be dropped.
+//!
+//! An administrator, the *heir*, repeats the job's live records in its own log. The job goes only
+//! when the directory shows all of them there. A live record that cannot be repeated with the same
+//! effect keeps the log.
+
+use std::time::Duration;
+
+use attic_store::StorePathHash;
+
+use crate::directory::Directory;
+use crate::directory::position::Position;
+use crate::directory::removals::seconds;
+use crate::directory::repeats::Repeats;
+use crate::ids::{CacheId, Dot, NodeId};
+use crate::log::{Log, LogError};
+use crate::membership::Role;
+use crate::membership::certificate::Issuer;
+use crate::membership::gate::RENEWAL_GRACE;
+use crate::membership::scopes::Scopes;
+use crate::membership::time::UnixTime;
+use crate::record::{
+    Abilities, Attachment, Del, DelReason, PathOrigin, PathRecord, Record, Tombstones, Touch,
+};
+
+impl Directory {
+    /// The jobs that will write no more, and whose logs are complete here, the oldest first.
+    ///
+    /// **Errors**: a node whose version would wait for a dropped log for ever.
+    pub fn ended_jobs(&self, now: UnixTime) -> Result<Vec<NodeId>, NodeId> {
+        // The last segments of a killed job may have reached only a member that is off.
+        let all_heard_at = self
+            .members_at(now)
+            .filter_map(|member| self.presence(member.node))
+            .filter(|presence| {
+                !presence.is_temporary && !Directory::is_too_long_ago(presence.at, now)
+            })
+            .map(|presence| presence.at)
+            .min();
+        let mut jobs: Vec<_> = self.members().filter(|job| {
+self.is_temporary(job.node) && now > job.not_after.plus(MARGIN) && self.gone_since(job.node, now).is_some()
+&& (self.left_at(job.node).is_some() || all_heard_at > Some(job.not_after))
+// A keeper's journal counts by its certificate.
+&& job.role != Role::Keeper && self.rights(job.node).is_none() }).collect();
+        if !jobs.is_empty()
+            && let Some(older) = self.older_node(now)
+        {
+            return Err(older);
+        }
+        jobs.sort_by_key(|job| job.issued_at);
+        Ok(jobs.into_iter().map(|job| job.node).collect())
+    }
+
+    /// A recent job counts too, since the next one will run the same program.
+    fn older_node(&self, now: UnixTime) -> Option<NodeId> {
+        let older = self.members().find(|member| {
+            let may_return = if self.is_temporary(member.node) {
+                now <= member.not_after
+            } else {
+                self.is_current(member.node)
+                    && (member.issuer == Issuer::Cluster
+                        || now <= member.not_after.plus(RENEWAL_GRACE))
+            };
+            may_return
+                && self
+                    .presence(member.node)
+                    .is_none_or(|presence| !presence.abilities.contains(Abilities::FORGETS_JOBS))
+        });
+        older.map(|member| member.node)
+    }
+
+    /// Whether the log of `heir` has all that is live in that of `job`. Adds to `repeats` what it
+    /// should get. Reads the job's whole log.
+    pub fn has_inherited<L: Log>(
+        &self,
+        log: &L,
+        heir: NodeId,
+        job: NodeId,
+        repeats: &mut Repeats,
+    ) -> Result<bool, LogError> {
+        let may_write_all = self
+            .member(heir)
+            .is_some_and(|heir| Scopes::all().within(&heir.scopes));
+        if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
+            return Ok(false);
+        }
+        let (Some(heir), Some(number)) = (self.nodes.number(&heir), self.nodes.number(&job)) else {
+            return Ok(false);
+        };
+        let mut review = Review {
+            directory: self,
+            log,
+            heir,
+            job: number,
+            repeats,
+        };
+        let mut has_all = true;
+        for seq in self.first_needed(job)..=self.seq(job) {
+            let segment = log
+                .segment(job, seq)?
+                .ok_or_else(|| LogError::damaged(job, seq))?;
+            for entry in segment.entries() {
+                let opened = self.open(number, &entry.record);
+                has_all &= match (opened.record, Position::of(&entry.dot(job))) {
+                    (Some(record), Some(position)) => review.can_go(position, record)?,
+                    _ => opened.seal.is_some_and(|cache| self.is_ended(cache)),
+                };
+            }
+        }
+        Ok(has_all)
+    }
+
+    /// A record that can stand for all live records of a path, with their latest times.
+    ///
+    /// `None` if they differ, since a new author could change which one wins. `None` too if a push has
+    /// outlived a concurrent removal, which would end the repeat.
+    pub fn repeat_of<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Option<PathRecord>, LogError> {
+        let (Some((_, mut repeat)), Some(config)) =
+            (self.path(log, cache, hash)?, self.cache(cache))
+        else {
+            return Ok(None);
+        };
+        let mut pushed_at = repeat.pushed_at();
+        for dot in self.dots(cache, hash) {
+            if !self.records_count(dot.node, &config.genesis.name) {
+                continue;
+            }
+            let Some(Record::Path(other)) = self.record(log, dot)? else {
+                return Ok(None);
+            };
+            if !is_same_build(&repeat, &other) || self.stale_reason(log, dot, &other)?.is_some() {
+                return Ok(None);
+            }
+            pushed_at = pushed_at.max(other.pushed_at());
+            repeat.used_at = repeat.used_at.max(other.used_at);
+            repeat.seen_quarantine = repeat.seen_quarantine.max(other.seen_quarantine);
+        }
+        if self.removed_since(cache, hash, pushed_at).is_some() {
+            return Ok(None);
+        }
+        repeat.origin = PathOrigin::Repeat(pushed_at);
+        repeat.renews.clear();
+        Ok(Some(repeat))
+    }
+}
+
+/// Goes through the log of one job. Each method returns whether a record can go.
+struct Review<'a, L> {
+    directory: &'a Directory,
+    log: &'a L,
+    heir: u32,
+    job: u32,
+    repeats: &'a mut Repeats,
+}
+
+impl<L: Log> Review<'_, L> {
+    fn can_go(&mut self, position: Position, record: Record) -> Result<bool, LogError> {
+        let directory = self.directory;
+        if let Some(cache) = written_cache(&record) {
+            match self.counts_in(cache) {
+                Some(true) => {}
+                Some(false) => return Ok(true),
+                None => return Ok(false),
+            }
+        }
+        Ok(match record {
+            Record::Path(path) => self.path(position, &path)?,
+            Record::Attachment(attachment) => self.attachment(position, attachment)?,
+            Record::Touch(touch) => self.touch(touch),
+            Record::Tombstones(tombstones) => self.tombstones(tombstones),
+            Record::Del(Del { dots, reason }) => self.removals(dots, reason)?,
+            Record::Unpin(dots) => self.removals(dots, DelReason::Removed)?,
+            // A repeat would outlive a concurrent `unpin`.
+            Record::Pin(pin) => {
+                let dot = directory.dot(self.job, position);
+                directory.pins(pin.cache).iter().all(|live| live.dot != dot)
+            }
+            Record::Notes(mut notes) => {
+                !directory.retain_live_notes(self.job, position, &mut notes)
+            }
+            // These end with their author, or with their path.
+            Record::Member(_)
+            | Record::Presence(_)
+            | Record::Contact(_)
+            | Record::Left(_)
+            | Record::Hold(_)
+            | Record::Release(_)
+            | Record::Promise(_)
+            | Record::Withdraw(_)
+            | Record::Durable(_)
+            | Record::PathPart(_) => true,
+            // Members publish these again if no other log has them.
+            Record::Revoke(_) | Record::Fork(_) | Record::Forget(_) => true,
+            Record::Cache(_)
+            | Record::Grant(_)
+            | Record::Rights(_)
+            | Record::RevokedTokens(_)
+            | Record::After(_)
+            | Record::Sealed(_)
+            | Record::Unknown { .. } => false,
+        })
+    }
+
+    /// Whether the job's records count in a cache. The heir must not lend them its own rights. `None`
+    /// if the cache is not known.
+    fn counts_in(&self, cache: CacheId) -> Option<bool> {
+        let directory = self.directory;
+        let name = &directory.cache(cache)?.genesis.name;
+        Some(
+            directory.live_cache(cache).is_some()
+                && directory.records_count(directory.nodes.name(self.job), name),
+        )
+    }
+
+    fn path(&mut self, position: Position, path: &PathRecord) -> Result<bool, LogError> {
+        let directory = self.directory;
+        let hash = *path.info.path.hash();
+        let Some((cache, config)) = directory.live_cache(path.cache) else {
+            return Ok(true);
+        };
+        let row_of = |author| {
+            directory
+                .rows_of(cache, hash)
+                .find(|row| row.author == author)
+                .copied()
+        };
+        let Some(row) = row_of(self.job).filter(|row| row.position == position) else {
+            return Ok(true);
+        };
+        let name = &config.genesis.name;
+        if !directory.is_published(&row, name) {
+            return Ok(true);
+        }
+        if directory
+            .rows_of(cache, hash)
+            .any(|other| other.tag != row.tag && directory.is_published(other, name))
+        {
+            return Ok(false);
+        }
+        let inherited = directory.first_trusted(
+            self.log,
+            config,
+            row_of(self.heir).into_iter().collect(),
+            |own| {
+                own.manifest == path.manifest
+                    && own.pushed_at() >= path.pushed_at()
+                    && own.used_at >= path.used_at
+            },
+        )?;
+        let Some((own, _)) = inherited else {
+            self.repeats.paths.insert((path.cache, hash));
+            return Ok(false);
+        };
+        // The bucket keeps packs for records, and not for paths.
+        Ok(directory.is_durable(own) || !directory.is_durable(directory.dot(self.job, position)))
+    }
+
+    fn attachment(&mut self, position: Position, attachment: Attachment) -> Result<bool, LogError> {
+        let directory = self.directory;
+        if !directory.is_live_attachment(self.job, position, &attachment) {
+            return Ok(true);
+        }
+        // An author has one attachment for each key.
+        if let Some(own) = directory.attachment_by(self.heir, &attachment) {
+            return Ok(directory.record(self.log, own)? == Some(Record::Attachment(attachment)));
+        }
+        self.repeats
+            .of_caches
+            .push((attachment.cache, Record::Attachment(attachment)));
+        Ok(false)
+    }
+
+    fn touch(&mut self, mut touch: Touch) -> bool {
+        self.directory.retain_last_touches(self.heir, &mut touch);
+        if touch.paths.is_empty() {
+            return true;
+        }
+        self.repeats
+            .of_caches
+            .push((touch.cache, Record::Touch(touch)));
+        false
+    }
+
+    fn tombstones(&mut self, mut tombstones: Tombstones) -> bool {
+        let Tombstones {
+            cache, reason, at, ..
+        } = tombstones;
+        tombstones.paths.retain(|hash| {
+            !self
+                .directory
+                .valid_tombstones(cache, *hash)
+                .any(|row| row.by == self.heir && row.reason == reason && row.at >= seconds(at))
+        });
+        if tombstones.paths.is_empty() {
+            return true;
+        }
+        self.repeats
+            .of_caches
+            .push((cache, Record::Tombstones(tombstones)));
+        false
+    }
+
+    fn removals(&mut self, dots: Vec<Dot>, reason: DelReason) -> Result<bool, LogError> {
+        let directory = self.directory;
+        let mut lacking = Vec::new();
+        for dot in dots {
+            let Some(place) = directory.place(&dot) else {
+                continue;
+            };
+            let is_inherited = directory
+                .all_removals(place)
+                .any(|removal| removal.by == self.heir && removal.reason >= reason);
+            if is_inherited || place.0 == self.job || directory.never_counts(dot.node, dot.seq) {
+                continue;
+            }
+            let counts = match directory.open_dot(&dot, self.log)? {
+                Some(opened) => opened
+                    .record
+                    .as_ref()
+                    .and_then(written_cache)
+                    .and_then(|cache| self.counts_in(cache)),
+                // A member that is behind still has the record.
+                None if directory.liveness(self.log, dot)?.is_dead() => Some(true),
+                None => None,
+            };
+            match counts {
+                Some(true) => lacking.push(dot),
+                Some(false) => {}
+                None => return Ok(false),
+            }
+        }
+        if lacking.is_empty() {
+            return Ok(true);
+        }
+        self.repeats.removals.push(Record::Del(Del {
+            dots: lacking,
+            reason,
+        }));
+        Ok(false)
+    }
+}
+
+/// The cache that the author of a record must be allowed to write.
+fn written_cache(record: &Record) -> Option<CacheId> {
+    match record {
+        Record::Path(path) => Some(path.cache),
+        Record::Attachment(attachment) => Some(attachment.cache),
+        Record::Tombstones(tombstones) => Some(tombstones.cache),
+        Record::Pin(pin) => Some(pin.cache),
+        Record::Notes(notes) => Some(notes.cache),
+        _ => None,
+    }
+}
+
+fn is_same_build(one: &PathRecord, other: &PathRecord) -> bool {
+    one.manifest == other.manifest
+        && one.info.nar_hash == other.info.nar_hash
+        && one.info.references == other.info.references
+}
+
+/// How long a log outlasts its certificate. Clocks differ, and under a retention of 30 days the job's
+/// unused paths have expired by then.
+const MARGIN: Duration = Duration::from_secs(2 * 24 * 60 * 60);
