@@ -19,7 +19,7 @@
 //! [`collection`] is a second simulator, of keepers that collect garbage in one bucket,
 //! [`admins`] a third, of administrators that change a partitioned cluster, [`builds`] a fourth,
 //! of machines that need the same derivations, and [`copies`] a fifth, of members that keep and
-//! remove paths.
+//! remove paths. [`jobs`] runs a year of CI.
 
 pub use crate::batch::{run_seeds, threads};
 pub use crate::mutant::Mutant;
@@ -44,6 +44,7 @@ mod gate;
 mod gossip;
 mod host;
 mod index;
+pub mod jobs;
 mod link;
 mod liveness;
 mod logs;

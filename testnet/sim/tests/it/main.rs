@@ -6,6 +6,7 @@ mod builds;
 mod collection;
 mod copies;
 mod exchange;
+mod jobs;
 mod lines;
 mod mutants;
 mod scenarios;

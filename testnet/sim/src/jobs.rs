@@ -1,0 +1,368 @@
+//! A year of CI jobs that push a path each, to a cache with a retention of 30 days.
+//!
+//! The members are real replicas, and the directory decides what is repeated and dropped. Some jobs
+//! are killed, some paths are removed, and some are read later and so outlive their job. The last
+//! member sleeps for 45 days. Gossip loses nothing, and there are no connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::thread;
+
+use attic_p2p::directory::Repeats;
+use attic_p2p::ids::NodeId;
+use attic_p2p::log::MemoryLog;
+use attic_p2p::membership::ended_jobs::EndedJobs;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{
+    BuildTag, Del, DelReason, Grant, Left, NarTag, PathOrigin, PathTag, Promises, Record, Right,
+    Tombstones, Touch,
+};
+use attic_p2p::signed::Signed;
+use attic_p2p::time::Millis;
+use attic_store::StorePathHash;
+
+use crate::credentials::{Credentials, EPOCH};
+use crate::jobs::job::{log_of, presence};
+use crate::jobs::member::Member;
+
+mod job;
+mod member;
+
+/// The size of a run.
+#[derive(Clone, Copy, Debug)]
+pub struct Size {
+    /// The members that stay, at least three.
+    pub members: usize,
+    /// The jobs of each day.
+    pub daily_jobs: usize,
+}
+
+/// What the cluster costs on one day.
+#[derive(Clone, Copy, Debug)]
+pub struct Cost {
+    /// The logs on each member.
+    pub logs: u64,
+    /// The rows of its directory.
+    pub rows: u64,
+    /// The bytes of the logs, on the member that has most.
+    pub log_bytes: u64,
+    /// The bytes that a new job downloads.
+    pub download_bytes: u64,
+}
+
+/// Returns the cost on day 120 and on day 365.
+///
+/// Panics if a job's log is refused, if a path is lost or returns, or if the members disagree.
+pub fn run(size: Size) -> [Cost; 2] {
+    let credentials = Credentials::new(1);
+    let start = |number| {
+        Member::start(
+            &credentials,
+            credentials.identity(number),
+            MemoryLog::default(),
+        )
+    };
+    let mut config = credentials.first_config();
+    config.retention = Some(RETENTION_DAYS * DAY);
+    let config = Record::Cache(Signed::new(config, &credentials.owner));
+    let mut year = Year {
+        members: (0..size.members).map(start).collect(),
+        credentials,
+        size,
+        day: 0,
+        paths: BTreeMap::new(),
+    };
+    year.write(ADMIN, vec![config]);
+    [120, 365].map(|last| {
+        while year.day < last {
+            year.pass_day();
+        }
+        year.measure()
+    })
+}
+
+struct Year {
+    credentials: Credentials,
+    size: Size,
+    members: Vec<Member>,
+    day: u64,
+    /// The paths that the cache should have.
+    paths: BTreeMap<StorePathHash, LivePath>,
+}
+
+#[derive(Clone, Copy)]
+struct LivePath {
+    job: usize,
+    nar: NarTag,
+    pushed_on: u64,
+    used_on: u64,
+}
+
+impl Year {
+    fn pass_day(&mut self) {
+        self.day += 1;
+        if self.day == ASLEEP.end {
+            self.wake_sleeper();
+        }
+        for member in 0..self.awake() {
+            self.write(member, vec![presence(self.now(), false)]);
+        }
+        self.run_jobs();
+        self.read_paths();
+        self.remove_paths();
+        self.forget_jobs();
+    }
+
+    fn run_jobs(&mut self) {
+        let now = self.now();
+        let cache = self.credentials.cache();
+        let mut segments = Vec::new();
+        let mut grants = Vec::new();
+        let mut pushed = Vec::new();
+        let first = self.size.members + self.day as usize * self.size.daily_jobs;
+        for job in first..first + self.size.daily_jobs {
+            let identity = self.credentials.identity(job);
+            let mut path = self.credentials.path(job, 1 << 20);
+            path.origin = PathOrigin::Push(now);
+            path.used_at = now;
+            let nar = NarTag::of(&path.info.nar_hash);
+            pushed.push((
+                *path.info.path.hash(),
+                LivePath {
+                    job,
+                    nar,
+                    pushed_on: self.day,
+                    used_on: self.day,
+                },
+            ));
+            let mut records = vec![Record::Hold(vec![nar]), Record::Path(path)];
+            if !job.is_multiple_of(KILLED_EVERY) {
+                records.push(Record::Left(Left { at: now }));
+            }
+            segments.extend(log_of(&self.credentials, &identity, now, &records));
+            let grant = Grant {
+                cache,
+                node: identity.node_id(),
+                right: Right::Sign,
+                epoch: 1,
+                sealed: vec![0; SEALED_KEY_LEN],
+            };
+            grants.push(Record::Grant(Signed::new(grant, &self.credentials.owner)));
+        }
+        let millis = self.millis();
+        let awake = self.awake();
+        thread::scope(|scope| {
+            for member in &mut self.members[..awake] {
+                scope.spawn(|| member.receive(millis, &segments));
+            }
+        });
+        self.write(ADMIN, grants);
+        self.write_copies(&pushed, Record::Hold, Record::Promise);
+        self.paths.extend(pushed);
+    }
+
+    fn read_paths(&mut self) {
+        let mut paths = Vec::new();
+        for (hash, path) in &mut self.paths {
+            if path.job.is_multiple_of(READ_EVERY) && self.day == path.pushed_on + 20 {
+                path.used_on = self.day;
+                paths.push(PathTag::of(hash));
+            }
+        }
+        let touch = Touch {
+            cache: self.credentials.cache(),
+            hour: (self.now().0 / 3600) as u32,
+            paths,
+        };
+        self.write(self.turn(), vec![Record::Touch(touch)]);
+    }
+
+    fn remove_paths(&mut self) {
+        let cache = self.credentials.cache();
+        let member = &self.members[self.turn()];
+        let mut records = Vec::new();
+        let mut gone = Vec::new();
+        for (&hash, &path) in &self.paths {
+            let reason = if self.day > path.used_on + RETENTION_DAYS {
+                DelReason::Expired
+            } else if path.job.is_multiple_of(REMOVED_EVERY) && self.day == path.pushed_on + 10 {
+                DelReason::Removed
+            } else {
+                continue;
+            };
+            let known = member
+                .directory()
+                .path_use(member.replica.log(), cache, hash)
+                .expect(IN_MEMORY)
+                .expect("no path is lost");
+            assert_eq!(
+                (known.used_at.0 - EPOCH) / DAY,
+                path.used_on,
+                "a repeat is no use"
+            );
+            if reason == DelReason::Removed {
+                records.push(Record::Tombstones(Tombstones {
+                    cache,
+                    reason,
+                    at: self.now(),
+                    paths: vec![hash],
+                }));
+            }
+            records.push(Record::Del(Del {
+                dots: known.dots,
+                reason,
+            }));
+            gone.push((hash, path));
+        }
+        self.write(self.turn(), records);
+        self.write_copies(&gone, Record::Release, Record::Withdraw);
+        for (hash, _) in gone {
+            self.paths.remove(&hash);
+        }
+    }
+
+    /// Two members that never sleep keep each path.
+    fn write_copies(
+        &mut self,
+        paths: &[(StorePathHash, LivePath)],
+        of_nars: fn(Vec<NarTag>) -> Record,
+        of_builds: fn(Promises) -> Record,
+    ) {
+        let cache = self.credentials.cache();
+        let keepers = self.size.members - 1;
+        for member in 0..keepers {
+            let (nars, builds) = paths
+                .iter()
+                .filter(|(_, path)| (path.job + member) % keepers < 2)
+                .map(|(hash, path)| (path.nar, BuildTag::of(hash, path.nar)))
+                .unzip();
+            self.write(
+                member,
+                vec![of_nars(nars), of_builds(Promises { cache, builds })],
+            );
+        }
+    }
+
+    fn forget_jobs(&mut self) {
+        let ended = self.members[ADMIN].directory().ended_jobs(self.now());
+        for jobs in ended
+            .expect("no member is older")
+            .chunks(EndedJobs::NODES_MAX)
+        {
+            let (_, repeats) = self.review(jobs);
+            let admin = &self.members[ADMIN];
+            let paths = repeats.paths.into_iter().filter_map(|(cache, hash)| {
+                admin
+                    .directory()
+                    .repeat_of(admin.replica.log(), cache, hash)
+                    .expect(IN_MEMORY)
+            });
+            let records = paths.map(Record::Path).collect();
+            self.write(ADMIN, records);
+            let (nodes, _) = self.review(jobs);
+            let cluster = self.credentials.genesis.cluster_id();
+            let signed = Signed::new(EndedJobs { cluster, nodes }, &self.credentials.key);
+            self.write(ADMIN, vec![Record::Forget(signed)]);
+        }
+    }
+
+    fn review(&self, jobs: &[NodeId]) -> (Vec<NodeId>, Repeats) {
+        let admin = &self.members[ADMIN];
+        let mut repeats = Repeats::default();
+        let mut inherited = jobs.to_vec();
+        inherited.retain(|job| {
+            admin
+                .directory()
+                .has_inherited(admin.replica.log(), admin.id, *job, &mut repeats)
+                .expect(IN_MEMORY)
+        });
+        (inherited, repeats)
+    }
+
+    /// The sleeper first offers its old logs.
+    fn wake_sleeper(&mut self) {
+        let now = self.millis();
+        let (sleeper, others) = self.members.split_last_mut().expect("there are members");
+        others[1].sync_from(now, sleeper);
+        sleeper.sync_from(now, &mut others[1]);
+        for member in &self.members {
+            self.check(member);
+        }
+    }
+
+    fn measure(&mut self) -> Cost {
+        let start = |log| {
+            Member::start(
+                &self.credentials,
+                self.credentials.identity(usize::MAX),
+                log,
+            )
+        };
+        let mut job = start(MemoryLog::default());
+        let download_bytes = job.sync_from(self.millis(), &mut self.members[1]);
+        let restarted = start(job.replica.log().clone());
+        for member in self.members.iter().chain([&job, &restarted]) {
+            self.check(member);
+        }
+        let stats = self.members[ADMIN].directory().stats();
+        Cost {
+            logs: stats.logs as u64,
+            rows: (stats.paths + stats.held_nars + stats.removals + stats.touches) as u64,
+            log_bytes: self.members.iter().map(Member::log_bytes).fold(0, u64::max),
+            download_bytes,
+        }
+    }
+
+    fn check(&self, member: &Member) {
+        let directory = member.directory();
+        let day = self.day;
+        let paths: BTreeSet<_> = directory
+            .paths(self.credentials.cache(), None, usize::MAX)
+            .into_iter()
+            .collect();
+        assert!(
+            paths.iter().eq(self.paths.keys()),
+            "day {day}: a path is lost or has returned"
+        );
+        assert_eq!(directory.stats().ignored, 0, "day {day}");
+        assert_eq!(
+            directory.digest(),
+            self.members[ADMIN].directory().digest(),
+            "day {day}"
+        );
+    }
+
+    fn write(&mut self, author: usize, records: Vec<Record>) {
+        let now = self.millis();
+        let segments = self.members[author].write(now, records);
+        for other in (0..self.awake()).filter(|other| *other != author) {
+            self.members[other].receive(now, &segments);
+        }
+    }
+
+    fn awake(&self) -> usize {
+        self.size.members - usize::from(ASLEEP.contains(&self.day))
+    }
+
+    fn turn(&self) -> usize {
+        self.day as usize % self.awake()
+    }
+
+    fn now(&self) -> UnixTime {
+        UnixTime(EPOCH + self.day * DAY)
+    }
+
+    fn millis(&self) -> Millis {
+        Millis(self.now().0 * 1000)
+    }
+}
+
+const ADMIN: usize = 0;
+const DAY: u64 = 24 * 60 * 60;
+const RETENTION_DAYS: u64 = 30;
+const ASLEEP: Range<u64> = 200..245;
+const KILLED_EVERY: usize = 19;
+const READ_EVERY: usize = 10;
+const REMOVED_EVERY: usize = 97;
+const SEALED_KEY_LEN: usize = 150;
+const IN_MEMORY: &str = "the log is in memory";

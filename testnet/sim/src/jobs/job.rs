@@ -1,0 +1,82 @@
+//! The log of one CI job.
+
+use attic_p2p::identity::Identity;
+use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
+use attic_p2p::membership::invite::InviteKey;
+use attic_p2p::membership::scopes::Scopes;
+use attic_p2p::membership::sealing::OpeningKey;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::membership::{Role, VERSION};
+use attic_p2p::record::{Abilities, Presence, Record};
+use attic_p2p::segment::{Place, Segment, SegmentId};
+use attic_p2p::signed::Signed;
+use bytes::Bytes;
+
+use crate::credentials::Credentials;
+
+/// The segments of a job that joins with an open ticket and writes `records`.
+pub(super) fn log_of(
+    credentials: &Credentials,
+    job: &Identity,
+    now: UnixTime,
+    records: &[Record],
+) -> [Bytes; 2] {
+    let cluster = credentials.genesis.cluster_id();
+    let mut place = Place {
+        cluster,
+        seq: 1,
+        prev: SegmentId::before_first(&cluster),
+        hlc: now.0 * 1000,
+    };
+    let first = [
+        Record::Member(certificate(credentials, job, now)),
+        presence(now, true),
+    ];
+    [&first[..], records].map(|records| {
+        let body: Vec<u8> = records
+            .iter()
+            .flat_map(|record| record.encode().expect("it is short"))
+            .collect();
+        let segment = Segment::append(job, place, &body).expect("it is short");
+        place.seq += 1;
+        place.prev = segment.id();
+        segment.bytes().clone()
+    })
+}
+
+pub(super) fn presence(at: UnixTime, is_temporary: bool) -> Record {
+    Record::Presence(Presence {
+        at,
+        is_temporary,
+        abilities: Abilities::CURRENT,
+        policy: Default::default(),
+        is_paused: false,
+        is_spared_as_relay: false,
+    })
+}
+
+fn certificate(credentials: &Credentials, job: &Identity, now: UnixTime) -> Signed<Certificate> {
+    let cluster = credentials.genesis.cluster_id();
+    let key = InviteKey::from_seed([1; 32]);
+    let ticket = Delegation {
+        version: VERSION,
+        cluster,
+        key: key.id(),
+        usage: DelegationUse::Invite,
+        role: Role::Member,
+        scopes: Scopes::all(),
+        serial: [0; 16],
+        not_after: now.plus(Certificate::LIFETIME),
+    };
+    let holder = Holder {
+        node: job.node_id(),
+        sealing_key: OpeningKey::of(job).sealing_key(),
+        role: Role::Member,
+        scopes: Scopes::all(),
+    };
+    let issuer = Issuer::Delegate(Box::new(Signed::new(ticket, &credentials.key)));
+    Signed::new(
+        Certificate::new(cluster, holder, issuer, now, [0; 16]),
+        &key,
+    )
+}

@@ -1,0 +1,127 @@
+//! A replica that is driven by direct calls.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use attic_p2p::directory::{Directory, NoKeys};
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::NodeId;
+use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::membership::scopes::Scopes;
+use attic_p2p::record::Record;
+use attic_p2p::replica::{Action, Event, Replica, Setup, Verdict};
+use attic_p2p::time::Millis;
+use bytes::Bytes;
+
+use crate::credentials::Credentials;
+
+pub(super) struct Member {
+    pub(super) id: NodeId,
+    pub(super) replica: Replica<MemoryLog>,
+}
+
+impl Member {
+    pub(super) fn start(credentials: &Credentials, identity: Identity, log: MemoryLog) -> Member {
+        let id = identity.node_id();
+        let setup = Setup {
+            certificate: credentials.certificate(&identity, Scopes::all()),
+            identity,
+            genesis: credentials.genesis.clone(),
+            unseal: Arc::new(NoKeys),
+            log,
+            log_len_max: 1 << 30,
+            seed: 1,
+        };
+        let mut replica = Replica::new(setup).expect("the log is in memory");
+        replica.start_first_log();
+        Member { id, replica }
+    }
+
+    pub(super) fn directory(&self) -> &Directory {
+        self.replica.directory()
+    }
+
+    pub(super) fn log_bytes(&self) -> u64 {
+        let log = self.replica.log();
+        log.nodes()
+            .into_iter()
+            .map(|node| log.len_bytes(node))
+            .sum()
+    }
+
+    /// Returns the new segments, with those of a checkpoint.
+    pub(super) fn write(&mut self, now: Millis, records: Vec<Record>) -> Vec<Bytes> {
+        let next = self.directory().seq(self.id) + 1;
+        // Time stands still within a day, or the daily verification would be most of the work.
+        self.handle(Millis(now.0 - 1000), Event::Local(records));
+        self.handle(now, Event::Tick);
+        assert_eq!(self.replica.backlog().outbox_bytes, 0);
+        (next..=self.directory().seq(self.id))
+            .filter_map(|seq| {
+                self.replica
+                    .log()
+                    .read(self.id, seq)
+                    .expect("the log is in memory")
+            })
+            .collect()
+    }
+
+    pub(super) fn receive(&mut self, now: Millis, segments: &[Bytes]) {
+        for bytes in segments.iter().cloned() {
+            self.handle(
+                now,
+                Event::Gossip {
+                    from: self.id,
+                    bytes,
+                },
+            );
+        }
+    }
+
+    /// Fetches all that `peer` has, and returns the bytes of its answers.
+    pub(super) fn sync_from(&mut self, now: Millis, peer: &mut Member) -> u64 {
+        let mut received = 0;
+        let mut actions = VecDeque::from(self.handle(now, Event::PeerUp(peer.id)));
+        while let Some(action) = actions.pop_front() {
+            match action {
+                Action::Request { id, bytes, .. } => actions.extend(peer.handle(
+                    now,
+                    Event::Request {
+                        from: self.id,
+                        id,
+                        bytes,
+                    },
+                )),
+                Action::Respond { id, bytes } => {
+                    received += bytes.len() as u64;
+                    actions.extend(self.handle(
+                        now,
+                        Event::Response {
+                            from: peer.id,
+                            id,
+                            bytes: Some(bytes),
+                        },
+                    ));
+                }
+                _ => {}
+            }
+        }
+        self.handle(now, Event::PeerDown(peer.id));
+        received
+    }
+
+    fn handle(&mut self, now: Millis, event: Event) -> Vec<Action> {
+        let actions = self.replica.handle(now, event);
+        for action in &actions {
+            let is_fault = matches!(
+                action,
+                Action::Misbehaved { .. }
+                    | Action::Rejected(_)
+                    | Action::LogFailed(_)
+                    | Action::Report(Verdict::Ignore | Verdict::Reject)
+            );
+            assert!(!is_fault, "{action:?}");
+        }
+        actions
+    }
+}
