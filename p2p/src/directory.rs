@@ -118,6 +118,8 @@ pub struct Directory {
     /// Keyed by token mark and revoking author.
     revoked_tokens: BTreeMap<([u8; 16], u32), UnixTime>,
     members: Versions<NodeId, Signed<Certificate>>,
+    /// The nodes that have not left, which are few beside a month of CI jobs.
+    staying: BTreeSet<NodeId>,
     rights: Versions<NodeId, Signed<MemberRights>>,
     caches: Versions<CacheId, Signed<CacheConfig>>,
     /// Each grant with the dot of its record.
@@ -205,6 +207,7 @@ impl Directory {
             touches: Table::default(),
             revoked_tokens: BTreeMap::new(),
             members: Versions::default(),
+            staying: BTreeSet::new(),
             rights: Versions::default(),
             caches: Versions::default(),
             grants: Versions::default(),

@@ -87,7 +87,10 @@ impl Roster {
             return roster;
         };
         let name = &config.genesis.name;
-        for certificate in directory.members() {
+        for certificate in directory
+            .current_members()
+            .chain(directory.member(roster.me))
+        {
             let node = certificate.node;
             let Some(scopes) = directory.scopes(node) else {
                 continue;

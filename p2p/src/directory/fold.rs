@@ -513,8 +513,13 @@ impl Directory {
     }
 
     fn set_left(&mut self, author: u32, left: Option<UnixTime>) -> Option<()> {
+        let node = self.nodes.name(author);
+        match left {
+            Some(_) => self.staying.remove(&node),
+            None => self.staying.insert(node),
+        };
         if std::mem::replace(&mut self.derived(author)?.left, left) != left {
-            self.changes.add(Change::Member(self.nodes.name(author)));
+            self.changes.add(Change::Member(node));
         }
         Some(())
     }
@@ -636,6 +641,7 @@ impl Directory {
         self.revocations.remove_carriers(authors);
         self.forgotten.remove_carriers(authors);
         for &author in authors {
+            self.staying.remove(&self.nodes.name(author));
             if let Some(derived) = self.derived(author) {
                 *derived = Derived::default();
             }

@@ -294,12 +294,18 @@ impl Directory {
         versions.filter(move |(grant, _)| owner.is_some_and(|owner| grant.verify(&owner).is_ok()))
     }
 
-    /// The newest grant of a right that the cache's owner signed, for every node that has one.
-    pub fn granted(&self, cache: CacheId, right: Right) -> Vec<&Signed<Grant>> {
-        let subjects = self.grants.subjects();
-        let nodes = subjects.filter(|(of, _, what)| (*of, *what) == (cache, right));
-        let newest = nodes.filter_map(|subject| self.signed_grants(*subject).next());
-        newest.map(|(grant, _)| grant).collect()
+    /// The epochs and recipients of the grants of a right, highest epoch first. Signatures are not
+    /// checked: use [`Directory::grants`].
+    pub fn grantees(&self, cache: CacheId, right: Right) -> Vec<(u32, NodeId)> {
+        let mut grantees: Vec<_> = self
+            .grants
+            .iter()
+            .map(|(_, _, carried)| carried.value.0.value())
+            .filter(|grant| (grant.cache, grant.right) == (cache, right))
+            .map(|grant| (grant.epoch, grant.node))
+            .collect();
+        grantees.sort_unstable_by(|one, other| other.cmp(one));
+        grantees
     }
 
     /// Unverified grants of a right to `node`, highest epoch first within each cache. They include

@@ -37,12 +37,16 @@ impl Directory {
         nodes.filter_map(|node| self.member(*node))
     }
 
-    /// The nodes that are neither revoked nor [gone](Self::gone_since), ascending.
+    /// The [current](Self::is_current) members, ascending.
+    pub fn current_members(&self) -> impl Iterator<Item = &Certificate> {
+        let nodes = self.staying.iter().filter(|node| !self.is_revoked(**node));
+        nodes.filter_map(|node| self.member(*node))
+    }
+
+    /// The current members that are not [gone](Self::gone_since), ascending.
     pub fn members_at(&self, now: UnixTime) -> impl Iterator<Item = &Certificate> {
-        let nodes = self.members.subjects().copied();
-        nodes
-            .filter(move |node| self.gone_since(*node, now).is_none() && !self.is_revoked(*node))
-            .filter_map(|node| self.member(node))
+        self.current_members()
+            .filter(move |member| self.gone_since(member.node, now).is_none())
     }
 
     /// The rights that replace those in the certificate of `node`. They do not affect its records.

@@ -311,7 +311,9 @@ fn reader_ignores_forged_grants() {
     node.get_keys(keyring);
     check_reader(&node, &cluster, &owner);
     // Once the cache is known the directory distinguishes them as well.
-    let granted = node.directory.granted(cluster.cache(), Right::Read);
+    let granted = node
+        .directory
+        .grants(cluster.cache(), identity.node_id(), Right::Read);
     assert_eq!(granted.len(), 1);
     assert_eq!(granted[0].value().epoch, 1);
     // And a checkpoint of the owner's log keeps the good one.

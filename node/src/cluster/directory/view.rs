@@ -16,10 +16,9 @@ use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::{Pattern, Scopes};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    CacheConfig, DelReason, Grant, NarTag, PathRecord, Pin, Record, Right, Tombstones,
+    CacheConfig, DelReason, NarTag, PathRecord, Pin, Record, Right, Tombstones,
 };
 use attic_p2p::replica::{Lag, Replica};
-use attic_p2p::signed::Signed;
 use attic_p2p::wire::Object;
 use attic_store::{CacheName, NarHash, StorePathHash};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -208,10 +207,8 @@ impl DirectoryView {
     /// Whether a member runs a version that reads neither notes nor tombstones.
     pub(crate) fn has_older_member(&self) -> bool {
         let directory = self.directory();
-        let mut members = directory.members().map(|member| member.node);
-        members.any(|node| {
-            node != self.me && directory.is_current(node) && directory.presence(node).is_none()
-        })
+        let mut members = directory.current_members().map(|member| member.node);
+        members.any(|node| node != self.me && directory.presence(node).is_none())
     }
 
     /// See [`Directory::retain_unreferenced`].
@@ -364,9 +361,9 @@ impl DirectoryView {
     /// The keepers that have not left, possibly including this node.
     pub(crate) fn keepers(&self) -> Vec<NodeId> {
         let directory = self.directory();
-        let members = directory.members().map(|member| member.node);
+        let members = directory.current_members().map(|member| member.node);
         members
-            .filter(|node| directory.acts_as_keeper(*node) && directory.left_at(*node).is_none())
+            .filter(|node| directory.acts_as_keeper(*node))
             .collect()
     }
 
@@ -604,8 +601,7 @@ impl DirectoryView {
     pub(crate) fn key_recipients(&self) -> Vec<Certificate> {
         let directory = self.directory();
         directory
-            .members()
-            .filter(|member| directory.is_current(member.node))
+            .current_members()
             .map(|member| directory.in_force(member))
             .collect()
     }
@@ -638,13 +634,6 @@ impl DirectoryView {
         let directory = self.directory();
         let mut grants = directory.grants(cache, node, right).into_iter();
         grants.any(|grant| grant.value().epoch >= epoch)
-    }
-
-    /// The newest grants of a right to a cache, one for each node that was given it.
-    pub(crate) fn granted(&self, cache: CacheId, right: Right) -> Vec<Signed<Grant>> {
-        let directory = self.directory();
-        let granted = directory.granted(cache, right).into_iter();
-        granted.cloned().collect()
     }
 
     /// The signing keys of a cache that were sealed to `node`, the latest first.

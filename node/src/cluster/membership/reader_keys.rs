@@ -147,16 +147,20 @@ impl PrivateKeys {
         owner_seed: &[u8; 32],
     ) -> Result<EpochKey, PrivateKeyError> {
         let cache = genesis.cache_id();
-        let granted = self.view.granted(cache, Right::Read);
-        let logged = granted.iter().map(|grant| grant.value().epoch);
-        let on_disk = self.keyring.read().newest(cache).map(EpochKey::epoch);
-        let epoch = logged.chain(on_disk).max().unwrap_or(1);
-        let in_log = granted
+        // Every CI job has a grant, so only those are verified that decide something.
+        let grantees = self.view.directory().grantees(cache, Right::Read);
+        let is_signed = |epoch, node| self.view.has_grant(cache, node, Right::Read, epoch);
+        let is_excluded = |node| self.is_excluded(node, &genesis.name);
+        let logged = grantees
             .iter()
-            .filter(|grant| grant.value().epoch == epoch)
-            .map(|grant| grant.value().node);
-        let mut holders = in_log.chain(self.given(cache, epoch));
-        let lost = holders.any(|node| self.is_excluded(node, &genesis.name));
+            .find(|(epoch, node)| is_signed(*epoch, *node))
+            .map(|(epoch, _)| *epoch);
+        let on_disk = self.keyring.read().newest(cache).map(EpochKey::epoch);
+        let epoch = logged.max(on_disk).unwrap_or(1);
+        let lost = self.given(cache, epoch).into_iter().any(is_excluded)
+            || grantees
+                .iter()
+                .any(|(of, node)| *of == epoch && is_excluded(*node) && is_signed(epoch, *node));
         let next = EpochKey::derive(owner_seed, epoch + u32::from(lost));
         let key = next.ok_or(PrivateKeyError::UsedUp(cache))?;
         if lost {
@@ -180,7 +184,10 @@ impl PrivateKeys {
     }
 
     fn given(&self, cache: CacheId, epoch: u32) -> BTreeSet<NodeId> {
-        self.given.lock().entry((cache, epoch)).or_default().clone()
+        let mut given = self.given.lock();
+        let nodes = given.entry((cache, epoch)).or_default();
+        nodes.retain(|node| !self.view.is_forgotten(*node));
+        nodes.clone()
     }
 
     /// Whether a node definitely may not read a cache. A missing certificate is not enough, since
