@@ -39,6 +39,8 @@ use crate::exit::CliError;
 use crate::input::ticket;
 use crate::ui::Ui;
 
+#[cfg(target_env = "gnu")]
+mod allocator;
 mod args;
 mod build_hook;
 pub mod client;
@@ -87,6 +89,10 @@ pub fn main() -> ExitCode {
         .try_get_matches()
         .and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = parsed.unwrap_or_else(|error| without_passwords(error).exit());
+    #[cfg(target_env = "gnu")]
+    if matches!(cli.verb, Verb::Up(_) | Verb::Join(_)) {
+        allocator::limit_arenas();
+    }
     let mut context = Context::new(&cli.global, Ui::new());
     context.ui.is_for_service = matches!(cli.verb, Verb::Install(_)) || context.is_for_service();
     let ui = context.ui.clone();

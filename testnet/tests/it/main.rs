@@ -1,5 +1,6 @@
 //! End-to-end tests: a real `attic-node`, real Nix, real faults.
 
+mod allocator;
 mod attic;
 mod cluster;
 mod contract;

@@ -1,0 +1,22 @@
+//! Settings of glibc's allocator.
+
+use std::env;
+use std::thread::available_parallelism;
+
+/// Limits the number of arenas, unless the user has. Call it before the first thread starts.
+///
+/// glibc makes eight arenas for each processor, and reuses freed memory only within an arena. A scan
+/// of the index moves the whole page cache into the arena of its thread, so in time every arena
+/// grows to that size. With a single arena, threads would wait for each other.
+pub(crate) fn limit_arenas() {
+    if env::var_os("MALLOC_ARENA_MAX").is_some() {
+        return;
+    }
+    let processors = available_parallelism().map_or(1, usize::from);
+    let arenas = (processors / 2).clamp(2, 4) as libc::c_int;
+    // SAFETY: the call takes two integers, and no other thread is allocating.
+    #[expect(unsafe_code, reason = "neither std nor rustix wraps `mallopt`")]
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, arenas);
+    }
+}
