@@ -118,6 +118,11 @@ impl SharedBucket {
 
     /// Indexes new packs named in the journals of `keepers`, or lists all packs if that is cheaper.
     pub(crate) async fn index_new(self: &Arc<Self>, keepers: &[NodeId]) -> Result<(), ReadError> {
+        // The last entries of a former keeper may be unread.
+        let has_lost_keeper = self.read.lock().keys().any(|node| !keepers.contains(node));
+        if has_lost_keeper {
+            return self.skip_journals(keepers).await;
+        }
         let begun = Instant::now();
         let mut known = self.blocking(|shared| shared.index.packs()).await;
         if keepers.is_empty() {

@@ -47,6 +47,16 @@ async fn a_member_that_has_slept_skips_the_entries_and_misses_no_pack() {
 }
 
 #[tokio::test]
+async fn the_last_packs_of_a_former_keeper_are_found() {
+    let mut world = World::new();
+    world.push();
+    let member = world.start().await;
+    let last = world.push();
+    member.index_new(&[]).await.unwrap();
+    assert!(member.index.packs().contains(&last));
+}
+
+#[tokio::test]
 async fn entries_are_skipped_only_if_the_packs_were_listed() {
     let mut world = World::new();
     let client = Arc::new(world.bucket.beside());
