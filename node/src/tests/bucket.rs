@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use attic_p2p::directory::Change;
 use attic_p2p::ids::{CacheId, Dot};
 use attic_p2p::journal::{
     Condemnations, Entry, JOURNALS, Reference, condemnations_key, read_entry_key,
@@ -30,6 +31,7 @@ use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::service::cluster::Cluster;
+use crate::service::members::reactor::apply_changes;
 use crate::source::RemotePath;
 use crate::tests::member::Member;
 use crate::tests::world::{Fetcher, available, noise, until};
@@ -522,6 +524,24 @@ async fn a_dead_keepers_records_are_read_from_the_bucket() {
     assert_eq!(collected["stops"], json!([]), "{collected}");
     assert_eq!(collected["unknown"], 0, "{collected}");
     assert!(two.member.cluster().view.path(cache, &path).is_some());
+}
+
+/// A long list of changes collapses, and then hides a keeper's announcement.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_index_is_refreshed_when_everything_may_have_changed() {
+    let one = Keeper::founding(MemoryBucket::new()).await;
+    let two = one.admit_keeper().await;
+    two.part_from(&one).await;
+    let bucket = two.member.cluster().bucket().unwrap().clone();
+    // Two refreshes may still be due from the join.
+    for number in 1..=3 {
+        let (_, nar) = one.push_durable(number, vec![number; 1000]).await;
+        let cluster = two.member.cluster();
+        spawn_blocking(move || apply_changes(&cluster, vec![Change::Everything]))
+            .await
+            .unwrap();
+        until("the pack is indexed", || bucket.has(&nar.manifest)).await;
+    }
 }
 
 /// Regression: packs condemned by a keeper that never returned were never deleted.

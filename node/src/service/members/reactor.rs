@@ -109,7 +109,7 @@ fn write_due_records(services: &Services, owners: &Owners) -> Result<(), ShareEr
 
 /// Applies directory changes locally. Caches and pins come first because they determine which paths
 /// are needed. A failed step is logged and the rest still run.
-pub(super) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
+pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     let Owners {
         announcer,
         retention,
