@@ -65,6 +65,7 @@ pub mod diagnosis;
 mod error_kind;
 pub(crate) mod failure;
 pub mod insight;
+pub mod name_pattern;
 pub(crate) mod report;
 pub(crate) mod rights;
 pub mod sharing;

@@ -15,6 +15,7 @@ use attic_store::bucket::s3::Credentials;
 use attic_store::http_client::Proxies;
 use url::Url;
 
+use crate::api::name_pattern::NamePattern;
 use crate::api::token::{CachePattern, CacheRights, Rights};
 use crate::config::error::Origin;
 use crate::config::table::{Setting, Table};
@@ -395,7 +396,7 @@ fn upstream(table: &Table) -> Result<UpstreamConfig, ConfigError> {
 fn exclude_fault(table: &Table, patterns: &[String]) -> Option<ConfigError> {
     let pattern = patterns
         .iter()
-        .find(|pattern| !value::can_match_a_name(pattern))?;
+        .find(|pattern| pattern.parse::<NamePattern>().is_err())?;
     let wanted = "one name for each item, without its hash, of letters, digits, +-._?= and *";
     Some(table.bad_value("nix-store.exclude", pattern, wanted))
 }

@@ -8,7 +8,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::network::is_node_address;
 use attic_p2p::record::CopyPolicy;
-use attic_store::{CacheName, PublicKey, StorePath, StorePathHash};
+use attic_store::{CacheName, PublicKey};
 use url::{Host, Url};
 
 /// A value, or a phrase that describes the accepted ones.
@@ -234,13 +234,6 @@ pub(crate) fn cache_pattern(text: &str) -> Parsed<Pattern> {
 pub(crate) fn name_pattern(text: &str) -> Parsed<String> {
     let wanted = "a name without /nix/store/ and hash, as \"secret-*\"";
     require(text.trim().to_owned(), !text.contains('/'), wanted)
-}
-
-/// Whether a pattern matches some name of a store path, and does not begin with a path's hash.
-pub(super) fn can_match_a_name(pattern: &str) -> bool {
-    let first_word = pattern.split(['-', '*']).next().unwrap_or_default();
-    let example = format!("{:032}-{}", 0, pattern.replace('*', "x"));
-    example.parse::<StorePath>().is_ok() && first_word.parse::<StorePathHash>().is_err()
 }
 
 /// Reads the multiaddr of a node and keeps it as text.
