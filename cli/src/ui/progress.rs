@@ -80,6 +80,9 @@ impl Observer for Bars {
             }
             // Counted in the summary line.
             Event::Cached(_) | Event::Upstream(..) => {}
+            Event::Excluded(info, reason) => {
+                self.ui.note(format_args!("excluded: {}: {reason}", info.path));
+            }
             Event::Unannounced(path) => self.ui.warn(format_args!(
                 "{path} has too many references to announce to the cluster: only this node \
                  serves it"
@@ -119,6 +122,10 @@ impl Observer for JsonLines {
             Event::Upstream(info, key) => json!({
                 "event": "path", "path": info.path, "status": "upstream", "nar_size": info.nar_size,
                 "key": key,
+            }),
+            Event::Excluded(info, reason) => json!({
+                "event": "path", "path": info.path, "status": "excluded", "nar_size": info.nar_size,
+                "reason": reason,
             }),
             Event::Unannounced(path) => json!({ "event": "untold", "path": path }),
             Event::Refused(path, file) => json!({
