@@ -59,6 +59,7 @@ mod input;
 mod machine;
 pub mod nix;
 pub mod nix_conf;
+mod path_filter;
 pub mod push;
 mod queue;
 mod running_node;

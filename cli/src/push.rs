@@ -9,6 +9,7 @@
 //! | part | does |
 //! |---|---|
 //! | `plan` | which paths, and why not the others (pure) |
+//! | `exclude` | which paths `--exclude` and `--size-max` leave out (pure) |
 //! | `private` | which paths would become public, and which are held back for that |
 //! | `batch` | which paths together, and in which order (pure) |
 //! | `measure` | compressed size of paths that may exceed the size cap |
@@ -19,7 +20,7 @@
 //! | `state` | state shared between workers |
 //! | `objects` | build logs, realisations, and where debug information is (found by `debug_info`) |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -30,6 +31,7 @@ use attic_node_core::api::{PlanPath, PushPlan, PushSession};
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
 use attic_store::frame::FrameEncoder;
+use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath};
 use thiserror::Error;
 use tokio::sync::Semaphore;
@@ -40,6 +42,7 @@ use crate::format::bytes;
 use crate::import::NarSource;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, LocalPath, realisations};
+use crate::path_filter::PathFilter;
 use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
 use crate::push::objects::Source;
@@ -56,6 +59,7 @@ mod batch;
 mod debug_info;
 mod encode;
 mod event;
+mod exclude;
 mod measure;
 mod objects;
 pub(crate) mod plan;
@@ -151,6 +155,8 @@ pub struct Plan {
     paths: Vec<Planned>,
     /// The paths that [`PlanOptions::skip_removed`] has left out. They have no verdict.
     pub(crate) removed: Vec<LocalPath>,
+    /// The paths that a [`PathFilter`] has left out, with reasons. They have no verdict either.
+    pub(crate) excluded: Vec<(PathInfo, String)>,
     /// The paths of private caches that this push makes public.
     pub(crate) disclosed: BTreeSet<StorePath>,
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
@@ -211,6 +217,7 @@ impl Plan {
             params,
             paths,
             removed,
+            excluded: Vec::new(),
             disclosed: BTreeSet::new(),
             nars: None,
             lacking: BTreeSet::new(),
@@ -227,6 +234,51 @@ impl Plan {
             wanted,
             left,
         })
+    }
+
+    /// Like [`Plan::make`], without the paths that `filter` excludes. `whole` has the `selected` paths
+    /// and all that they need.
+    pub(crate) async fn make_filtered(
+        client: &Client,
+        cache: &CacheName,
+        mut selected: Closure,
+        whole: Closure,
+        filter: &PathFilter,
+        options: PlanOptions,
+    ) -> Result<Plan, PushError> {
+        if whole
+            .paths
+            .iter()
+            .all(|path| filter.reason(&path.info).is_none())
+        {
+            return Plan::make(client, cache, selected, options).await;
+        }
+        // For a real plan, the node would evict other paths to make room for the excluded ones.
+        let mut request = request(cache, whole.paths.iter());
+        request.recheck = options.recheck;
+        request.dry_run = true;
+        let reply = request_session(client, &request).await?;
+        if let Some(session) = &reply.session {
+            // If this fails, the session expires on its own.
+            let _ = client.end_session(&session.id).await;
+        }
+        let whole = decide(whole, &reply, options.ignore_upstream);
+        let mut excluded = Vec::new();
+        let mut keeps = |path: &LocalPath, reasons: &BTreeMap<StorePath, String>| {
+            let Some(reason) = reasons.get(&path.info.path) else {
+                return true;
+            };
+            excluded.push((path.info.clone(), reason.clone()));
+            false
+        };
+        let reasons = exclude::find(whole.iter(), filter);
+        selected.paths.retain(|path| keeps(path, &reasons));
+        let mut plan = Plan::make(client, cache, selected, options).await?;
+        // A path that was cached a moment ago may be missing now.
+        let reasons = exclude::find(whole.iter().chain(&plan.paths), filter);
+        plan.paths.retain(|planned| keeps(&planned.path, &reasons));
+        plan.excluded = excluded;
+        Ok(plan)
     }
 
     async fn check_private(&mut self, policy: PrivatePaths) -> Result<(), ClientError> {

@@ -11,6 +11,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::args::flags::SendArgs;
+use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, chain, count};
@@ -47,6 +48,32 @@ impl SendArgs {
             logs: (!self.no_logs).then(|| BuildLogs::at(&store.log_dir)),
             state_dir: Some(store.state_dir.clone()),
         }
+    }
+
+    /// Plans the push of the `selected` paths of `store`, without the excluded ones.
+    pub(crate) async fn plan(
+        &self,
+        client: &Client,
+        cache: &CacheName,
+        store: &LocalStore,
+        selected: Closure,
+        options: PlanOptions,
+    ) -> Result<Plan> {
+        if self.filter.is_empty() {
+            return Ok(Plan::make(client, cache, selected, options).await?);
+        }
+        let whole = if self.no_closure {
+            let paths: BTreeSet<StorePath> = selected
+                .paths
+                .iter()
+                .map(|path| path.info.path.clone())
+                .collect();
+            let store = store.clone();
+            spawn_blocking(move || store.query(&paths, Extent::Closure)).await??
+        } else {
+            selected.clone()
+        };
+        Ok(Plan::make_filtered(client, cache, selected, whole, &self.filter, options).await?)
     }
 }
 
@@ -183,6 +210,8 @@ pub(crate) enum Outcome {
         failed: Vec<(StorePath, String)>,
         /// Paths that are not valid in the local store, or no longer.
         gone: BTreeSet<StorePath>,
+        /// How many paths of the batch are excluded.
+        excluded: u64,
     },
     /// Some path fails the whole batch; retry with a smaller one.
     SplitBatch,
@@ -269,7 +298,11 @@ impl<'a> BatchPusher<'a> {
                 let gone = BTreeSet::new();
                 self.observer.event(&Event::Failed(path, &reason));
                 let failed = vec![(path.clone(), reason)];
-                Outcome::Pushed { failed, gone }
+                Outcome::Pushed {
+                    failed,
+                    gone,
+                    excluded: 0,
+                }
             }
             _ => Outcome::Unavailable(error),
         }
@@ -312,7 +345,11 @@ impl<'a> BatchPusher<'a> {
         let gone = std::mem::take(&mut closure.invalid);
         if closure.paths.is_empty() {
             let failed = Vec::new();
-            return Ok(Outcome::Pushed { failed, gone });
+            return Ok(Outcome::Pushed {
+                failed,
+                gone,
+                excluded: 0,
+            });
         }
         let plan = self.plan(closure, false).await?;
         if let Some(left_out) = left_out(plan.paths())
@@ -321,11 +358,27 @@ impl<'a> BatchPusher<'a> {
             self.context.ui.hint(left_out);
             self.hinted_left_out = true;
         }
+        self.report_excluded(&plan);
+        let excluded = plan
+            .excluded
+            .iter()
+            .filter(|(info, _)| batch.contains_key(&info.path))
+            .count() as u64;
         let mut failed = report_too_large(&*self.observer, plan.paths());
         failed.extend(self.report_held_back(&plan));
         let options = self.args.options(&self.store);
         failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
-        Ok(Outcome::Pushed { failed, gone })
+        Ok(Outcome::Pushed {
+            failed,
+            gone,
+            excluded,
+        })
+    }
+
+    fn report_excluded(&self, plan: &Plan) {
+        for (info, reason) in &plan.excluded {
+            self.observer.event(&Event::Excluded(info, reason));
+        }
     }
 
     /// Reports and returns the paths that are private or need a private one, with reasons.
@@ -363,7 +416,9 @@ impl<'a> BatchPusher<'a> {
             skip_removed: false,
             private: PrivatePaths::HoldBack,
         };
-        Ok(Plan::make(&client, self.cache, closure, options).await?)
+        self.args
+            .plan(&client, self.cache, &self.store, closure, options)
+            .await
     }
 
     /// Prints a warning unless it repeats the previous one.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Command, FromArgMatches};
 
 use crate::args::file::file_or_url;
+use crate::path_filter::PathFilter;
 
 /// Options shared by all commands that push.
 #[derive(Args, Clone, Debug)]
@@ -13,6 +14,8 @@ pub(crate) struct SendArgs {
     /// Push only the paths themselves, not their closures
     #[arg(long)]
     pub(crate) no_closure: bool,
+    #[command(flatten)]
+    pub(crate) filter: PathFilter,
     /// Also push paths signed by one of the cache's upstream caches
     #[arg(long)]
     pub(crate) ignore_upstream_cache_filter: bool,

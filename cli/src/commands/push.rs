@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::bucket::{DURABLE_PATHS_MAX, DurableRequest};
 use attic_store::cache_name::CacheName;
+use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StorePath, StorePathHash};
 use serde_json::json;
 
@@ -52,17 +53,21 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     let plan = if closure.paths.is_empty() {
         None
     } else {
-        let plan = Plan::make(&client, &args.cache, closure, options).await;
-        let plan = plan.map_err(|error| CliError::from(error).of_push_to(&args.cache))?;
+        let plan = args
+            .send
+            .plan(&client, &args.cache, &store, closure, options)
+            .await;
+        let plan = plan.map_err(|error| error.of_push_to(&args.cache))?;
         warn_of_disclosed(ui, &plan);
         Some(plan)
     };
     let planned = plan.as_ref().map_or(&[][..], Plan::paths);
+    let excluded = plan.as_ref().map_or(&[][..], |plan| &plan.excluded[..]);
     let tally = Tally::of(planned);
     let left_out = left_out(planned);
     announce(ui, &args, client.endpoint(), tally)?;
     if args.dry_run {
-        explain(ui, &args, planned, &unusable)?;
+        explain(ui, &args, planned, excluded, &unusable)?;
         if let Some(left_out) = &left_out {
             ui.hint(left_out);
         }
@@ -86,6 +91,9 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     let observer = observer(ui, args.json, true);
     for (argument, reason) in &unusable.reasons {
         observer.event(&Event::Unusable(argument, reason));
+    }
+    for (info, reason) in excluded {
+        observer.event(&Event::Excluded(info, reason));
     }
     report_skipped(&*observer, planned);
     let too_large = report_too_large(&*observer, planned);
@@ -187,7 +195,13 @@ fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Resu
 }
 
 /// Prints the `--dry-run` report.
-fn explain(ui: &Ui, args: &PushArgs, plan: &[Planned], unusable: &Unusable) -> Result<()> {
+fn explain(
+    ui: &Ui,
+    args: &PushArgs,
+    plan: &[Planned],
+    excluded: &[(PathInfo, String)],
+    unusable: &Unusable,
+) -> Result<()> {
     for (argument, reason) in &unusable.reasons {
         if args.json {
             ui.json(&json!({
@@ -201,9 +215,12 @@ fn explain(ui: &Ui, args: &PushArgs, plan: &[Planned], unusable: &Unusable) -> R
         let (status, reason) = describe(verdict, &args.cache);
         explain_path(ui, args.json, &path.info, status, Some(&reason))?;
     }
+    for (info, reason) in excluded {
+        explain_path(ui, args.json, info, "skip", Some(reason))?;
+    }
     let tally = Tally::of(plan);
     let paths = count(tally.send, "path");
-    let skipped = tally.cached + tally.upstream;
+    let skipped = tally.cached + tally.upstream + excluded.len() as u64;
     ui.note(format_args!(
         "{paths} to push, {skipped} to skip; nothing was pushed"
     ));

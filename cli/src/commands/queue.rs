@@ -100,10 +100,11 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, pushed: &Pushed) -> Result<()> {
     let &Pushed {
         wanted,
         gone,
+        excluded,
         ref failed,
     } = pushed;
     let missed = failed.len() as u64;
-    let pushed = wanted.saturating_sub(missed + gone);
+    let pushed = wanted.saturating_sub(missed + gone + excluded);
     if args.run.json {
         ui.json(&json!({ "event": "done", "pushed": pushed, "failed": missed, "gone": gone }))?;
     }

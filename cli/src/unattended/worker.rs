@@ -95,6 +95,7 @@ pub(crate) struct Patience {
 pub(crate) struct Pushed {
     pub(crate) wanted: u64,
     pub(crate) gone: u64,
+    pub(crate) excluded: u64,
     /// The paths that stay queued, with reasons.
     pub(crate) failed: Vec<(StorePath, String)>,
 }
@@ -110,6 +111,7 @@ pub(crate) async fn push_queued(
     locked.backlog.reset_failures();
     let mut wanted: BTreeSet<StorePath> = locked.backlog.entries().keys().cloned().collect();
     let mut gone = 0;
+    let mut excluded = 0;
     loop {
         let (open, failed) = remaining(&locked.backlog, &wanted, patience);
         if !open {
@@ -117,6 +119,7 @@ pub(crate) async fn push_queued(
             return Ok(Pushed {
                 wanted: wanted.len() as u64,
                 gone,
+                excluded,
                 failed,
             });
         }
@@ -127,7 +130,13 @@ pub(crate) async fn push_queued(
         } else {
             let outcome = pusher.push(&batch).await;
             gone += report_gone(ui, &outcome);
-            if let Outcome::Pushed { failed, .. } = &outcome {
+            if let Outcome::Pushed {
+                failed,
+                excluded: more,
+                ..
+            } = &outcome
+            {
+                excluded += more;
                 // References that failed are now queued too.
                 wanted.extend(failed.iter().map(|(path, _)| path.clone()));
             }

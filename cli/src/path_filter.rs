@@ -1,0 +1,88 @@
+//! `--exclude` and `--size-max`, which all commands that push have in common.
+
+use attic_node_core::api::name_pattern::NamePattern;
+use attic_node_core::config::size;
+use attic_store::PathInfo;
+use clap::Args;
+use serde::{Deserialize, Serialize};
+
+use crate::format::bytes;
+
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PathFilter {
+    /// Do not push paths of this name, nor those that refer to them; the name has no hash, and `*`
+    /// stands for any characters (repeatable)
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) exclude: Vec<NamePattern>,
+    /// Do not push paths whose uncompressed NAR is larger, such as 2GiB, nor those that refer to them
+    #[arg(long, value_name = "SIZE", value_parser = size_max)]
+    pub(crate) size_max: Option<u64>,
+}
+
+impl PathFilter {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.exclude.is_empty() && self.size_max.is_none()
+    }
+
+    /// Why the filter matches this path, as a sentence without its subject.
+    pub(crate) fn reason(&self, info: &PathInfo) -> Option<String> {
+        if let Some(pattern) = self
+            .exclude
+            .iter()
+            .find(|pattern| pattern.matches(&info.path))
+        {
+            return Some(format!("matches --exclude '{pattern}'"));
+        }
+        if info.nar_size > self.size_max? {
+            return Some(format!("exceeds --size-max with {}", bytes(info.nar_size)));
+        }
+        None
+    }
+
+    /// Takes each option that was not given from `earlier`.
+    pub(crate) fn or(&self, earlier: &PathFilter) -> PathFilter {
+        let exclude = if self.exclude.is_empty() {
+            &earlier.exclude
+        } else {
+            &self.exclude
+        };
+        PathFilter {
+            exclude: exclude.clone(),
+            size_max: self.size_max.or(earlier.size_max),
+        }
+    }
+
+    /// The words of a command line. They need no escaping for systemd or XML, but do for a shell.
+    pub(crate) fn to_words(&self) -> Vec<String> {
+        let patterns = self
+            .exclude
+            .iter()
+            .map(|pattern| format!("{EXCLUDE}{pattern}"));
+        let size_max = self.size_max.map(|size| format!("{SIZE_MAX}{size}"));
+        patterns.chain(size_max).collect()
+    }
+
+    /// Finds the words of [`PathFilter::to_words`] among others.
+    pub(crate) fn from_words<'a>(words: impl Iterator<Item = &'a str>) -> PathFilter {
+        let mut filter = PathFilter::default();
+        for word in words {
+            if let Some(pattern) = word.strip_prefix(EXCLUDE) {
+                filter.exclude.extend(pattern.parse::<NamePattern>().ok());
+            } else if let Some(size) = word.strip_prefix(SIZE_MAX) {
+                filter.size_max = size_max(size).ok();
+            }
+        }
+        filter
+    }
+}
+
+fn size_max(text: &str) -> Result<u64, String> {
+    match size(text) {
+        Ok(0) => Err("no path is that small; leave the option out for no limit".to_owned()),
+        Ok(size) => Ok(size),
+        Err(wanted) => Err(format!("wanted {wanted}")),
+    }
+}
+
+const EXCLUDE: &str = "--exclude=";
+const SIZE_MAX: &str = "--size-max=";
