@@ -160,6 +160,14 @@ impl Queue {
         Err(QueueError::Busy(self.dir.clone()))
     }
 
+    /// Adds those of the paths that are not there yet. Creates the directory if it is missing.
+    pub(crate) fn add_new(&self, mut batch: Batch) -> Result<(), QueueError> {
+        self.create()?;
+        let known = self.read()?;
+        batch.retain(|path, _| !known.entries().contains_key(path));
+        self.add(&batch)
+    }
+
     /// The place of the link that keeps a queued path in the store.
     pub(crate) fn root_of(&self, path: &StorePath) -> PathBuf {
         self.dir.join("roots").join(path.to_string())

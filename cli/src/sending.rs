@@ -17,10 +17,12 @@ use crate::exit::{CliError, Result};
 use crate::format::{bytes, chain, count};
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, Extent, LocalStore};
+use crate::path_filter::PathFilter;
 use crate::push::plan::{Planned, Verdict};
 use crate::push::private::PrivatePaths;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
-use crate::queue::backlog::{Backlog, Batch, pause};
+use crate::queue::Queue;
+use crate::queue::backlog::{Backlog, Batch, Entry, pause};
 use crate::queue::claims::Claims;
 use crate::ui::progress::{Bars, JsonLines};
 use crate::ui::{Ui, unix_now};
@@ -194,6 +196,8 @@ pub(crate) struct BatchPusher<'a> {
     observer: Arc<dyn Observer>,
     /// Paths among these count as done, and are not pushed.
     pub(crate) claims: Option<Claims>,
+    /// Collects the excluded paths, for a command that names them at its end.
+    pub(crate) excluded: Option<Queue>,
     /// Size limit of the next batch.
     pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
@@ -233,6 +237,7 @@ impl<'a> BatchPusher<'a> {
             store: args.local_store()?,
             observer,
             claims: None,
+            excluded: None,
             batch_max: BATCH_MAX,
             failures: 0,
             last_warning: None,
@@ -376,9 +381,46 @@ impl<'a> BatchPusher<'a> {
     }
 
     fn report_excluded(&self, plan: &Plan) {
+        if plan.excluded.is_empty() {
+            return;
+        }
+        if let Some(excluded) = &self.excluded {
+            let mut batch = Batch::new();
+            for (info, reason) in &plan.excluded {
+                let mut entry = Entry::new(unix_now());
+                entry.reason = Some(reason.clone());
+                batch.insert(info.path.clone(), entry);
+            }
+            match excluded.add_new(batch) {
+                Ok(()) => return,
+                Err(error) => self.context.ui.warn(chain(&error)),
+            }
+        }
         for (info, reason) in &plan.excluded {
             self.observer.event(&Event::Excluded(info, reason));
         }
+    }
+
+    /// Takes the paths out of `batch` that the filter of another command excludes, and names them.
+    pub(crate) async fn apply_filter(&self, filter: PathFilter, batch: &mut Batch) -> Result<()> {
+        if filter.is_empty() || filter == self.args.filter {
+            return Ok(());
+        }
+        let args = SendArgs {
+            filter,
+            no_closure: true,
+            ..self.args.clone()
+        };
+        let other = BatchPusher::new(self.context, self.cache, &args, Arc::clone(&self.observer))?;
+        let paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
+        let store = self.store.clone();
+        let selected = spawn_blocking(move || store.query(&paths, Extent::Paths)).await??;
+        let plan = other.plan(selected, true).await?;
+        other.report_excluded(&plan);
+        for (info, _) in &plan.excluded {
+            batch.remove(&info.path);
+        }
+        Ok(plan.abandon().await?)
     }
 
     /// Reports and returns the paths that are private or need a private one, with reasons.

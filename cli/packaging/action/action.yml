@@ -12,6 +12,10 @@ inputs:
     description: Token for the endpoint; without one, the job's identity is used, which needs the permission id-token
   audience:
     description: Audience of the identity token; the endpoint by default
+  exclude:
+    description: Names of paths not to push, one a line and without the hash; * stands for any characters
+  size-max:
+    description: Paths larger than this, such as 2 GiB, are not pushed
   program:
     description: The attic-node program
     default: attic-node

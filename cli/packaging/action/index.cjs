@@ -51,6 +51,8 @@ if (process.env.STATE_phase === undefined) {
   const save = (phase) => appendFileSync(process.env.GITHUB_STATE ?? "", `phase=${phase}\n`);
   save("started");
   const options = input("audience") ? [`--audience=${input("audience")}`] : [];
+  for (const pattern of input("exclude").split(/[\s,]+/).filter(Boolean)) options.push(`--exclude=${pattern}`);
+  if (input("size-max")) options.push(`--size-max=${input("size-max")}`);
   if (isForFork()) options.push("--allow-read-only");
   process.exitCode = run(["start", ...options, "--", input("cache") || "main"]);
   // A start that fails cleans up itself.

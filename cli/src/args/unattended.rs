@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use crate::args::Expiry;
 use crate::args::file::file;
 use crate::args::flags::{JsonArgs, SendArgs};
+use crate::path_filter::PathFilter;
 
 #[derive(Args, Debug)]
 pub(crate) struct ExecArgs {
@@ -33,8 +34,8 @@ pub(crate) enum CiVerb {
     Start(CiStartArgs),
     /// Push the remaining builds, leave the cluster, and undo `ci start`
     ///
-    /// Exits with 0 only if all that was built since `ci start` is in the cache. The rest stays queued
-    /// for the next job.
+    /// Exits with 0 only if all that was built since `ci start` is in the cache or excluded. The rest
+    /// stays queued for the next job.
     Finish {
         /// Time limit for the pushes
         #[arg(long, value_name = "TIME", default_value = "1h")]
@@ -56,6 +57,8 @@ pub(crate) struct CiStartArgs {
     /// read, and push nothing
     #[arg(long)]
     pub(crate) allow_read_only: bool,
+    #[command(flatten)]
+    pub(crate) filter: PathFilter,
 }
 
 #[derive(Args, Debug)]

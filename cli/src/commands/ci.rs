@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::args::flags::SendArgs;
 use crate::args::unattended::CiVerb;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -43,10 +42,11 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
         return Ok(());
     };
     let context = job.context(ui);
-    let args = SendArgs::default();
+    let args = job.send_args();
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, false))?;
     pusher.claims = Some(dir.claims());
     let run = job.run();
+    pusher.excluded = Some(run.excluded.clone());
     let unhooked = job.mark.map(|start| Unhooked {
         run: run.clone(),
         store: pusher.store.clone(),

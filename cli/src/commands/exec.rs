@@ -49,7 +49,9 @@ async fn run_and_push(
 ) -> Result<()> {
     let ui = &context.ui;
     let store = pusher.store.clone();
-    run.inherit(ui, &store)?;
+    run.save_filter(&args.send.filter)?;
+    pusher.excluded = Some(run.excluded.clone());
+    run.inherit(ui, pusher).await?;
     let started = unix_now();
     // Without the database, only the warning about other builds is lost.
     let mark = store.mark().ok();

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::args::GlobalArgs;
+use crate::args::flags::SendArgs;
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -31,6 +32,7 @@ use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 use crate::nix::built::Mark;
 use crate::nix_conf::node_url;
+use crate::path_filter::PathFilter;
 use crate::queue::backlog::KEPT_MAX;
 use crate::queue::claims::Claims;
 use crate::ui::Ui;
@@ -58,6 +60,8 @@ pub(crate) struct Job {
     pub(crate) run: PathBuf,
     #[serde(default)]
     pub(crate) is_read_only: bool,
+    #[serde(default)]
+    pub(crate) filter: PathFilter,
 }
 
 fn queue_of_released_versions() -> PathBuf {
@@ -195,6 +199,13 @@ impl Job {
 
     pub(crate) fn run(&self) -> Run {
         Run::at(&self.dir.0.join(&self.run))
+    }
+
+    pub(crate) fn send_args(&self) -> SendArgs {
+        SendArgs {
+            filter: self.filter.clone(),
+            ..SendArgs::default()
+        }
     }
 
     pub(crate) fn has_node(&self) -> bool {

@@ -1,10 +1,12 @@
 //! The builds of one `exec` or CI job, from their end until they are in the cache.
 //!
 //! ```text
-//! DESTINATION-RANDOM/       a queue, whose paths have roots
-//! DESTINATION-RANDOM/seen   all that was ever queued there, in the same form
-//! DESTINATION-RANDOM/lost   the derivations whose outputs could not be queued
-//! DESTINATION-RANDOM/owner  locked while a command works on the run
+//! DESTINATION-RANDOM/          a queue, whose paths have roots
+//! DESTINATION-RANDOM/seen      all that was ever queued there, in the same form
+//! DESTINATION-RANDOM/filter    its `--exclude` and `--size-max`, if any
+//! DESTINATION-RANDOM/excluded  the paths that these have left out, in the form of a queue
+//! DESTINATION-RANDOM/lost      the derivations whose outputs could not be queued
+//! DESTINATION-RANDOM/owner     locked while a command works on the run
 //! ```
 //!
 //! What a run cannot push stays, without any credential. The next run for the same destination takes
@@ -22,9 +24,11 @@ use attic_store::StorePath;
 use tokio::time::timeout;
 
 use crate::exit::{CliError, Result};
+use crate::files;
 use crate::format::{chain, count, span};
 use crate::nix::built::Built;
 use crate::nix::{Extent, LocalStore};
+use crate::path_filter::PathFilter;
 use crate::queue::backlog::{Batch, Entry};
 use crate::queue::{Queue, QueueError};
 use crate::sending::BatchPusher;
@@ -36,6 +40,7 @@ use crate::unattended::worker::{Patience, push_queued};
 pub(crate) struct Run {
     pub(crate) queue: Queue,
     seen: Queue,
+    pub(crate) excluded: Queue,
 }
 
 /// Shows that a command works on a run.
@@ -48,6 +53,7 @@ impl Run {
         Run {
             queue: Queue::new(dir),
             seen: Queue::new(dir.join("seen")),
+            excluded: Queue::new(dir.join("excluded")),
         }
     }
 
@@ -85,6 +91,26 @@ impl Run {
         let lock = File::create(self.queue.dir().join("owner")).ok()?;
         lock.try_lock().ok()?;
         Some(Owner { _lock: lock })
+    }
+
+    /// Keeps a later run with other options from pushing what this one excludes.
+    pub(crate) fn save_filter(&self, filter: &PathFilter) -> Result<()> {
+        if filter.is_empty() {
+            return Ok(());
+        }
+        let file = self.queue.dir().join(FILTER);
+        let text = filter.to_words().join("\n");
+        files::write(&file, text.as_bytes(), 0o600).map_err(CliError::file("write", &file))
+    }
+
+    fn filter(&self) -> Result<PathFilter> {
+        let file = self.queue.dir().join(FILTER);
+        let saved = files::read(&file)
+            .map_err(CliError::file("read", &file))?
+            .unwrap_or_default();
+        Ok(PathFilter::from_words(
+            String::from_utf8_lossy(&saved).lines(),
+        ))
     }
 
     /// Queues paths that have their roots.
@@ -148,12 +174,13 @@ impl Run {
         is_own: impl Fn(&StorePath) -> bool,
     ) -> Result<()> {
         let mut seen = self.seen.read()?.entries().clone();
-        seen.retain(|path, _| is_own(path));
+        let excluded = self.excluded.read()?;
+        seen.retain(|path, _| is_own(path) && !excluded.entries().contains_key(path));
         self.add(store, &seen)
     }
 
     /// Takes over what earlier runs for the same destination have left, and drops what is too old.
-    pub(crate) fn inherit(&self, ui: &Ui, store: &LocalStore) -> Result<()> {
+    pub(crate) async fn inherit(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
         let runs = self.queue.dir().with_file_name("");
         for dir in fs::read_dir(&runs)
             .map_err(CliError::file("read", &runs))?
@@ -175,12 +202,21 @@ impl Run {
             }
             if self.has_destination_of(&earlier) && left.backlog.len() > 0 {
                 left.backlog.reset_failures();
-                let paths = left.backlog.take(unix_now(), usize::MAX);
-                ui.note(format_args!(
-                    "Also pushing {} that an earlier run has left",
-                    count(paths.len() as u64, "path")
-                ));
-                self.add(store, &paths)?;
+                let mut paths = left.backlog.take(unix_now(), usize::MAX);
+                if let Err(error) = pusher.apply_filter(earlier.filter()?, &mut paths).await {
+                    ui.warn(format_args!(
+                        "the paths of an earlier run stay queued: {}",
+                        chain(&error)
+                    ));
+                    continue;
+                }
+                if !paths.is_empty() {
+                    ui.note(format_args!(
+                        "Also pushing {} that an earlier run has left",
+                        count(paths.len() as u64, "path")
+                    ));
+                }
+                self.add(&pusher.store, &paths)?;
             }
             left.save()?;
             earlier.end();
@@ -189,7 +225,7 @@ impl Run {
     }
 
     /// Pushes the rest within `limit`, and returns the number of the run's paths. Fails unless all
-    /// that were queued since the time `started` are in the cache, and names the others.
+    /// that were queued since the time `started` are in the cache or excluded, and names the others.
     pub(crate) async fn push_rest(
         &self,
         ui: &Ui,
@@ -226,21 +262,33 @@ impl Run {
             .await;
         }
         own.retain(|path| !is_claimed(path));
+        let built = own.len() as u64;
+        let own = &own - &self.name_excluded(ui)?;
         let lost = self.name_lost(ui);
         let missing = self.name_missing(ui, pusher, &own).await? + lost;
         match pushed {
             Err(error) if missing > 0 => Err(error),
             Err(error) => {
                 ui.warn(chain(&error));
-                Ok(own.len() as u64)
+                Ok(built)
             }
             Ok(()) if missing > 0 => Err(CliError::NotPushed {
                 failed: missing,
                 wanted: own.len() as u64 + lost,
                 invalid: false,
             }),
-            Ok(()) => Ok(own.len() as u64),
+            Ok(()) => Ok(built),
         }
+    }
+
+    /// Prints the excluded paths, and returns them.
+    fn name_excluded(&self, ui: &Ui) -> Result<BTreeSet<StorePath>> {
+        let excluded = self.excluded.read()?;
+        for (path, entry) in excluded.entries() {
+            let reason = entry.reason.as_deref().unwrap_or_default();
+            ui.note(format_args!("excluded: {path}: {reason}"));
+        }
+        Ok(excluded.entries().keys().cloned().collect())
     }
 
     /// Prints the lost derivations, and returns their number.
@@ -308,6 +356,7 @@ pub(crate) fn state_home() -> Option<PathBuf> {
     Some(base.join("attic-node"))
 }
 
+const FILTER: &str = "filter";
 const LOST: &str = "lost";
 /// Digits of the hash with which the name of a run begins.
 const DESTINATION_LEN: usize = 24;

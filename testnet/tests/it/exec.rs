@@ -138,3 +138,44 @@ fn a_refused_build_is_reported_once() {
         "{ran}"
     );
 }
+
+#[test]
+fn an_excluded_build_is_named_and_no_later_run_pushes_it() {
+    let node = TestNode::start();
+    let exec = |script: &str| {
+        node.cli().start(&[
+            "exec",
+            "main",
+            "--exclude=exec-image-*",
+            "--",
+            "sh",
+            "-c",
+            script,
+        ])
+    };
+    let ran = exec(&build("image")).wait().succeeds();
+    let first = ran.stdout.trim().to_owned();
+    ran.prints(&format!("excluded: {}", base_name(&first)));
+
+    let pid = node.pid().as_raw_nonzero();
+    let running = exec(&format!(
+        "kill -STOP {pid}; {}; {}; echo built >&2",
+        build("image"),
+        build("app")
+    ));
+    running.wait_for_stderr("\nbuilt");
+    until("exec to end", || {
+        kill_process(running.pid(), Signal::INT).is_err()
+    });
+    let interrupted = running.wait().fails();
+    node.thaw();
+    let (image, app) = interrupted.stdout.trim().split_once('\n').unwrap();
+    node.run_ok(&["exec", "main", "--", "true"])
+        .prints(&format!("excluded: {}", base_name(image)));
+    assert_eq!(
+        [first.as_str(), image, app].map(|path| narinfo_status(&node, path)),
+        [404, 404, 200]
+    );
+    let runs = node.cli().home().join(".local/state/attic-node/runs");
+    assert_eq!(fs::read_dir(runs).unwrap().count(), 0);
+}

@@ -7,7 +7,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{identity, settings};
 use crate::args::Expiry;
-use crate::args::flags::SendArgs;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count};
@@ -84,10 +83,11 @@ async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
         ));
     }
     let context = job.context(ui);
-    let args = SendArgs::default();
+    let args = job.send_args();
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, true))?;
     pusher.claims = Some(job.dir.claims());
     let run = job.run();
+    pusher.excluded = Some(run.excluded.clone());
     if let Some(start) = job.mark {
         let store = pusher.store.clone();
         Unhooked {

@@ -14,7 +14,7 @@ use crate::input::ticket;
 use crate::machine::caches::substituter;
 use crate::machine::conf::sudo_user;
 use crate::nix::LocalStore;
-use crate::sending::check_cache;
+use crate::sending::{BatchPusher, check_cache, observer};
 use crate::signals::interruptible;
 use crate::steps::joining::{self, Joined};
 use crate::ui::{Ui, unix_now};
@@ -63,6 +63,7 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
         mark: None,
         run: run.queue.dir().to_owned(),
         is_read_only: false,
+        filter: args.filter.clone(),
     };
     if let Err(error) = take_machine(ui, &store, &mut job).await {
         run.end();
@@ -100,11 +101,13 @@ async fn take_machine(ui: &Ui, store: &LocalStore, job: &mut Job) -> Result<()> 
         if is_repeated {
             // The builds since the first start are this job's too.
             job.mark = earlier.mark;
+            job.filter = job.filter.or(&earlier.filter);
         } else if !has_ended(&earlier, &job.identity) {
             return Err(CliError::Incomplete(BUSY.to_owned()));
         }
         finish::clear_away(ui, &earlier, store).await?;
     }
+    job.run().save_filter(&job.filter)?;
     if !job.register()? {
         return Err(CliError::Incomplete(BUSY.to_owned()));
     }
@@ -185,7 +188,7 @@ async fn set_up(
     claims
         .create()
         .map_err(CliError::file("create", &claims.0))?;
-    job.run().inherit(ui, store)?;
+    inherit(ui, job).await?;
     job.pusher()
         .start(&job.global_args(), &["ci", "push"], &[])?;
     ui.note(format_args!(
@@ -234,6 +237,13 @@ async fn log_in(given: &Context, job: &mut Job) -> Result<()> {
 async fn check_push(ui: &Ui, job: &Job) -> Result<()> {
     let checked = check_cache(&job.context(ui), &job.cache).await;
     checked.map_err(|error| error.of_push_to(&job.cache))
+}
+
+async fn inherit(ui: &Ui, job: &Job) -> Result<()> {
+    let context = job.context(ui);
+    let args = job.send_args();
+    let pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, false))?;
+    job.run().inherit(ui, &pusher).await
 }
 
 /// In seconds. An older job no longer keeps others from the machine.

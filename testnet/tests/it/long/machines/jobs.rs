@@ -449,3 +449,30 @@ fn all_outputs_of_a_content_addressed_build_are_pushed_despite_a_collection() {
         );
     }
 }
+
+#[test]
+fn a_job_names_its_excluded_builds_and_passes_although_one_is_collected() {
+    let site = Site::new();
+    let runner = &site.runner;
+    let inputs = [
+        ("INPUT_TICKET", site.ticket.as_str()),
+        ("INPUT_EXCLUDE", "*.iso\n*-image\n"),
+        ("INPUT_SIZE-MAX", "1 kB"),
+    ];
+    run_action(&site.lab, runner, "root", &inputs).succeeds();
+    let image = build(runner, "disk-image");
+    assert!(!site.has(&image), "the job's node offers its Nix store");
+    let delete = format!("rm -f /home/alice/result; nix-store --delete {image}");
+    until("its root to go", || runner.root(&delete).status.success());
+    let app = build(runner, "app");
+    let large = derivation("large", "printf %2000s x > $out");
+    let large = printed(runner.user(&format!("nix-build -E '{large}'")));
+    run_action(&site.lab, runner, "root", &inputs)
+        .succeeds()
+        .prints("disk-image: it matches")
+        .prints("large: it exceeds");
+    assert_eq!(
+        [&image, &large, &app].map(|path| site.has(path)),
+        [false, false, true]
+    );
+}
