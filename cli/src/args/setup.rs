@@ -4,13 +4,15 @@ use std::path::PathBuf;
 
 use attic_node_core::api::token::CachePattern;
 use attic_store::CacheName;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
 use crate::args::file::file;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::share::ShareArgs;
+use crate::path_filter::PathFilter;
 
 #[derive(Args, Debug)]
+#[command(group(ArgGroup::new("filter").args(["exclude", "size_max"]).multiple(true).requires("push")))]
 pub(crate) struct InstallArgs {
     /// A ticket from `invite`, or a file with it; `-` reads it from standard input
     pub(crate) ticket: Vec<String>,
@@ -19,6 +21,8 @@ pub(crate) struct InstallArgs {
     /// Push all that Nix builds here to this cache, until `uninstall`
     #[arg(long, value_name = "CACHE")]
     pub(crate) push: Option<CacheName>,
+    #[command(flatten)]
+    pub(crate) filter: PathFilter,
     /// Which pushed paths this member keeps: all that it may read, some for others, or only its own;
     /// sets mesh.copies [default: leave it as it is]
     #[arg(long, value_name = "WHICH", value_parser = ["all", "some", "own"])]

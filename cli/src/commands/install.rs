@@ -103,6 +103,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         let script = hook::script(service::program().as_ref(), &service::queue());
         wanted.push_hook = Hook::running(script);
         wanted.pusher = Some(cache.clone());
+        wanted.push_filter = args.filter.or(&wanted.push_filter);
         wanted.queue_hook = None;
     }
     if let Some(build_hook) = build_hook {
@@ -128,6 +129,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if wanted.needs_daemon == Some(true) {
         allowed_users::confirm()?;
     }
+    note_filter(ui, &wanted);
     if wanted.caches.is_empty() {
         ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
         // The owner has taken them all out, so there is nothing to check.
@@ -221,6 +223,15 @@ async fn right_to_write(service: &Context, cache: &CacheName) -> Option<bool> {
     Some(shared.is_none_or(|shared| shared.writable))
 }
 
+/// The options may be those of an earlier `install`.
+fn note_filter(ui: &Ui, setup: &Setup) {
+    if setup.pusher.is_some() && !setup.push_filter.is_empty() {
+        let options = setup.push_filter.to_words().join(" ");
+        ui.note(format_args!("Builds are pushed with {options}"));
+        ui.note("That does not limit a shared Nix store; `nix-store.exclude` does.");
+    }
+}
+
 /// A copy of the data directory would give two nodes one identity, so the service starts empty.
 fn note_node_by_hand(ui: &Ui) {
     if service::data_dir().exists() {
@@ -311,6 +322,18 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     lines.push(format!("followCaches = [ \"{followed}\" ];"));
     if let Some(cache) = &args.push {
         lines.push(format!("push = \"{cache}\";"));
+    }
+    if !args.filter.exclude.is_empty() {
+        let patterns: Vec<String> = args
+            .filter
+            .exclude
+            .iter()
+            .map(|pattern| format!("\"{pattern}\""))
+            .collect();
+        lines.push(format!("pushExclude = [ {} ];", patterns.join(" ")));
+    }
+    if let Some(size) = args.filter.size_max {
+        lines.push(format!("pushSizeMax = {size};"));
     }
     if let Some(copies) = &args.copies {
         lines.push(format!("copies = \"{copies}\";"));

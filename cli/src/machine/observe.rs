@@ -128,6 +128,7 @@ impl Observed {
             is_offline,
             has_upstream,
             push_hook: self.hook(&hook::PUSH, &conf),
+            push_filter: pusher.as_deref().map(unit::filter_in).unwrap_or_default(),
             pusher: pusher.and_then(|text| unit::cache_in(&text)),
             queue_hook: self.queue_hook(file.path()),
             build_hook: BuildHook {

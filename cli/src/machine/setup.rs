@@ -11,6 +11,7 @@ use crate::machine::netrc::{Entries, Login};
 use crate::machine::netrc_file::NetrcFile;
 use crate::machine::new_caches::NewCaches;
 use crate::nix_conf::{Substituter, is_same_cache};
+use crate::path_filter::PathFilter;
 
 /// A plan changes only the fields that differ from those observed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,6 +29,8 @@ pub(crate) struct Setup {
     pub(crate) push_hook: Hook,
     /// The cache to which a service pushes what that hook queues.
     pub(crate) pusher: Option<CacheName>,
+    /// The paths that this service leaves out.
+    pub(crate) push_filter: PathFilter,
     /// A script of `queue hook` that the owner has named in nix.conf. It can only be taken out.
     pub(crate) queue_hook: Option<String>,
     pub(crate) build_hook: BuildHook,
@@ -132,6 +135,7 @@ impl Setup {
         self.has_current_defaults = true;
         self.push_hook = Hook::default();
         self.pusher = None;
+        self.push_filter = PathFilter::default();
         self.queue_hook = None;
         self.build_hook = BuildHook::default();
         self.new_caches = None;

@@ -11,6 +11,7 @@ use crate::machine::hook;
 use crate::machine::service::{COPY, PACKAGED_PROGRAM};
 use crate::machine::service_manager::ServiceManager;
 use crate::nix::effect::Settings;
+use crate::path_filter::PathFilter;
 
 pub(super) struct Unit {
     pub(super) name: &'static str,
@@ -47,11 +48,18 @@ pub(super) fn pusher_text(
     manager: ServiceManager,
     program: &str,
     cache: &CacheName,
+    filter: &PathFilter,
     data: &DataFacts,
 ) -> String {
+    let mut words = vec![cache.to_string()];
+    words.extend(filter.to_words());
+    let separator = match manager {
+        ServiceManager::Systemd => " ",
+        ServiceManager::Launchd => "</string>\n    <string>",
+    };
     let text = PUSHER
         .text(manager, program)
-        .replace("@CACHE@", cache.as_str());
+        .replace("@CACHE@", &words.join(separator));
     match manager {
         ServiceManager::Systemd => {
             let access = data.moved_to.as_deref().map(access_to).unwrap_or_default();
@@ -129,6 +137,12 @@ pub(super) fn cache_in(text: &str) -> Option<CacheName> {
         .windows(3)
         .find(|words| words[..2] == ["queue", "run"])?;
     command[2].parse().ok()
+}
+
+/// The filter in a file of [`PUSHER`]. The Nix modules put its words in quotes.
+pub(super) fn filter_in(text: &str) -> PathFilter {
+    let text = text.replace("&apos;", " ");
+    PathFilter::from_words(text.split([' ', '\n', '\'', '<', '>']))
 }
 
 pub(super) fn is_job_loaded(job: &str) -> bool {

@@ -37,11 +37,19 @@ pub(super) fn set_up(observed: &Observed, present: &Setup, wanted: &Setup) -> Ve
         let start = wanted.service == Some(Service::Running);
         steps.extend(units.set_up_node(start, has_new_input));
     }
+    let has_new_filter = wanted.push_filter != present.push_filter;
     if let Some(cache) = &wanted.pusher
-        && (is_updated || wanted.pusher != present.pusher)
+        && (is_updated || wanted.pusher != present.pusher || has_new_filter)
     {
-        let text = unit::pusher_text(manager, program(facts), cache, data);
+        let text = unit::pusher_text(manager, program(facts), cache, &wanted.push_filter, data);
         let written = units.write(&PUSHER, text);
+        if has_new_filter && written.is_empty() {
+            steps.push(Step::LeaveToOwner(format!(
+                "{} was written by hand: add {} to its command",
+                PUSHER.file(manager).display(),
+                wanted.push_filter.to_words().join(" ")
+            )));
+        }
         let is_changed = has_new_input || !written.is_empty();
         steps.extend(written);
         if wanted.service != Some(Service::Updated) {

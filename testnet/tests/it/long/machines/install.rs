@@ -141,6 +141,26 @@ fn builds_are_pushed_where_the_daemon_admits_only_some_users() {
 }
 
 #[test]
+fn exclusions_stay_until_install_gets_the_same_option_again() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine
+        .root("attic-node install --exclude '*.iso'")
+        .exits_with(2)
+        .prints("--push");
+    machine.root_ok("attic-node install --push main --exclude '*.iso' --size-max 1MB");
+    machine.root_ok("attic-node install --push main --exclude '*-image'");
+    machine
+        .root_ok("attic-node install --push main")
+        .prints("--exclude=*-image --size-max=1000000");
+    build(&machine, "disk-image");
+    await_path(&machine, &build(&machine, "small.iso"));
+    let list = "attic-node queue list --queue /var/lib/attic-node/queue";
+    until("an empty queue", || printed(machine.root(list)).is_empty());
+    assert!(!printed(machine.root("attic-node ls main")).contains("disk-image"));
+}
+
+#[test]
 fn copies_is_set_by_its_option_and_stays_without_it() {
     let mut lab = Lab::new();
     let machine = lab.machine();
