@@ -35,6 +35,11 @@ let
   usesCaches = cfg.caches != { } || cfg.follows;
   cacheName = types.strMatching "[A-Za-z0-9][A-Za-z0-9_+-]*";
   flags = flag: lib.concatMapStrings (name: " '--${flag}=${name}'");
+  filterFlags = flags "exclude" cfg.pushExclude
+    + flags "size-max" (lib.optional (cfg.pushSizeMax != null) (lib.replaceStrings [ " " ] [ "" ] (toString cfg.pushSizeMax)));
+  # The program's own rule. It leaves nothing that a shell or systemd would expand in quotes.
+  canMatchAName = pattern: builtins.match "[A-Za-z0-9+._?=*-]{1,211}" pattern != null
+    && builtins.match "[0-9a-df-np-sv-z]{32}([*-].*)?|[.][.]?(-.*)?" pattern == null;
   # With Determinate Nix, nix-darwin must have `nix.enable = false`, and then writes no nix.conf.
   lacksLines = !(config.nix.enable or true) && lines != "";
   hasDeterminateModule = config.determinateNix.enable or false;
@@ -90,6 +95,20 @@ in
       description = "The cache to which all that Nix builds on this machine is pushed, whoever builds it.";
     };
 
+    pushExclude = mkOption {
+      type = types.listOf types.str;
+      default = [ ];
+      example = [ "*-disk-image" ];
+      description = "Names of paths that `push` leaves out, with those that refer to them. A name has no hash, and `*` stands for any characters. A shared store has settings.nix-store.exclude instead.";
+    };
+
+    pushSizeMax = mkOption {
+      type = types.nullOr (types.either types.ints.positive (types.strMatching "[1-9][0-9]*( ?B)?|([1-9][0-9]*([.][0-9]+)?|0[.]0?[1-9][0-9]*) ?([KMGT]i?B|kB)"));
+      default = null;
+      example = "2 GiB";
+      description = "`push` leaves out the paths whose NAR is larger, with those that refer to them.";
+    };
+
     copies = mkOption {
       type = types.nullOr (types.enum [ "all" "some" "own" ]);
       default = null;
@@ -106,7 +125,7 @@ in
     pushCommand = mkOption {
       type = types.str;
       internal = true;
-      default = "${cfg.package}/bin/attic-node queue run ${cfg.push} --config /etc/attic-node/config.toml --queue ${lib.escapeShellArg queue}";
+      default = "${cfg.package}/bin/attic-node queue run ${cfg.push}${filterFlags} --config /etc/attic-node/config.toml --queue ${lib.escapeShellArg queue}";
     };
 
     buildHook = mkOption {
@@ -146,6 +165,10 @@ in
       {
         assertion = lib.all (name: lib.isList (cfg.settings.${name} or [ ])) [ "cache" "upstream" "oidc" ];
         message = ''services.attic-node.settings.cache, upstream and oidc are lists, as in settings.cache = [ { name = "team"; } ].'';
+      }
+      {
+        assertion = lib.all canMatchAName cfg.pushExclude;
+        message = "services.attic-node.pushExclude has an item that can match no path: each is one name without /nix/store/ and hash, of letters, digits, +-._?= and *.";
       }
       {
         assertion = cfg.buildOnce -> (config.nix.enable or true) && nix.pname or "nix" != "lix";

@@ -71,6 +71,13 @@ lib.runTests {
   testPusherEqualsThatOfInstall = is
     (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; StartLimitIntervalSec = pusher.startLimitIntervalSec; WantedBy = pusher.wantedBy; }))
     (lib.mapAttrs (_: lib.replaceStrings [ "@PROGRAM@" "@CACHE@" ] [ "/usr/bin/attic-node" "main" ]) (settingsOf ../attic-node-push.service.in));
+  testExclusionsReachThePusher = let options = { push = "main"; pushExclude = [ "*.iso" "-a?" ]; pushSizeMax = "1.5 GiB"; }; in is
+    (map (lib.hasInfix " main '--exclude=*.iso' '--exclude=-a?' '--size-max=1.5GiB' ")
+      [ (nixos options).systemd.services.attic-node-push.serviceConfig.ExecStart (darwin options).launchd.daemons.attic-node-push.command ])
+    [ true true ];
+  testPatternThatMatchesNothing = is
+    (map (pattern: refusals (nixos { pushExclude = [ pattern ]; })) [ "*.iso" "" "a'b" "%h" "/nix/store/*" "psz32zc269jz40cx0spbf4rz4k0q39dj-a" ])
+    [ 0 1 1 1 1 1 ];
   testPushSetsTheHook = is (map (push: (darwin { inherit push; }).nix.settings or { } ? post-build-hook) [ null "main" ]) [ false true ];
   testDaemonAdmitsTheServices = is
     (map (config: config.nix.settings.extra-allowed-users or [ ]) [ (nixos { }) (nixos { push = "main"; }) (darwin { shareBuilds = true; }) ])
