@@ -22,7 +22,7 @@ use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::format::elapsed;
 use crate::machine::caches::url_in_use;
-use crate::machine::unit::pushed_cache;
+use crate::machine::unit::{push_filter, pushed_cache};
 use crate::nix::derivation::{is_substitutable_by_inputs, outputs};
 use crate::nix::effect::Settings;
 use crate::ui::Ui;
@@ -266,6 +266,7 @@ impl Adviser {
                     .map(|cache| cache.name)
                     .collect(),
                 pushes_to: pushed_cache(&self.settings),
+                push_exclude: push_filter().exclude,
             });
         }
         self.command.clone()

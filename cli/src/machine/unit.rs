@@ -125,8 +125,16 @@ pub(super) fn is_ours(manager: ServiceManager, text: &str) -> bool {
 /// The cache that a Nix with these settings has its builds pushed to.
 pub(crate) fn pushed_cache(settings: &Settings) -> Option<CacheName> {
     hook::in_use(settings)?;
-    let file = PUSHER.file(ServiceManager::find()?);
-    cache_in(&fs::read_to_string(file).ok()?)
+    cache_in(&read_pusher()?)
+}
+
+/// The paths that the service does not push.
+pub(crate) fn push_filter() -> PathFilter {
+    filter_in(&read_pusher().unwrap_or_default())
+}
+
+fn read_pusher() -> Option<String> {
+    fs::read_to_string(PUSHER.file(ServiceManager::find()?)).ok()
 }
 
 /// The cache in a file of [`PUSHER`].

@@ -8,6 +8,8 @@
 use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};
 
+use crate::api::name_pattern::NamePattern;
+
 /// Names a build: its output paths, in the order of the derivation.
 pub type Outputs = Vec<StorePath>;
 
@@ -25,6 +27,9 @@ pub struct NixCommand {
     pub caches: Vec<CacheName>,
     /// The cache that its builds are pushed to.
     pub pushes_to: Option<CacheName>,
+    /// The names that are not pushed.
+    #[serde(default)]
+    pub push_exclude: Vec<NamePattern>,
 }
 
 /// Nix is ready to build a derivation.

@@ -71,6 +71,10 @@ impl OwnBuilds {
         }
         let shared = store.builds_cache(caches);
         let is_pushed = shared.is_none();
+        let mut patterns = command.push_exclude.iter();
+        if is_pushed && patterns.any(|pattern| outputs.iter().any(|path| pattern.matches(path))) {
+            return None;
+        }
         let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
         cache.secret.as_ref()?;
         let id = cache.settings.shared_as?;

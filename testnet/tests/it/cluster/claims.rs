@@ -17,6 +17,7 @@ fn request(cache: &str, would_start: bool) -> Request {
         id: 1,
         caches: vec![cache.parse().unwrap()],
         pushes_to: cache.parse().ok(),
+        push_exclude: Vec::new(),
     };
     let outputs = vec![format!("{}-editor-9.2", "1".repeat(32)).parse().unwrap()];
     Request::json(

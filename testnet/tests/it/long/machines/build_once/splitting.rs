@@ -104,19 +104,25 @@ fn builds_that_lack_a_build_user_are_left_to_others() {
 #[test]
 fn pushed_builds_are_waited_for_and_withheld_ones_are_not() {
     let mut lab = Lab::new();
-    let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], "--push main");
+    let [anna, ben] = office(
+        &mut lab,
+        Lab::machine,
+        ["anna", "ben"],
+        "--push main --exclude image",
+    );
     let (building, waiting) = start_waiting(&anna, &ben, "pushed");
     let opted_out = format!(
         "cat $(nix-build --option substitute false -E '{}')",
         slow("opted-out")
     );
-    let held = ["opted-out", "private-source"].map(|name| start(&anna, &slow(name)));
+    let held = ["opted-out", "private-source", "image"].map(|name| start(&anna, &slow(name)));
     for command in &held {
         command.wait_for_stderr("building '");
     }
     until("both claims", || status(&ben).under_way.len() == 2);
     assert_eq!(printed(ben.user(&opted_out)), "ben");
     assert_eq!(printed(start(&ben, &slow("private-source")).wait()), "ben");
+    assert_eq!(printed(start(&ben, &slow("image")).wait()), "ben");
     assert_eq!(status(&ben).under_way.len(), 2);
 
     anna.root_ok("rm /etc/hold");
@@ -124,5 +130,5 @@ fn pushed_builds_are_waited_for_and_withheld_ones_are_not() {
         [building, waiting].map(|command| printed(command.wait())),
         ["anna"; 2]
     );
-    assert_eq!(held.map(|command| printed(command.wait())), ["anna"; 2]);
+    assert_eq!(held.map(|command| printed(command.wait())), ["anna"; 3]);
 }
