@@ -2,12 +2,21 @@ name: build
 on: push
 jobs:
   with-a-ticket:
-    runs-on: self-hosted
+    runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v5
+      - uses: cachix/install-nix-action@v31
+      # docs/guides/ci.md shows how to make this release.
+      - run: |
+          gh release download attic-node --pattern attic-node-x86_64-linux --dir "$RUNNER_TEMP"
+          sudo install "$RUNNER_TEMP/attic-node-x86_64-linux" /usr/local/bin/attic-node
+        env:
+          GH_TOKEN: ${{ github.token }}
       - uses: ./cli/packaging/action
         with:
           ticket: ${{ secrets.ATTIC_NODE_TICKET }}
+          exclude: "*-disk-image"
+          size-max: 2 GiB
       - run: nix-build
 
   without-a-secret:
