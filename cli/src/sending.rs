@@ -370,7 +370,13 @@ impl<'a> BatchPusher<'a> {
             .filter(|(info, _)| batch.contains_key(&info.path))
             .count() as u64;
         let mut failed = report_too_large(&*self.observer, plan.paths());
-        failed.extend(self.report_held_back(&plan));
+        // A private path is no failure if only excluded builds need it.
+        let holds_a_build = plan.paths().iter().any(|Planned { path, verdict }| {
+            matches!(verdict, Verdict::HeldBack { .. }) && batch.contains_key(&path.info.path)
+        });
+        if holds_a_build || excluded == 0 {
+            failed.extend(self.report_held_back(&plan));
+        }
         let options = self.args.options(&self.store);
         failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
         Ok(Outcome::Pushed {

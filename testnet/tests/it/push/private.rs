@@ -111,3 +111,13 @@ fn nothing_is_held_from_a_private_cache_or_with_a_public_signature() {
     flush(&node, "main").succeeds();
     node.read_whole(&app);
 }
+
+#[test]
+fn a_private_path_that_only_an_excluded_build_needs_is_no_failure() {
+    let node = TestNode::start();
+    let (app, library) = app_and_library();
+    NixClient::host().sign(&library, &create_team(&node));
+    enqueue(&node, &[&app]);
+    node.run_ok(&["queue", "flush", "main", "--exclude=*-root"]);
+    assert_eq!(narinfo_status(&node, &library), 404);
+}
