@@ -187,7 +187,7 @@ impl Exchange {
     /// The speed and the round trip of the connection to a peer, if there is one.
     pub(crate) fn link_to(&self, node: &NodeId) -> Option<(LinkSpeed, Option<Duration>)> {
         let status = self.0.parts.network.status();
-        let peer = status.peers.iter().find(|peer| peer.node == *node)?;
+        let peer = status.peer(node)?;
         Some((self.traffic().speed(node, peer.since), peer.rtt))
     }
 

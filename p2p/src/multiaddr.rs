@@ -34,7 +34,7 @@ pub(crate) fn bare(address: Multiaddr) -> Multiaddr {
 }
 
 /// Whether an address leads through a relay.
-pub(crate) fn is_circuit(address: &Multiaddr) -> bool {
+pub fn is_circuit(address: &Multiaddr) -> bool {
     address.iter().any(|part| part == Protocol::P2pCircuit)
 }
 

@@ -43,7 +43,7 @@ pub(crate) mod status;
 mod supervisor;
 mod swarm;
 
-pub use crate::multiaddr::{ADDRESS_LEN_MAX, is_node_address, is_public};
+pub use crate::multiaddr::{ADDRESS_LEN_MAX, is_circuit, is_node_address, is_public};
 
 /// Capacity of the event queue.
 pub const EVENTS_MAX: usize = 1024;
@@ -276,6 +276,16 @@ impl Network {
     /// Connected peers, ordered by node.
     pub fn peers(&self) -> Vec<PeerInfo> {
         self.status.borrow().peers.clone()
+    }
+
+    /// The ids of [`Network::peers`].
+    pub fn peer_ids(&self) -> Vec<NodeId> {
+        self.status
+            .borrow()
+            .peers
+            .iter()
+            .map(|peer| peer.node)
+            .collect()
     }
 
     /// The listen addresses.

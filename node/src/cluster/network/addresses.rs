@@ -7,7 +7,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{PeerInfo, is_public};
+use attic_p2p::network::{PeerInfo, is_circuit, is_public};
 use attic_p2p::record::{Contact, Hub};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -260,11 +260,6 @@ impl Reach {
         let scope = scopes.iter().find(|(prefix, _)| text.starts_with(prefix));
         scope.map_or(Reach::Routed, |(_, reach)| *reach)
     }
-}
-
-/// Whether an address leads through a relay.
-pub(crate) fn is_circuit(address: &Multiaddr) -> bool {
-    address.to_string().contains("/p2p-circuit")
 }
 
 /// Maximum nodes with a saved address.

@@ -106,7 +106,7 @@ impl Names {
 
     pub(crate) fn label_of(&self, network: &Network, node: NodeId) -> NodeLabel {
         let status = network.status();
-        self.of(&node, status.peers.iter().find(|peer| peer.node == node))
+        self.of(&node, status.peer(&node))
     }
 
     /// A node's current or last known label.

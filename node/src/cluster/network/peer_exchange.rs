@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::PeerInfo;
+use attic_p2p::network::{PeerInfo, is_circuit};
 use attic_store::Backoff;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::network::addresses::{Reach, addresses_of, is_circuit};
+use crate::cluster::network::addresses::{Reach, addresses_of};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses, Query, Reply};
 use crate::sys::random::random;
@@ -86,7 +86,7 @@ fn missing(context: &ClusterContext) -> BTreeSet<NodeId> {
         .filter(|node| {
             !status.is_on_demand(node) || context.view.directory().contact(*node).is_none()
         })
-        .filter(|node| status.peers.iter().all(|peer| peer.node != *node))
+        .filter(|node| status.peer(node).is_none())
         .filter(|node| status.bans.iter().all(|ban| ban.node != *node))
         .collect()
 }

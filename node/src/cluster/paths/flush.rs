@@ -61,8 +61,8 @@ fn confirmations(
     patience: Duration,
 ) -> FuturesUnordered<impl Future<Output = bool>> {
     let seq = context.view.log_end();
-    let some = context.network.peers().into_iter().take(CONFIRMERS_MAX);
-    some.map(|peer| log_reaches(context, peer.node, seq, patience))
+    let some = context.network.peer_ids().into_iter().take(CONFIRMERS_MAX);
+    some.map(|peer| log_reaches(context, peer, seq, patience))
         .collect()
 }
 

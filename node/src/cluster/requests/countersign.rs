@@ -73,12 +73,7 @@ async fn reach_writer(context: &ClusterContext, id: CacheId) {
 
 /// Connected members that may have the key of a cache and may be asked for a path of it.
 async fn signers(context: &ClusterContext, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
-    let mut writers: Vec<NodeId> = context
-        .network
-        .peers()
-        .iter()
-        .map(|peer| peer.node)
-        .collect();
+    let mut writers = context.network.peer_ids();
     let context = context.clone();
     let find = move || {
         writers.retain(|node| context.view.may_write(*node, id));

@@ -37,8 +37,8 @@ pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Durat
             _ => None,
         }
     };
-    let some = context.network.peers().into_iter().take(PEERS_ASKED_MAX);
-    let asked = some.map(|peer| timeout(time_limit, ask(peer.node)));
+    let some = context.network.peer_ids().into_iter().take(PEERS_ASKED_MAX);
+    let asked = some.map(|peer| timeout(time_limit, ask(peer)));
     let answers = futures::future::join_all(asked).await.into_iter();
     answers.filter_map(|answer| answer.ok().flatten()).collect()
 }

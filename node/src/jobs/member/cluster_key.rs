@@ -79,9 +79,8 @@ async fn fetch(records: &Arc<MemberRecords>, context: &ClusterContext) {
     let known = records.members.view();
     for node in context
         .network
-        .peers()
+        .peer_ids()
         .into_iter()
-        .map(|peer| peer.node)
         .filter(|node| known.rights_of(node).is_some())
     {
         if let Some(Reply::ClusterKey(Some(text))) =

@@ -66,10 +66,10 @@ async fn request(members: &Arc<Members>, context: &ClusterContext, certificate: 
     let mut admins = context.view.admins();
     admins.retain(|node| *node != context.me);
     context.network.reach(&admins).await;
-    for peer in context.network.peers() {
-        if let Some(Reply::Renew(Some(bytes))) = query.send(&context.network, peer.node).await
+    for peer in context.network.peer_ids() {
+        if let Some(Reply::Renew(Some(bytes))) = query.send(&context.network, peer).await
             && let Ok(renewed) = Signed::decode(&bytes)
-            && take(members, peer.node, renewed).await
+            && take(members, peer, renewed).await
         {
             return true;
         }

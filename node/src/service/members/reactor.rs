@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use attic_p2p::directory::Change;
-use attic_p2p::network::PeerInfo;
 use tokio::sync::mpsc;
 
 use crate::cluster::caches::configs::CacheConfigs;
@@ -216,7 +215,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
 
 /// Bans revoked peers, and updates the gate.
 fn members_changed(cluster: &Cluster) {
-    for PeerInfo { node, .. } in cluster.context.network.peers() {
+    for node in cluster.context.network.peer_ids() {
         if cluster.view.is_revoked(node) {
             let context = cluster.context.clone();
             spawn(async move { context.ban_revoked(node).await });

@@ -264,13 +264,9 @@ impl RemoteSigning {
             return Err(self.no_key());
         }
         self.cluster.context.network.reach(&shown).await;
-        let peers = self.cluster.context.network.peers().into_iter();
-        let direct: BTreeSet<NodeId> = peers
-            .filter(|peer| peer.carries_paths)
-            .map(|peer| peer.node)
-            .collect();
+        let connected = self.cluster.context.connected();
         let (mut signers, away): (Vec<_>, Vec<_>) =
-            shown.into_iter().partition(|node| direct.contains(node));
+            shown.into_iter().partition(|node| connected.contains(node));
         // A signer downloads the NAR.
         signers.sort_by_cached_key(|node| self.cluster.view.is_paused(*node));
         signers.truncate(SIGNERS_MAX);
