@@ -377,12 +377,6 @@ impl Dialer {
             .collect()
     }
 
-    /// When [`Dialer::due`] next returns a dial, absent other events.
-    #[cfg(test)]
-    fn next_wake(&self) -> Option<Instant> {
-        self.targets.values().filter_map(Entry::next_dial).min()
-    }
-
     /// When the next dial becomes due, apart from those that are waiting for room.
     pub(crate) fn next_due_after(&self, now: Instant) -> Option<Instant> {
         self.targets

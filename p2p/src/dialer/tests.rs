@@ -44,10 +44,15 @@ fn having_lost(count: u8) -> (Dialer, Instant) {
 /// Fails every dial that is due within `time`. Returns their number.
 fn fail_for(dialer: &mut Dialer, start: Instant, time: Duration) -> usize {
     let mut count = 0;
-    while let Some(wake) = dialer.next_wake().filter(|wake| *wake <= start + time) {
-        for dial in dialer.due(wake, usize::MAX) {
-            dialer.failed(wake, &dial.target);
-            count += 1;
+    let mut wake = Some(start);
+    while let Some(now) = wake.filter(|wake| *wake <= start + time) {
+        let dials = dialer.due(now, usize::MAX);
+        for dial in &dials {
+            dialer.failed(now, &dial.target);
+        }
+        count += dials.len();
+        if dials.is_empty() {
+            wake = dialer.next_due_after(now);
         }
     }
     count
@@ -62,7 +67,7 @@ fn a_configured_address_is_dialed_at_once_and_not_twice() {
     assert_eq!(due[0].target, Target::Node(node(1)));
     assert_eq!(due[0].addresses, [at(1), at(2)]);
     assert_eq!(dialer.due(now, 10), []);
-    assert_eq!(dialer.next_wake(), None);
+    assert_eq!(dialer.next_due_after(now), None);
 }
 
 #[test]
@@ -81,9 +86,9 @@ fn refused_dial_is_not_retried_within_half_a_minute() {
     let (mut dialer, now) = knowing(1, Origin::Configured);
     let due = dialer.due(now, 1);
     dialer.refused(now, &due[0].target);
-    assert!(dialer.next_wake().unwrap() >= now + BACKOFF_REFUSED / 2);
+    assert!(dialer.next_due_after(now).unwrap() >= now + BACKOFF_REFUSED / 2);
     dialer.add(now, &named(2, node(1)), Origin::Discovered);
-    assert!(dialer.next_wake().unwrap() >= now + BACKOFF_REFUSED / 2);
+    assert!(dialer.next_due_after(now).unwrap() >= now + BACKOFF_REFUSED / 2);
 }
 
 #[test]
@@ -92,9 +97,9 @@ fn a_lost_peer_is_dialed_again_within_a_second() {
     dialer.add(now, &at(1), Origin::Configured);
     let due = dialer.due(now, 1);
     dialer.connected(now, node(1), Some(&due[0].target));
-    assert_eq!(dialer.next_wake(), None);
+    assert_eq!(dialer.next_due_after(now), None);
     dialer.disconnected(now, node(1));
-    assert!(dialer.next_wake().unwrap() <= now + Duration::from_secs(1));
+    assert!(dialer.next_due_after(now).unwrap() <= now + Duration::from_secs(1));
 }
 
 /// After a ten-minute partition, peers are retried within seconds, or immediately once one returns.
@@ -129,7 +134,7 @@ fn a_node_that_refuses_is_not_tried_again_because_another_one_is_back() {
         }
     }
     dialer.connected(at, node(1), None);
-    assert!(dialer.next_wake().unwrap() >= second + BACKOFF_REFUSED / 2);
+    assert!(dialer.next_due_after(now).unwrap() >= second + BACKOFF_REFUSED / 2);
 }
 
 #[test]
@@ -147,7 +152,7 @@ fn of_two_nodes_that_discover_each_other_one_waits() {
     let first = |me: u8, other: u8| {
         let mut dialer = Dialer::new(node(me), 7);
         dialer.add(now, &named(1, node(other)), Origin::Discovered);
-        dialer.next_wake().unwrap() - now
+        dialer.next_due_after(now).unwrap() - now
     };
     let one = first(1, 2);
     let two = first(2, 1);
