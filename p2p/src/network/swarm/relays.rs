@@ -1,5 +1,6 @@
 //! Circuits to the nodes that no direct connection reaches, and hole punching.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use libp2p::multiaddr::Protocol;
@@ -65,11 +66,17 @@ impl Task<'_> {
 
     /// The relays that have room, the best first.
     fn ranked_relays(&self) -> Vec<NodeId> {
+        let circuits = self.circuits_by_relay();
         let mut relays: Vec<NodeId> = self
             .reservations
             .iter()
             .filter(|(relay, reservation)| {
-                reservation.is_granted && self.circuits_left_at(**relay) > Some(0)
+                let open = circuits.get(*relay).copied().unwrap_or(0);
+                reservation.is_granted
+                    && self
+                        .peers
+                        .get(*relay)
+                        .is_some_and(|peer| open < peer.circuits_max())
             })
             .map(|(relay, _)| *relay)
             .collect();
@@ -92,9 +99,17 @@ impl Task<'_> {
 
     /// `None` if the connection to the relay is gone, or has too many already.
     pub(super) fn circuits_left_at(&self, relay: NodeId) -> Option<usize> {
-        let is_there = |peer: &&Peer| peer.rerouting.is_none() && peer.relay() == Some(relay);
-        let open = self.peers.values().filter(is_there).count();
+        let open = self.circuits_by_relay().remove(&relay).unwrap_or(0);
         self.peers.get(&relay)?.circuits_max().checked_sub(open)
+    }
+
+    fn circuits_by_relay(&self) -> BTreeMap<NodeId, usize> {
+        let mut circuits = BTreeMap::new();
+        let connected = self.peers.values().filter(|peer| peer.rerouting.is_none());
+        for relay in connected.filter_map(Peer::relay) {
+            *circuits.entry(relay).or_default() += 1;
+        }
+        circuits
     }
 
     fn open_circuit(&mut self, Route { node, relay }: Route) -> Option<ConnectionId> {
