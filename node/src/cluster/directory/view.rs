@@ -706,6 +706,16 @@ impl DirectoryView {
         self.may(node, cache, may_know)
     }
 
+    /// Like `may_read` for each node, under one lock.
+    pub(crate) fn retain_readers(&self, nodes: &mut Vec<NodeId>, cache: CacheId) {
+        let directory = self.directory();
+        let config = directory.cache(cache);
+        nodes.retain(|node| match (directory.scopes(*node), &config) {
+            (Some(scopes), Some(config)) => may_know(scopes, &config.genesis.name),
+            _ => false,
+        });
+    }
+
     /// Whether a member may read every cache.
     pub(crate) fn may_read_any(&self, node: NodeId) -> bool {
         self.member(node).is_some_and(|member| {

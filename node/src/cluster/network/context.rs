@@ -66,14 +66,36 @@ impl ClusterContext {
             .filter(|peer| self.answers(peer))
     }
 
-    /// The place of a peer among the sources of a NAR: its distance, unless it is paused.
+    /// The connected ones of `nodes`, each with its place among the sources of a NAR: its distance,
+    /// unless it is paused.
+    pub(crate) fn source_tiers(&self, nodes: &[NodeId]) -> Vec<(NodeId, Tier)> {
+        let mut tiers: Vec<_> = nodes
+            .iter()
+            .filter_map(|node| Some((*node, self.tier(node)?)))
+            .collect();
+        let directory = self.view.directory();
+        for (node, tier) in &mut tiers {
+            if directory
+                .presence(*node)
+                .is_some_and(|presence| presence.is_paused)
+            {
+                *tier = Tier::Paused;
+            }
+        }
+        tiers
+    }
+
     pub(crate) fn source_tier(&self, node: &NodeId) -> Option<Tier> {
-        let tier = self.tier(node)?;
-        Some(if self.view.is_paused(*node) {
-            Tier::Paused
-        } else {
-            tier
-        })
+        self.source_tiers(&[*node]).pop().map(|(_, tier)| tier)
+    }
+
+    /// The connected members whose place among the sources is `farthest` or better.
+    pub(crate) fn sources_within(&self, farthest: Tier) -> Vec<NodeId> {
+        self.source_tiers(&self.connected())
+            .into_iter()
+            .filter(|(_, tier)| *tier <= farthest)
+            .map(|(node, _)| node)
+            .collect()
     }
 
     pub(crate) fn connected_keepers(&self) -> Vec<NodeId> {
@@ -99,7 +121,10 @@ impl ClusterContext {
         let secret = private.filter(|local| self.has(local, &hash));
         let shared_as = secret.map(|local| local.settings.shared_as);
         for cache in shared_as.chain([Some(cache)]) {
-            nodes.retain(|node| cache.is_some_and(|cache| self.view.may_read(*node, cache)));
+            match cache {
+                Some(cache) => self.view.retain_readers(&mut nodes, cache),
+                None => nodes.clear(),
+            }
         }
         nodes
     }

@@ -109,18 +109,15 @@ impl Holders for ClusterHolders {
             self.context.network.need(connected);
             self.context.network.need(others);
         }
-        let mut nodes = self.finder.holders(&nar.nar);
+        let mut sources = self.context.source_tiers(&self.finder.holders(&nar.nar));
         if self
             .bucket
             .as_ref()
             .is_some_and(|bucket| bucket.is_reachable())
         {
-            nodes.push(BUCKET);
+            sources.push((BUCKET, Tier::Origin));
         }
-        nodes
-            .into_iter()
-            .filter_map(|node| Some((node, self.tier(&node)?)))
-            .collect()
+        sources
     }
 
     /// The bucket cannot name the others that ask it, and a far holder names them too late. So the
@@ -131,10 +128,10 @@ impl Holders for ClusterHolders {
             Some(nearest) if nearest.is_far() => Tier::Lan,
             Some(_) | None => return Vec::new(),
         };
-        rank(nar.nar.as_bytes(), self.context.connected())
+        let mut nodes = self.context.sources_within(farthest);
+        self.context.view.retain_readers(&mut nodes, nar.cache);
+        rank(nar.nar.as_bytes(), nodes)
             .into_iter()
-            .filter(|node| self.tier(node).is_some_and(|tier| tier <= farthest))
-            .filter(|node| self.context.view.may_read(*node, nar.cache))
             .take(READERS_MAX)
             .collect()
     }

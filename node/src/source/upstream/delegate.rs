@@ -76,8 +76,7 @@ impl Delegates {
     ) -> VecDeque<Delegate> {
         let context = &self.context;
         let key = (cache, *info.path.hash());
-        let mut nodes = context.audience(key, context.connected());
-        nodes.retain(|node| context.source_tier(node) == Some(Tier::Lan));
+        let mut nodes = context.audience(key, context.sources_within(Tier::Lan));
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let ranked = rank(info.nar_hash.as_bytes(), nodes).into_iter();
