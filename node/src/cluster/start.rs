@@ -76,13 +76,23 @@ pub(crate) struct Owners {
 }
 
 impl Owners {
-    fn new(context: &ClusterContext, writer: LogWriter, outbox: Outbox) -> Owners {
+    fn new(
+        context: &ClusterContext,
+        writer: LogWriter,
+        outbox: Outbox,
+        is_temporary: bool,
+    ) -> Owners {
         let ClusterContext { local, view, .. } = context;
         let members = Arc::clone(&writer.keys.members);
         let writer = Arc::new(writer);
-        let member_records =
-            MemberRecords::new(writer.clone(), members.clone(), view.clone(), local.clone());
-        let promises = Promises::new(context.clone(), writer.clone(), member_records.is_temporary);
+        let member_records = MemberRecords::new(
+            writer.clone(),
+            members.clone(),
+            view.clone(),
+            local.clone(),
+            is_temporary,
+        );
+        let promises = Promises::new(context.clone(), writer.clone(), is_temporary);
         let promises = Arc::new(promises);
         let announcer = Arc::new(PathAnnouncer::new(
             outbox,
@@ -152,7 +162,8 @@ pub(crate) async fn start(
 
     let config = &local.config.cluster;
     let topic = Topic::new(format!("attic-node/{cluster}/log"));
-    let mut options = network_options(config, &topic, keys.members.files.is_temporary());
+    let is_temporary = keys.members.files.is_temporary();
+    let mut options = network_options(config, &topic, is_temporary);
     match occasion {
         Occasion::Founded => keys.view.replica().start_first_log(),
         Occasion::Joining(members) => {
@@ -180,7 +191,8 @@ pub(crate) async fn start(
         sightings: Arc::default(),
         local: Arc::clone(local),
     };
-    let owners = Owners::new(&context, LogWriter::new(keys, records, segments), outbox);
+    let writer = LogWriter::new(keys, records, segments);
+    let owners = Owners::new(&context, writer, outbox, is_temporary);
     if !is_newcomer {
         owners.applier.settle();
     }

@@ -32,9 +32,10 @@ impl MemberRecords {
         members: Arc<Members>,
         view: DirectoryView,
         local: Arc<Local>,
+        is_temporary: bool,
     ) -> MemberRecords {
         MemberRecords {
-            is_temporary: members.files.is_temporary(),
+            is_temporary,
             has_left: AtomicBool::new(false),
             writer,
             members,
