@@ -80,8 +80,11 @@ pub(crate) fn first_hop(address: &Multiaddr) -> Multiaddr {
 
 /// The relay of a circuit.
 pub(crate) fn relay_of(address: &Multiaddr) -> Option<NodeId> {
+    if !is_circuit(address) {
+        return None;
+    }
     let (node, _) = split(&first_hop(address))?;
-    node.filter(|_| is_circuit(address))
+    node
 }
 
 pub(crate) fn is_loopback(address: &Multiaddr) -> bool {

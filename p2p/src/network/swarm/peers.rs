@@ -192,7 +192,10 @@ impl Peer {
     }
 
     pub(super) fn only_direct(&self) -> Option<&Connection> {
-        self.direct().filter(|_| self.connections.len() == 1)
+        if self.connections.len() != 1 {
+            return None;
+        }
+        self.direct()
     }
 
     /// A node connects again only if it has lost its connection or found a better way, so the newest
