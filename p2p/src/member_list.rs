@@ -1,4 +1,4 @@
-//! What the network knows of the cluster's members.
+//! The cluster's members, as input for the dialer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub struct MemberList {
     pub limits: PeerLimits,
 }
 
-/// What decides whether a member is dialed.
+/// The properties that decide whether a member is dialed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// Whether it is about to vanish, like a CI job's node.

@@ -23,7 +23,7 @@ use libp2p::{Multiaddr, PeerId, relay};
 
 /// Circuits on one connection.
 pub(crate) const CIRCUITS_PER_PEER_MAX: usize = 128;
-/// What the other protocols leave of the 64 streams that version 0.2.0 accepts.
+/// Circuits on a connection to version 0.2.0, which accepts 64 streams for all protocols together.
 pub(crate) const CIRCUITS_PER_OLDER_PEER_MAX: usize = 12;
 /// Nodes that can be reached through a relay. Each keeps a connection to it.
 pub(crate) const RESERVATIONS_MAX: u32 = 1024;

@@ -14,7 +14,7 @@ pub struct Diagnosis {
     pub served: Option<Served>,
     /// The members that store it in the cache, but are not connected.
     pub absent_holders: Vec<String>,
-    /// Those of them that are on, each with the reason why no path comes from it.
+    /// The absent holders that are running, each with the reason why it cannot send paths.
     #[serde(default)]
     pub unreachable_holders: Vec<String>,
     /// Whether it was removed from the cache.

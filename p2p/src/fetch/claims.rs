@@ -1,4 +1,4 @@
-//! Who on the local network is fetching which segments from a far source.
+//! Claims: the segments that nodes of the local network are fetching from a far source.
 //!
 //! A claim is repeated while its source delivers, and lapses soon otherwise. So a node waits as long
 //! as a slow line takes, but not for a neighbour that has fallen asleep.

@@ -84,7 +84,7 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     reachable(announced.into_iter().chain(others).collect())
 }
 
-/// What the log of this node should say of where it is.
+/// This node's current name and addresses, for its log.
 pub(crate) fn own_contact(context: &ClusterContext) -> Contact {
     let config = &context.local.config.cluster;
     let ranks = interfaces::ranks();

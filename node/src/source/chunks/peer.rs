@@ -1,4 +1,4 @@
-//! What a transfer knows of a peer, and when its scheduler may use that peer.
+//! A peer's state in one transfer, and the conditions for scheduling it.
 
 use std::time::Duration;
 
