@@ -180,8 +180,8 @@ impl Selection {
         due
     }
 
-    /// Those of the `dialed` peers to disconnect. Beyond a bound, those that were needed longest ago
-    /// do not linger.
+    /// Those of the `dialed` peers to disconnect. Beyond a bound, some do not linger: idle ones
+    /// first, and of these the least recently needed.
     pub(super) fn surplus(
         &mut self,
         now: Instant,
@@ -194,7 +194,7 @@ impl Selection {
             }
         }
         dialed.retain(|node| self.peers.contains_key(node) && !self.wants(now, node));
-        dialed.sort_by_key(|node| self.peers[node]);
+        dialed.sort_by_cached_key(|node| (is_busy(node), self.peers[node]));
         let lingering = dialed.split_off(dialed.len().saturating_sub(LINGERING_MAX));
         let limits = self.list.limits;
         dialed.extend(

@@ -189,3 +189,18 @@ fn rare_members_of_special_use_are_standing_peers() {
     let host = Host::settled(node(0), &list);
     assert!((1..=4).all(|seed| host.peers.contains(&node(seed))));
 }
+
+#[test]
+fn of_too_many_connections_the_idle_ones_are_closed() {
+    let mut host = among_equals();
+    let others = &host.unconnected()[..100];
+    for node in others {
+        host.connect(*node);
+    }
+    let is_busy = |node: &NodeId| others[..50].contains(node);
+    let closed = host
+        .dialer
+        .surplus(host.now + NEED_PATIENCE, others.to_vec(), is_busy);
+    assert_eq!(closed.len(), 36);
+    assert!(!closed.iter().any(is_busy));
+}
