@@ -42,6 +42,8 @@ pub mod copies;
 pub mod dialer;
 pub mod directory;
 pub mod fetch;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzz;
 pub mod gate;
 pub mod handover;
 pub mod identity;

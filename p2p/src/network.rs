@@ -37,7 +37,7 @@ mod behaviour;
 pub(crate) mod command;
 pub(crate) mod error;
 pub(crate) mod event;
-mod mdns;
+pub(crate) mod mdns;
 pub(crate) mod options;
 pub(crate) mod status;
 mod supervisor;

@@ -23,7 +23,7 @@ use crate::network::mdns::schedule::ANSWER_GAP_MIN;
 
 mod interface;
 mod neighbours;
-mod packet;
+pub(crate) mod packet;
 mod responder;
 mod schedule;
 

@@ -19,22 +19,22 @@ use crate::ids::NodeId;
 use crate::multiaddr::{is_circuit, is_dialable, join, split};
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Packet {
+pub(crate) enum Packet {
     Query,
     Answer(Vec<Sighting>),
 }
 
 /// An address at which a node claims to listen.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Sighting {
-    pub(super) node: NodeId,
-    pub(super) address: Multiaddr,
-    pub(super) ttl: Duration,
+pub(crate) struct Sighting {
+    pub(crate) node: NodeId,
+    pub(crate) address: Multiaddr,
+    pub(crate) ttl: Duration,
 }
 
 impl Packet {
     /// `None` if it is malformed, or about another service.
-    pub(super) fn decode(bytes: &[u8], source: IpAddr) -> Option<Packet> {
+    pub(crate) fn decode(bytes: &[u8], source: IpAddr) -> Option<Packet> {
         let message = Message::from_vec(bytes).ok()?;
         let service = service();
         if message.queries.iter().any(|query| query.name == service) {
@@ -65,7 +65,7 @@ pub(super) fn query() -> Option<Vec<u8>> {
 }
 
 /// `None` without addresses.
-pub(super) fn answer(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Option<Vec<u8>> {
+pub(crate) fn answer(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Option<Vec<u8>> {
     if addresses.is_empty() {
         return None;
     }
@@ -89,10 +89,13 @@ pub(super) fn answer(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Opti
 fn sighting(text: &[u8], source: IpAddr, ttl: Duration) -> Option<Sighting> {
     let named = str::from_utf8(text).ok()?.strip_prefix(PREFIX)?;
     let (node, address) = split(&named.parse().ok()?)?;
-    let address = address.replace(0, |host| match (source, host) {
-        (IpAddr::V6(from), Protocol::Ip6(ip)) if from.is_unicast_link_local() => {
-            (!ip.is_unicast_link_local()).then_some(Protocol::Ip6(*ip))
-        }
+    let address = address.replace(0, |host| match source {
+        IpAddr::V6(from) if from.is_unicast_link_local() => match host {
+            Protocol::Ip6(ip) if !ip.is_unicast_link_local() && !ip.is_loopback() => {
+                Some(Protocol::Ip6(*ip))
+            }
+            _ => None,
+        },
         _ => Some(source.into()),
     })?;
     if !is_dialable(&address) || is_circuit(&address) {
@@ -160,6 +163,8 @@ mod tests {
             ),
             ("/ip6/fd00::1/tcp/1", "fe80::1", Some("/ip6/fd00::1/tcp/1")),
             ("/ip6/fe80::2/tcp/1", "fe80::1", None),
+            ("/ip6/::1/tcp/1", "fe80::1", None),
+            ("/ip4/10.0.0.1/tcp/1", "fe80::1", None),
             ("/ip4/10.0.0.1/udp/1", "10.0.0.1", None),
         ] {
             let own = answer(node(), &[named.parse().unwrap()], TTL).unwrap();
@@ -183,8 +188,8 @@ mod tests {
             let mut bytes = answer_of_older_member("/ip4/10.0.0.1/tcp/1");
             let place = place % bytes.len();
             bytes[place] = byte;
-            Packet::decode(&bytes, [10, 0, 0, 1].into());
-            Packet::decode(&bytes[..place], [10, 0, 0, 1].into());
+            crate::fuzz::mdns(&bytes);
+            crate::fuzz::mdns(&bytes[..place]);
         }
     }
 }

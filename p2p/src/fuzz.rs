@@ -1,0 +1,25 @@
+//! Entry points for the fuzz targets of private parsers.
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::slice;
+
+use crate::network::mdns::packet::{Packet, answer};
+
+/// Decodes an mDNS packet. Panics unless each address in it survives a round trip.
+pub fn mdns(bytes: &[u8]) {
+    let link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+    for source in [IpAddr::from([10, 0, 0, 1]), link_local.into()] {
+        let Some(Packet::Answer(sightings)) = Packet::decode(bytes, source) else {
+            continue;
+        };
+        for sighting in sightings {
+            let again = answer(
+                sighting.node,
+                slice::from_ref(&sighting.address),
+                sighting.ttl,
+            )
+            .and_then(|bytes| Packet::decode(&bytes, source));
+            assert_eq!(again, Some(Packet::Answer(vec![sighting])));
+        }
+    }
+}
