@@ -110,6 +110,7 @@ fn a_link_that_comes_up_logs_no_error() {
 /// Each link used to answer the queries of all others, and to send into the real network.
 #[test]
 fn links_to_containers_add_no_mdns_packets() {
+    let start = Instant::now();
     let cluster = Cluster::new(2);
     for number in 1..=10 {
         add_interface(
@@ -119,7 +120,6 @@ fn links_to_containers_add_no_mdns_packets() {
             &format!("fd00:{number}::1/64 nodad"),
         );
     }
-    let start = Instant::now();
     let cluster = cluster.join_all();
     let read = || fs::read_to_string("/proc/thread-self/net/dev_snmp6/eth0").unwrap();
     let counters = cluster[0].place().enter(read);

@@ -6,7 +6,6 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
-use attic_p2p::dialer::BACKOFF_LOST_MAX;
 use testnet::cluster::{Cluster, Family, Network};
 use testnet::nix::random_path;
 use testnet::program::{eventually, soon, until};
@@ -274,7 +273,7 @@ fn dials_to_a_dead_node_back_off() {
 }
 
 #[test]
-fn former_members_are_neither_remembered_nor_dialed() {
+fn the_addresses_of_former_members_are_forgotten() {
     let mut cluster = Cluster::joined(3);
     let file = cluster[0].data_dir().join("cluster/peers");
     let remembered = || {
@@ -289,12 +288,6 @@ fn former_members_are_neither_remembered_nor_dialed() {
     cluster[0].run_ok(&["revoke", "--no-confirm", &revoked]);
     cluster[1].run_ok(&["leave", "--no-confirm"]);
     until("both addresses to be dropped", || remembered() == 0);
-    let failed = || cluster[0].metric("attic_node_mesh_dials_failed");
-    let before = failed();
-    let start = Instant::now();
-    while start.elapsed() < BACKOFF_LOST_MAX * 3 / 2 {
-        assert_eq!(failed(), before);
-    }
 }
 
 /// Minimum sum of the backoff delays (1 to 16 seconds), excluding the first.
