@@ -11,6 +11,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::builds::BuildsStatus;
@@ -249,6 +250,12 @@ impl Services {
     /// to a later command, and to the node's stop.
     pub(crate) fn end_join_waits(&self) {
         std::mem::take(&mut *self.join_waits.lock()).cancel();
+    }
+
+    /// Locks `membership` for a command that takes this node into a cluster.
+    pub(crate) async fn preempt_membership(&self) -> OwnedMutexGuard<()> {
+        self.end_join_waits();
+        Arc::clone(&self.membership).lock_owned().await
     }
 
     /// Runs `work` on a blocking thread. Dropping the future does not stop it.

@@ -113,8 +113,10 @@ async fn join(services: &Arc<Services>, backup: &Backup) -> Result<(), Failure> 
                 scopes,
                 not_after: now().plus(TICKET_LIFETIME),
             };
-            let ticket = open_ticket(&backup.key, genesis.clone(), terms, addresses.to_vec());
-            match enter(services, &ticket.map_err(Failure::internal)?, false, None).await {
+            let ticket = open_ticket(&backup.key, genesis.clone(), terms, addresses.to_vec())
+                .map_err(Failure::internal)?;
+            let membership = services.preempt_membership().await;
+            match enter(services, membership, &ticket, false, None).await {
                 Err(failure) if failure.kind == ErrorKind::NobodyReached => {
                     failures.push(failure.message)
                 }

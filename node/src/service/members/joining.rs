@@ -7,6 +7,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
+use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::ErrorKind;
@@ -75,7 +76,8 @@ pub(crate) async fn enter_or_wait(
     on_wait: impl FnOnce(&str),
 ) -> Result<Entered, Failure> {
     let ended = services.join_waits.lock().clone();
-    let mut nobody = match enter(services, ticket, is_temporary, None).await {
+    let lock = || Arc::clone(&services.membership).lock_owned();
+    let mut nobody = match enter(services, lock().await, ticket, is_temporary, None).await {
         Err(failure) if failure.kind == ErrorKind::NobodyReached => failure,
         entered => return entered,
     };
@@ -101,7 +103,7 @@ pub(crate) async fn enter_or_wait(
     ));
     let listen = config.listen.map(listen_addresses).unwrap_or_default();
     let wait = Wait { listen, ended };
-    match enter(services, ticket, is_temporary, Some(&wait)).await {
+    match enter(services, lock().await, ticket, is_temporary, Some(&wait)).await {
         Err(failure) if failure.kind == ErrorKind::NobodyReached => Err(nobody),
         entered => entered,
     }
@@ -110,11 +112,11 @@ pub(crate) async fn enter_or_wait(
 /// Makes this node a member. Its [`first_sync`] goes on in the background.
 pub(crate) async fn enter(
     services: &Arc<Services>,
+    membership: OwnedMutexGuard<()>,
     ticket: &Ticket,
     is_temporary: bool,
     wait: Option<&Wait>,
 ) -> Result<Entered, Failure> {
-    let membership = Arc::clone(&services.membership).lock_owned().await;
     if let Some(cluster) = services.cluster.get() {
         let message = if cluster.id == ticket.genesis().cluster_id() {
             "this node is in this cluster already"

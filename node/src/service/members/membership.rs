@@ -39,8 +39,7 @@ pub(crate) async fn init(
     services: &Arc<Services>,
     name: Option<String>,
 ) -> Result<ClusterCreated, Failure> {
-    services.end_join_waits();
-    let _membership = services.membership.lock().await;
+    let _membership = services.preempt_membership().await;
     let cluster = found(services, name, |cache| cache.settings.public).await?;
     Ok(ClusterCreated {
         cluster: cluster.id,

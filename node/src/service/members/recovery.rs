@@ -40,8 +40,7 @@ pub(crate) async fn rebuild(
         .parse::<ClusterKey>()
         .map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
     let (remote, name) = services.local.open_bucket("").ok_or_else(no_bucket)?;
-    services.end_join_waits();
-    let _membership = services.membership.lock().await;
+    let _membership = services.preempt_membership().await;
     check_alone(services)?;
     let genesis = find_genesis(&*remote, &name, &key, request.cluster.as_deref()).await?;
     let id = genesis.cluster_id();

@@ -41,8 +41,7 @@ pub(crate) async fn invite(
     let cluster = match services.cluster.get() {
         Some(cluster) => cluster,
         None => {
-            services.end_join_waits();
-            let _membership = services.membership.lock().await;
+            let _membership = services.preempt_membership().await;
             match services.cluster.get() {
                 Some(cluster) => cluster,
                 None => found(services, None, |cache| cache.settings.public).await?,

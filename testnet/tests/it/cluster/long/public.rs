@@ -1,5 +1,7 @@
 //! A public machine, and members behind routers that it cannot dial.
 
+use std::time::{Duration, Instant};
+
 use attic_node_core::api::Route;
 use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
 use testnet::nix::random_path;
@@ -77,6 +79,26 @@ fn a_join_that_waits_gives_way_to_the_next() {
     name_hub_on_desk(&mut cluster);
     first.wait().fails();
     second.wait().succeeds().prints("Joined cluster");
+}
+
+#[test]
+fn a_join_that_waits_gives_way_to_a_restore() {
+    let mut cluster = hub_and_sites(2);
+    let founder = cluster.add_at(Site::Public);
+    let dir = temp_dir();
+    let file = dir.path().join("backup");
+    let file = file.to_str().unwrap();
+    cluster.invite(founder, &[]);
+    cluster[founder].run_ok(&["cluster", "backup", file]);
+    let join = cluster[HUB]
+        .cli()
+        .start(&["join", &cluster.invite(DESK, &[])]);
+    join.wait_for_stderr("Waiting 60 s");
+    let start = Instant::now();
+    let restore = cluster[HUB].cli().start(&["cluster", "restore", file]);
+    join.wait().fails();
+    assert!(start.elapsed() < Duration::from_secs(50));
+    restore.wait().succeeds();
 }
 
 #[test]
