@@ -6,6 +6,7 @@
 //! GET  caches/{name}/search?q=<text>  -> Matches       needs the right to pull; pages with `after`
 //! GET  caches/{name}/paths/{hash}     -> PathReport    needs the right to pull
 //! GET  pushes                         -> [RecentPush]  of the caches that the token may pull
+//! GET  traffic                        -> [SentInHour]  the last 24 hours, oldest first
 //! GET  gc/next                        -> GcReply       a dry run on this node's disk
 //! GET  progress                       -> Progress      of `verify`, `cluster/join` or `cluster/rebuild`
 //! ```
@@ -93,7 +94,7 @@ impl Severity {
     }
 }
 
-/// Bytes sent to clients in all runs of the node, by their origin.
+/// Bytes sent to clients, by their origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SentBytes {
@@ -107,6 +108,13 @@ pub struct SentBytes {
     pub bucket: u64,
     /// Other binary caches.
     pub upstreams: u64,
+}
+
+#[derive(Serialize)]
+pub(crate) struct SentInHour {
+    /// When the hour began.
+    pub(crate) start: u64,
+    pub(crate) sent: SentBytes,
 }
 
 /// The state of long work.

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use crate::api::GcReply;
 use crate::api::diagnosis::Diagnosis;
 use crate::api::failure::Failure;
-use crate::api::insight::{About, Matches, PathReport, Progress, RecentPush};
+use crate::api::insight::{About, Matches, PathReport, Progress, RecentPush, SentInHour};
 use crate::auth::Caller;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
@@ -19,6 +19,7 @@ use crate::service::caches::browse;
 use crate::service::state::probes::Freshness;
 use crate::service::status::about;
 use crate::service::status::diagnosis::diagnose;
+use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 pub(super) fn routes() -> Router<Arc<Server>> {
@@ -29,6 +30,7 @@ pub(super) fn routes() -> Router<Arc<Server>> {
         .route("/caches/{name}/paths/{hash}", get(report))
         .route("/caches/{name}/diagnosis/{hash}", get(diagnosis))
         .route("/pushes", get(pushes))
+        .route("/traffic", get(traffic))
         .route("/gc/next", get(next_collection))
         .route("/progress", get(progress))
 }
@@ -88,6 +90,11 @@ async fn diagnosis(
 
 async fn pushes(server: Shared, caller: Extension<Caller>) -> Json<Vec<RecentPush>> {
     Json(blocking(move || browse::recent_pushes(&server.services, &caller)).await)
+}
+
+async fn traffic(server: Shared) -> Json<Vec<SentInHour>> {
+    let local = &server.local;
+    Json(local.traffic.last_day(&local.metrics, unix_now()))
 }
 
 async fn next_collection(server: Shared) -> Reply<GcReply> {

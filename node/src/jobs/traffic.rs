@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::local::Local;
+use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
@@ -26,7 +27,7 @@ impl Worker for TrafficSaver {
 
 pub(crate) async fn save_traffic(local: Arc<Local>) {
     // The usual cause is a full disk, which is reported elsewhere.
-    if let Err(error) = blocking(move || local.traffic.save(&local.metrics)).await {
+    if let Err(error) = blocking(move || local.traffic.save(&local.metrics, unix_now())).await {
         tracing::debug!(cause = chain(&error), "the traffic totals were not saved");
     }
 }

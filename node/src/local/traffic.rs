@@ -1,11 +1,14 @@
-//! The bytes that the node has served and the work that it has saved, over all its runs.
+//! The bytes that the node has served and the work that it has saved, over all its runs, and the
+//! bytes of each of the last 24 hours.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::api::insight::SentBytes;
+use crate::api::insight::{SentBytes, SentInHour};
 use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
 use crate::sys::data_dir::{FileError, Secrecy, read_file, replace_file};
@@ -29,9 +32,20 @@ pub(crate) struct Traffic {
     pub(crate) delta_saved: u64,
 }
 
+/// The contents of the file.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct History {
+    #[serde(flatten)]
+    total: Traffic,
+    /// By hours since 1970.
+    #[serde(default)]
+    hours: BTreeMap<u64, SentBytes>,
+}
+
 pub(crate) struct TrafficFile {
     file: PathBuf,
     before_start: Traffic,
+    history: Mutex<History>,
     saved: Mutex<Traffic>,
 }
 
@@ -41,13 +55,18 @@ impl TrafficFile {
         let saved = read_file(&file)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
-        let before_start = saved.unwrap_or(Traffic {
-            since: unix_now(),
-            ..Traffic::default()
+        let history = saved.unwrap_or(History {
+            total: Traffic {
+                since: unix_now(),
+                ..Traffic::default()
+            },
+            ..History::default()
         });
+        let before_start = history.total;
         TrafficFile {
             file,
             before_start,
+            history: Mutex::new(history),
             saved: Mutex::new(before_start),
         }
     }
@@ -81,15 +100,105 @@ impl TrafficFile {
         }
     }
 
-    /// Writes the totals if they have changed. Blocks on the disk.
-    pub(crate) fn save(&self, metrics: &Metrics) -> Result<(), FileError> {
+    /// Oldest first. The last hour is the one that `now` is in.
+    pub(crate) fn last_day(&self, metrics: &Metrics, now: u64) -> Vec<SentInHour> {
+        let hours = self.record(metrics, now).hours;
+        day_until(now)
+            .map(|hour| SentInHour {
+                start: hour * HOUR_SECONDS,
+                sent: hours.get(&hour).copied().unwrap_or_default(),
+            })
+            .collect()
+    }
+
+    /// Writes only if the totals have changed, so an idle disk can sleep. Blocks on the disk.
+    pub(crate) fn save(&self, metrics: &Metrics, now: u64) -> Result<(), FileError> {
         let mut saved = self.saved.lock();
-        let total = self.total(metrics);
-        if *saved != total {
-            let text = serde_json::to_string(&total).expect("plain data");
+        let history = self.record(metrics, now);
+        if *saved != history.total {
+            let text = serde_json::to_string(&history).expect("plain data");
             replace_file(&self.file, &text, Secrecy::Public)?;
-            *saved = total;
+            *saved = history.total;
         }
         Ok(())
+    }
+
+    /// Adds the bytes that were sent since the last call to the present hour.
+    fn record(&self, metrics: &Metrics, now: u64) -> History {
+        let mut history = self.history.lock();
+        let before = history.total.sent;
+        history.total = self.total(metrics);
+        let after = history.total.sent;
+        if after != before {
+            history
+                .hours
+                .retain(|hour, _| day_until(now).contains(hour));
+            let hour = history.hours.entry(now / HOUR_SECONDS).or_default();
+            for (sum, added) in [
+                (&mut hour.local, after.local - before.local),
+                (&mut hour.peers, after.peers - before.peers),
+                (&mut hour.nix_stores, after.nix_stores - before.nix_stores),
+                (&mut hour.bucket, after.bucket - before.bucket),
+                (&mut hour.upstreams, after.upstreams - before.upstreams),
+            ] {
+                *sum = sum.saturating_add(added);
+            }
+        }
+        history.clone()
+    }
+}
+
+/// In hours since 1970.
+fn day_until(now: u64) -> RangeInclusive<u64> {
+    let hour = now / HOUR_SECONDS;
+    hour.saturating_sub(23)..=hour
+}
+
+const HOUR_SECONDS: u64 = 3600;
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    const START: u64 = 500_000 * HOUR_SECONDS;
+
+    #[test]
+    fn a_file_of_totals_gains_the_last_day_and_stays_readable_as_totals() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("traffic.json");
+        let totals = r#"{"since":1,"sent":{"peers":1000},"served":0,"reused":0}"#;
+        fs::write(&file, totals).unwrap();
+        for hour in 0..30 {
+            let metrics = Metrics::new();
+            metrics.sent(Origin::Peer).inc_by(hour);
+            let traffic = TrafficFile::open(file.clone());
+            traffic.save(&metrics, START + hour * HOUR_SECONDS).unwrap();
+        }
+        let totals: Traffic = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        assert_eq!(totals.sent.peers, 1000 + (0..30).sum::<u64>());
+
+        let traffic = TrafficFile::open(file);
+        assert_eq!(traffic.history.lock().hours.len(), 24);
+        let day = traffic.last_day(&Metrics::new(), START + 31 * HOUR_SECONDS);
+        let sent: Vec<u64> = day.iter().map(|hour| hour.sent.peers).collect();
+        assert_eq!(sent, (8..30).chain([0, 0]).collect::<Vec<u64>>());
+    }
+
+    #[test]
+    fn hours_that_pass_without_traffic_write_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("traffic.json");
+        let traffic = TrafficFile::open(file.clone());
+        let metrics = Metrics::new();
+        metrics.sent(Origin::Local).inc_by(5);
+        assert_eq!(traffic.last_day(&metrics, START)[23].sent.local, 5);
+        traffic.save(&metrics, START).unwrap();
+        fs::remove_file(&file).unwrap();
+        for hour in 0..30 {
+            traffic.save(&metrics, START + hour * HOUR_SECONDS).unwrap();
+        }
+        assert!(!file.exists());
     }
 }

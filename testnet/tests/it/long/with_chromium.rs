@@ -231,7 +231,14 @@ fn the_routes_of_the_page_show_a_private_cache_only_to_its_readers() {
             .status,
         401
     );
-    for route in ["gc/next", "progress", "nix-store", "nix-store/paths"] {
+    for route in [
+        "traffic",
+        "peers",
+        "gc/next",
+        "progress",
+        "nix-store",
+        "nix-store/paths",
+    ] {
         assert_eq!(
             node.send(Request::get(&format!("/_node/v1/{route}")).token(&reader))
                 .status,
