@@ -499,6 +499,18 @@ pub struct PeerView {
     /// Whether the peer is the node of a CI job, which keeps no paths and may vanish without a word.
     #[serde(default, skip_serializing_if = "is_default")]
     pub temporary: bool,
+    /// Whether it offers paths of its Nix store to this node now.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shares_store: bool,
+    /// Whether its `mesh.copies` is "all".
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keeps_all: bool,
+    /// Whether `share pause` is in force there.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub paused: bool,
+    /// Whether its state is [`PeerState::not_dialed`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub not_dialed: bool,
     /// The peer's state.
     #[serde(flatten)]
     pub state: PeerState,

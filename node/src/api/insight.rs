@@ -34,6 +34,12 @@ pub struct About {
     /// Whether the node is a member of a cluster; `None` from an older node.
     #[serde(default)]
     pub in_cluster: Option<bool>,
+    /// The name by which members know this machine. Only for the admin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
+    /// The name of its cluster. Only for the admin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// The caches that the caller may read.
     pub caches: Vec<ReadableCache>,
     /// The worst comes first. Only the admin gets details.

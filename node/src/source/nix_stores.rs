@@ -162,6 +162,12 @@ impl NixStores {
         Some(owner.link.patience() * 2 / 3)
     }
 
+    /// Whether the last offer of a member had any paths.
+    pub(crate) fn has_offer_of(&self, node: &NodeId) -> bool {
+        let members = self.members.lock();
+        members.get(node).is_some_and(|member| member.offers())
+    }
+
     /// The number of connected members that offer paths, and the bytes of all filters.
     pub(crate) fn sizes(&self) -> (u64, u64) {
         let members = self.connected();

@@ -8,6 +8,7 @@ use crate::api::advice::with_sudo;
 use crate::api::failure::Failure;
 use crate::api::insight::{About, ReadableCache};
 use crate::auth::Caller;
+use crate::cluster::network::names::{NodeLabel, agent};
 use crate::local::period;
 use crate::service::Services;
 use crate::service::state::probes::Freshness;
@@ -45,14 +46,22 @@ pub(crate) async fn about(
         rights: services.rights(caller, cache.name.as_str()),
     });
     let readable = caches.filter(|cache| cache.view.public || cache.rights.pull);
-    Ok(About {
+    let cluster = services.cluster.started().await;
+    let mut about = About {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         now: unix_now(),
         public_url: local.config.http.url_for_nix().map(Url::to_string),
         admin,
         service,
-        in_cluster: Some(services.cluster.started().await.is_some()),
+        in_cluster: Some(cluster.is_some()),
+        machine: None,
+        cluster: None,
         caches: readable.collect(),
         problems,
-    })
+    };
+    if admin {
+        about.machine = NodeLabel::of(&agent(local.config.cluster.name.as_deref())).name;
+        about.cluster = cluster.map(|cluster| cluster.name.clone());
+    }
+    Ok(about)
 }

@@ -9,6 +9,7 @@ use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::{BanInfo, Direction as NetworkDirection, PeerInfo};
+use attic_p2p::record::CopyPolicy;
 
 use crate::api::cluster::{Direction, PeerState, PeerView, Role, Route};
 use crate::cluster::membership::members::now;
@@ -67,6 +68,8 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
         state: PeerState::Connected,
         admin: cluster.members.issues(),
         is_self: true,
+        shares_store: services.local.nix_store.is_on(),
+        not_dialed: false,
         ..view(&cluster, cluster.context.me, &entries, services.started_at)
     })
 }
@@ -99,6 +102,11 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
     let (state, since) = state(cluster, node, entries, started_at);
     let (route, via) = route(cluster, node, peer, &state);
     let address = peer.and_then(|peer| peer.addresses.first().map(ToString::to_string));
+    let policy = cluster
+        .view
+        .directory()
+        .presence(node)
+        .map(|presence| presence.policy);
     PeerView {
         node,
         name,
@@ -136,6 +144,10 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         quarantined: cluster.view.is_quarantined(node),
         temporary: cluster.view.is_temporary(node),
         log_too_long: cluster.view.is_too_long(node),
+        shares_store: peer.is_some() && cluster.sources.nix_stores.has_offer_of(&node),
+        keeps_all: policy == Some(CopyPolicy::All),
+        paused: cluster.view.is_paused(node),
+        not_dialed: state == PeerState::not_dialed(),
         state,
         certificate_expires: end.0,
     }
