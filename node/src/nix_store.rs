@@ -232,6 +232,28 @@ impl NixStore {
         )
     }
 
+    /// The builds for the readers of `cache` that are `wanted`, in order. Downloads from public
+    /// upstreams are left out. [`NixStore::all_offered`] may still refuse some.
+    pub(crate) fn find_builds(
+        &self,
+        caches: &Caches,
+        cache: &Cache,
+        wanted: impl Fn(&StorePath) -> bool,
+    ) -> io::Result<Vec<StorePathHash>> {
+        let inventory = self.inventory();
+        let mut hashes = BTreeSet::new();
+        if let Some(readers) = cache.settings.shared_as.map(Scope::ReadersOf)
+            && inventory.sets().any(|(scope, _)| scope == readers)
+        {
+            each_offered(&self.catalog, &self.rules(caches), |path, scopes| {
+                if scopes.contains(&readers) && wanted(&path) {
+                    hashes.insert(*path.hash());
+                }
+            })?;
+        }
+        Ok(hashes.into_iter().collect())
+    }
+
     /// Refuses to share builds that this node cannot sign for a cache of the cluster.
     pub(crate) fn check_builds(&self, caches: &Caches) -> Result<(), String> {
         let name = &self.config.local_builds_cache;

@@ -15,6 +15,7 @@ use attic_store::{CacheName, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
 use crate::api::CacheView;
+use crate::api::defaults::is_default;
 use crate::api::rights::Rights;
 
 /// The node, as far as the caller may know it.
@@ -138,6 +139,9 @@ pub struct Progress {
 pub(crate) struct SizedPath {
     pub(crate) path: StorePath,
     pub(crate) nar_size: u64,
+    /// Whether the cache lacks it, and this machine's Nix store offers it to the cache's readers.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) from_nix_store: bool,
 }
 
 #[derive(Serialize)]

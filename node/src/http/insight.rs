@@ -58,7 +58,12 @@ async fn sample(server: Shared, name: Path<String>) -> Reply<StorePath> {
     Ok(Json(server.services.resolver.samples.make(&cache)))
 }
 
-async fn search(server: Shared, name: Path<String>, query: Query<Options>) -> Reply<Matches> {
+async fn search(
+    server: Shared,
+    caller: Extension<Caller>,
+    name: Path<String>,
+    query: Query<Options>,
+) -> Reply<Matches> {
     let cache = server.cache(&name)?;
     let after = query
         .after
@@ -66,16 +71,18 @@ async fn search(server: Shared, name: Path<String>, query: Query<Options>) -> Re
         .filter(|text| !text.is_empty())
         .map(str::parse);
     let after = after.transpose().map_err(Failure::bad_request)?;
-    let matches = blocking(move || browse::search(&server.services, &cache, &query.q, after));
+    let matches =
+        blocking(move || browse::search(&server.services, &caller, &cache, &query.q, after));
     Ok(Json(matches.await?))
 }
 
 async fn report(
     server: Shared,
+    caller: Extension<Caller>,
     Path((name, hash)): Path<(String, StorePathHash)>,
 ) -> Reply<PathReport> {
     let cache = server.cache(&name)?;
-    blocking(move || browse::report(&server.services, &cache, hash).map(Json)).await
+    blocking(move || browse::report(&server.services, &caller, &cache, hash).map(Json)).await
 }
 
 async fn diagnosis(

@@ -4,6 +4,7 @@ use testnet::seed::Seed;
 
 mod choice;
 mod lookups;
+mod search;
 mod transfer;
 mod updates;
 

@@ -37,10 +37,14 @@ function search(names, chosen) {
     const searched = Object.entries(pages[pages.length - 1]);
     const found = await Promise.all(searched.map(([name, after]) => call("GET caches/*/search?q=*&after=*", [name, lastQuery, after])));
     const rows = searched.flatMap(([name], at) =>
-      found[at].paths.map(({ path, nar_size }) => ({ Path: pathLink(name, path), Cache: name, Size: bytes(nar_size) })));
+      found[at].paths.map(({ path, nar_size, from_nix_store }) => ({
+        Path: pathLink(name, path),
+        Cache: h("span", {}, name, from_nix_store && h("span", { class: "soft" }, " · shared build")),
+        Size: bytes(nar_size),
+      })));
     following = Object.fromEntries(searched.flatMap(([name], at) => (found[at].next ? [[name, found[at].next]] : [])));
     const [hasPrevious, hasNext] = [pages.length > 1, Object.keys(following).length > 0];
-    const page = hasPrevious || hasNext ? ` on page ${pages.length}` : "";
+    const page = hasPrevious || hasNext ? ` on page ${pages.length}. Each page is sorted by itself` : "";
     summary.textContent = rows.length > 0 ? `${count(rows.length, "path")} shown${page}.` : "No path matches.";
     return [
       (hasPrevious || hasNext) && h("div", { class: "row" },
@@ -88,13 +92,16 @@ function details(about, cache, path) {
   const region = live(0, async () => {
     const report = await call("GET caches/*/paths/*", [cache.name, hash]);
     const holders = [report.here && "this node", ...report.holders, report.durable && "the bucket"].filter(Boolean);
+    const isCached = !report.from_nix_store;
     return [
-      card(`In “${cache.name}”`,
+      card(`${isCached ? "In" : "Shared with the readers of"} “${cache.name}”`,
         snippet(`${cache.store_dir}/${report.path}`),
         figures({ Size: bytes(report.nar_size), Closure: count(report.closure_paths, "path"), "Size of the closure": bytes(report.closure_bytes) }),
-        h("p", {}, `Stored by: ${holders.join(", ") || "no known machine"}.`),
-        Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push restores it.", remove)),
-      about.admin && pins(cache.name, report, () => region.reload()),
+        h("p", {}, isCached
+          ? `Stored by: ${holders.join(", ") || "no known machine"}.`
+          : "Members fetch it from this machine's Nix store. The cache has no copy until it is pushed."),
+        isCached && Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push restores it.", remove)),
+      isCached && about.admin && pins(cache.name, report, () => region.reload()),
       card("Closure, largest first",
         table(report.closure.map(({ path, nar_size }) => ({ Path: pathLink(cache.name, path), Size: bytes(nar_size) })), ""),
         report.closure_paths > report.closure.length && note(`And ${count(report.closure_paths - report.closure.length, "smaller path")}.`),

@@ -3,7 +3,7 @@
 type Child = Node | string | false | null | undefined;
 type Rights = Record<string, number | undefined>;
 type Problem = { severity: string; title: string; detail: string; remedy: string };
-type SizedPath = { path: string; nar_size: number };
+type SizedPath = { path: string; nar_size: number; from_nix_store?: boolean };
 
 interface CacheView {
   name: string;

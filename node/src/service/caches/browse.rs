@@ -1,33 +1,50 @@
 //! Finds and describes the paths of a cache, on this node and in its cluster. Blocking.
+//!
+//! The admin also finds the builds that this machine's Nix store offers for the cache. Its other
+//! readers may fetch those by hash, but not list them.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
-use attic_store::{PathInfo, StoreError, StorePathHash};
+use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::insight::{Matches, PathReport, RecentPush, SizedPath};
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::cluster::requests::nix_store_request::is_removed;
 use crate::service::Services;
 use crate::service::state::recent_pushes::LISTED_MAX;
 
 /// `query` is a store path, its hash, or words that the name must contain.
 pub(crate) fn search(
     services: &Services,
+    caller: &Caller,
     cache: &Cache,
     query: &str,
     after: Option<StorePathHash>,
 ) -> Result<Matches, StoreError> {
     let mut words = query.split(|c: char| !c.is_ascii_alphanumeric());
     let hash = words.find_map(|word| word.parse().ok());
+    let words = query.to_lowercase();
     let mut paths = match hash {
         Some(hash) => Vec::from_iter(services.info(cache, &hash)?.map(sized)),
-        None => named(services, cache, &query.to_lowercase(), after)?,
+        None => named(services, cache, &words, after)?,
     };
+    if *caller == Caller::Admin {
+        let builds = match hash {
+            Some(hash) => offered(services, cache, &[hash]),
+            None => named_builds(services, cache, &words, after),
+        };
+        paths.extend(builds.into_iter().map(|info| SizedPath {
+            from_nix_store: true,
+            ..sized(info)
+        }));
+    }
+    paths.sort_by_key(|entry| (*entry.path.hash(), entry.from_nix_store));
+    paths.dedup_by_key(|entry| *entry.path.hash());
     let more = paths.len() > LISTED_MAX;
-    paths.sort_by_key(|entry| *entry.path.hash());
     paths.truncate(LISTED_MAX);
     let next = if more {
         paths.last().map(|entry| *entry.path.hash())
@@ -45,10 +62,7 @@ fn named(
     words: &str,
     start: Option<StorePathHash>,
 ) -> Result<Vec<SizedPath>, StoreError> {
-    let matches = |info: &PathInfo| {
-        let name = info.path.name().to_ascii_lowercase();
-        words.split_whitespace().all(|word| name.contains(word))
-    };
+    let matches = |info: &PathInfo| has_words(&info.path, words);
     let mut found = Vec::new();
     let mut here = Vec::new();
     let mut after = start;
@@ -95,19 +109,60 @@ fn named(
     Ok(found)
 }
 
+/// Like [`named`], in this machine's Nix store.
+fn named_builds(
+    services: &Services,
+    cache: &Cache,
+    words: &str,
+    start: Option<StorePathHash>,
+) -> Vec<PathInfo> {
+    let local = &services.local;
+    let hashes = local.nix_store.find_builds(&local.caches, cache, |path| {
+        start < Some(*path.hash()) && has_words(path, words)
+    });
+    // A store that cannot be read offers nothing, and `status` says so.
+    hashes
+        .unwrap_or_default()
+        .chunks(LISTED_MAX + 1)
+        .flat_map(|hashes| offered(services, cache, hashes))
+        .take(LISTED_MAX + 1)
+        .collect()
+}
+
+/// Those of the paths that members can fetch from this machine's Nix store.
+fn offered(services: &Services, cache: &Cache, hashes: &[StorePathHash]) -> Vec<PathInfo> {
+    let Some((shared, cluster)) = services.shared(cache) else {
+        return Vec::new();
+    };
+    let local = &services.local;
+    let mut infos = local.nix_store.all_offered(&local.caches, cache, hashes);
+    infos.retain(|info| !is_removed(&cluster.view, shared.id, info.path.hash()));
+    infos
+}
+
+fn has_words(path: &StorePath, words: &str) -> bool {
+    let name = path.name().to_ascii_lowercase();
+    words.split_whitespace().all(|word| name.contains(word))
+}
+
 pub(crate) fn report(
     services: &Services,
+    caller: &Caller,
     cache: &Cache,
     hash: StorePathHash,
 ) -> Result<PathReport, Failure> {
-    let root = services.info(cache, &hash)?;
-    let root =
-        root.ok_or_else(|| Failure::new(ErrorKind::NotFound, "the cache has no such path"))?;
+    let from_nix_store = *caller == Caller::Admin && services.info(cache, &hash)?.is_none();
+    let find = |hash: StorePathHash| match services.info(cache, &hash) {
+        Ok(None) if from_nix_store => Ok(offered(services, cache, &[hash]).pop()),
+        found => found,
+    };
+    let root = find(hash)?
+        .ok_or_else(|| Failure::new(ErrorKind::NotFound, "the cache has no such path"))?;
     let mut closure = Vec::new();
     let mut seen = HashSet::from([hash]);
     let mut todo = vec![hash];
     while let Some(next) = todo.pop() {
-        if let Some(info) = services.info(cache, &next)? {
+        if let Some(info) = find(next)? {
             let references = info.references.iter().map(|path| *path.hash());
             todo.extend(references.filter(|hash| seen.insert(*hash)));
             closure.push(sized(info));
@@ -135,7 +190,10 @@ pub(crate) fn report(
         holders: holders.collect(),
         durable: shared.is_some_and(|(shared, cluster)| cluster.view.is_durable(shared.id, hash)),
         pins: pins.map(|pin| pin.name).collect(),
-        path: sized(root),
+        path: SizedPath {
+            from_nix_store,
+            ..sized(root)
+        },
     })
 }
 
@@ -160,6 +218,7 @@ fn sized(info: PathInfo) -> SizedPath {
     SizedPath {
         path: info.path,
         nar_size: info.nar_size,
+        from_nix_store: false,
     }
 }
 
