@@ -62,16 +62,19 @@ fn file(status: StatusCode, kind: &str, text: &'static str) -> Option<Response<B
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 
-const FILES: [(&str, &str); 11] = [
+const FILES: [(&str, &str); 14] = [
     ("api.js", include_str!("page/api.js")),
     ("app.js", include_str!("page/app.js")),
     ("dom.js", include_str!("page/dom.js")),
     ("icon.svg", include_str!("page/icon.svg")),
     ("machines.js", include_str!("page/machines.js")),
+    ("mesh.js", include_str!("page/mesh.js")),
     ("overview.js", include_str!("page/overview.js")),
     ("paths.js", include_str!("page/paths.js")),
+    ("plot.js", include_str!("page/plot.js")),
     ("setup.js", include_str!("page/setup.js")),
     ("style.css", include_str!("page/style.css")),
     ("tokens.js", include_str!("page/tokens.js")),
+    ("wires.js", include_str!("page/wires.js")),
     ("words.js", include_str!("page/words.js")),
 ];

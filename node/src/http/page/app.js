@@ -29,7 +29,7 @@ function render() {
   update(byId("account"), isSignedIn() ? button("Sign out", leave) : h("a", { href: "#overview" }, "Sign in"));
   update(byId("version"), `attic-node ${about.version} at ${location.host}`);
   byId("view").replaceChildren(h("div", {}, ...(current ? views[current](about, parts) : signInView())));
-  document.title = `${current ?? "Sign in"} · attic-node`;
+  document.title = `${current ?? "Sign in"} · ${about.machine ?? "attic-node"}`;
 }
 
 function navigate() {
@@ -80,6 +80,8 @@ async function checkHealth() {
     if (token !== currentToken()) return;
     const isFirst = !about;
     about = answer;
+    update(byId("names"), about.machine ?? "attic-node",
+      about.machine && h("small", {}, about.cluster ? `in cluster ${about.cluster}` : "in no cluster"));
     showHealth(about.problems);
     if (isFirst) render();
   } catch (error) {

@@ -16,6 +16,14 @@ export function h(tag, attributes = {}, ...children) {
   return element;
 }
 
+/** @param {string} tag @param {Record<string, string>} attributes @param {SVGElement[]} children */
+export function svg(tag, attributes, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
+}
+
 /**
  * Leaves equal content alone and restores the focus, so that updates do not disturb a reader.
  * @param {HTMLElement} parent @param {Child[]} children
@@ -29,23 +37,24 @@ export function update(parent, ...children) {
 }
 
 /**
- * A region that loads its content, and again every few `seconds` while it is shown; less often if that is slow.
+ * A region that loads its content, and again every few `seconds` while it is shown; less often if that stays slow.
  * @param {number} seconds 0 for never @param {() => Promise<Child[]>} load
  */
 export function live(seconds, load) {
   const region = h("div", {}, note("Loading…"));
-  let [newest, took] = [0, 0];
+  let newest = 0;
+  let lastDurations = [0, 0];
   const reload = async () => {
     const [turn, started] = [++newest, performance.now()];
     const children = await load().catch((error) => [note(sentence(error))]);
-    took = performance.now() - started;
+    lastDurations = [lastDurations[1], performance.now() - started];
     if (turn === newest) update(region, ...children);
   };
   const later = () => seconds && setTimeout(async () => {
     if (!region.isConnected) return;
     if (!document.hidden) await reload();
     later();
-  }, Math.max(seconds * 1000, Math.min(20 * took, 60_000)));
+  }, Math.max(seconds * 1000, Math.min(20 * Math.min(...lastDurations), 60_000)));
   reload().then(later);
   return Object.assign(region, { reload });
 }

@@ -2,6 +2,7 @@
 
 import { call } from "./api.js";
 import { announce, button, card, dangerous, field, form, h, live, modal, note, prose, select, snippet, table, title, update } from "./dom.js";
+import { badges } from "./mesh.js";
 import { asAdmin, bytes, date } from "./words.js";
 
 /** @type {Record<string, string>} */
@@ -81,7 +82,7 @@ function members(program) {
     return {
       Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, peer.node.slice(-6)), `version ${peer.version ?? "unknown"}`),
       State: h("div", {}, state, withDetails("", route(peer), seen, peer.reason,
-        peer.needs_upgrade && "needs an upgrade to carry paths through a relay")),
+        peer.needs_upgrade && "needs an upgrade to carry paths through a relay"), badges(peer)),
       Rights: withDetails(`${peer.admin ? "administrator" : peer.role}${peer.pending ? " (pending)" : ""}`,
         !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}`),
       Traffic: !peer.is_self && withDetails("", `${bytes(peer.sent_bytes)} sent`, `${bytes(peer.received_bytes)} received`),

@@ -1,23 +1,20 @@
-// The node at a glance: savings, builds, caches, recent pushes and the next collection.
+// The node at a glance: the mesh, traffic, builds, caches, recent pushes and the next collection.
 
 import { call } from "./api.js";
 import { card, figures, h, live, note, prose, table, title } from "./dom.js";
+import { mesh } from "./mesh.js";
 import { pathLink } from "./paths.js";
+import { SOURCES, plot } from "./plot.js";
 import { asAdmin, bytes, count, date, span } from "./words.js";
 
 async function numbers() {
   const { sent, store, cluster, bucket, nix_store: shared, delta_saved_bytes, counted_since } = await call("GET status?recent=true");
   return [
     card(`Served since ${date(counted_since)}`, figures({
-      "From this node": bytes(sent.local),
-      "From peers": bytes(sent.peers),
-      "From their Nix stores": bytes(sent.nix_stores),
-      "From the bucket": bytes(sent.bucket),
-      "From upstreams": bytes(sent.upstreams),
+      ...Object.fromEntries(SOURCES.map(([source, label]) => [label, bytes(sent[source])])),
       "Saved by deltas": bytes(delta_saved_bytes),
     })),
     card("Now", figures({
-      "Machines online": cluster ? `${cluster.connected + 1} of ${cluster.members}` : "1 of 1",
       "On disk, with index": bytes(store.disk_bytes),
       "Free disk": bytes(store.free_bytes ?? 0),
       "Waiting for the bucket": bucket && cluster ? count(bucket.waiting, "path") : "not in use",
@@ -79,6 +76,8 @@ async function collection(about) {
 /** @param {About} about */
 export const overview = (about) => [
   title("Overview"),
+  about.admin && card("Mesh", mesh()),
+  about.admin && card("Served in the last 24 hours", live(5, plot)),
   about.admin ? live(3, numbers) : note("The admin token also shows traffic, sizes, machines and tokens."),
   about.admin && card("Builds", live(2, builds)),
   card("Caches", live(2, () => caches(about))),

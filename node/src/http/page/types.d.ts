@@ -3,6 +3,7 @@
 type Child = Node | string | false | null | undefined;
 type Rights = Record<string, number | undefined>;
 type Problem = { severity: string; title: string; detail: string; remedy: string };
+type Source = "local" | "peers" | "nix_stores" | "bucket" | "upstreams";
 type SizedPath = { path: string; nar_size: number; from_nix_store?: boolean };
 
 interface CacheView {
@@ -19,6 +20,8 @@ interface About {
   version: string;
   admin: boolean;
   service: boolean;
+  machine?: string;
+  cluster?: string;
   caches: CacheView[];
   problems: Problem[];
 }
@@ -33,11 +36,11 @@ interface Build {
 interface Status {
   counted_since: number;
   delta_saved_bytes: number;
-  sent: Record<"local" | "peers" | "nix_stores" | "bucket" | "upstreams", number>;
+  sent: Record<Source, number>;
   store: { disk_bytes: number; free_bytes?: number };
   nix_store: { state: string; paths: number; served_bytes: number };
   builds: { under_way: Build[]; fetched: number; saved_seconds: number };
-  cluster?: { name: string; members: number; connected: number };
+  cluster?: object;
   bucket?: { waiting: number };
   next_collection_at: number;
 }
@@ -60,6 +63,7 @@ interface Peer {
   state: string;
   reason?: string;
   route?: "direct" | "relayed" | "out_of_reach";
+  via?: string;
   via_name?: string;
   needs_upgrade?: boolean;
   role: string;
@@ -68,6 +72,11 @@ interface Peer {
   admin: boolean;
   pending?: boolean;
   is_self?: boolean;
+  shares_store?: boolean;
+  keeps_all?: boolean;
+  paused?: boolean;
+  not_dialed?: boolean;
+  rtt_ms?: number;
   last_seen?: number;
   address?: string;
   direction?: string;
@@ -92,6 +101,7 @@ interface Token {
 interface Answers {
   "GET about": About;
   "GET status?recent=true": Status;
+  "GET traffic": { start: number; sent: Record<Source, number> }[];
   "GET usage": { caches: { name: string; paths: number; file_bytes: number }[] };
   "GET pushes": (SizedPath & { cache: string; at: number })[];
   "GET gc/next": { freed_bytes: number; evicted_paths: number; expired: { cache: string; paths: number; named?: string[] }[] };

@@ -11,10 +11,12 @@ use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::seed::Seed;
+use testnet::sharing::SharingCluster;
 use testnet::sys::{hash_part, temp_dir};
 use testnet::upload::Upload;
 
 use crate::cluster::claims::await_claim;
+use crate::sharing::LONG_DEADLINE;
 
 pub(crate) fn picture(browser: &Browser, name: &str) {
     browser.pictures(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
@@ -166,6 +168,66 @@ fn the_overview_shows_who_builds_what_this_machine_waits_for() {
 }
 
 #[test]
+fn the_overview_shows_the_mesh_and_its_traffic_to_the_admin() {
+    let mut sharing = SharingCluster::new(&[
+        &format!("{LONG_DEADLINE}name = 'anna'"),
+        &format!("{LONG_DEADLINE}name = 'server'\ncopies = 'all'"),
+    ]);
+    let path = sharing.install(&[1], "tool", b"x");
+    let nar = sharing.await_offer(0, 1, &path);
+    let node = &sharing.nodes[0];
+    let about = || Request::get("/_node/v1/about");
+    let reader = node.issue_token("reader", &["--pull", "main"]);
+    for request in [about(), about().token(&reader)] {
+        let about: Value = serde_json::from_slice(&node.send(request).body).unwrap();
+        assert!(about["machine"].is_null() && about["cluster"].is_null());
+    }
+
+    let browser = Browser::start(node.place());
+    browser.open(&format!(
+        "http://localhost:{}/#overview",
+        node.address().port()
+    ));
+    browser.submit("Token", &node.token());
+    browser.shows(&format!("anna\nin cluster {}", node.view().name));
+    browser.shows("shares\nkeeps all\n2 of 2 connected");
+    let has = |selector: &str| {
+        browser.value(&format!("document.querySelector('{selector}') !== null")) == true
+    };
+    browser.value(NOTE_INCOMING_FLOW);
+    assert_eq!(node.get(&nar).status, 200);
+    until("a flow from the server", || {
+        browser.value("window.hasFlowed") == true
+    });
+    until("the plot", || has(".plot .nix_stores"));
+    picture(&browser, "mesh");
+    sharing.nodes[1].stop();
+    browser.shows("1 of 2 connected");
+    assert!(has(".box.away .keeps_all") && !has(".box.away .shares_store"));
+}
+
+#[test]
+fn many_members_are_grouped_by_route_and_their_names_stay_text() {
+    let node = TestNode::start();
+    let browser = Browser::start(node.place());
+    browser.open(&format!(
+        "http://localhost:{}/#overview",
+        node.address().port()
+    ));
+    browser.value(ANSWER_WITH_FORTY_MEMBERS);
+    browser.submit("Token", &node.token());
+    let text = browser.shows("40 of 40 connected");
+    for part in [
+        "28 machines\nthrough <b>1</b>",
+        "and 4 more",
+        "10 machines\ndirect",
+    ] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    picture(&browser, "groups");
+}
+
+#[test]
 fn paths_are_listed_page_by_page() {
     let node = TestNode::start();
     let mut seed = Seed::new(1);
@@ -258,3 +320,17 @@ const HOLD_ANSWERS_WITHOUT_TOKEN: &str = "((send) => window.fetch = async (url, 
     await new Promise((resolve) => window.release = resolve);
     return { ok: true, text: async () => text };
 })(fetch) && null";
+
+const ANSWER_WITH_FORTY_MEMBERS: &str = "((send) => window.fetch = async (url, options) => {
+    if (!url.includes('peers')) return send(url, options);
+    return Response.json(Array.from({ length: 40 }, (_, at) => ({
+        node: `id${at}`, name: `<b>${at}</b>`, is_self: at === 0, state: 'connected',
+        sent_bytes: 0, received_bytes: 0,
+        ...(at < 12 ? { route: 'direct' } : { route: 'relayed', via: 'id1', via_name: '<b>1</b>' }),
+    })));
+})(fetch) && null";
+
+/// A flow is shown for some seconds only.
+const NOTE_INCOMING_FLOW: &str = "new MutationObserver(() => {
+    window.hasFlowed ||= document.querySelector('.wires .incoming') !== null;
+}).observe(document.body, { childList: true, subtree: true })";
