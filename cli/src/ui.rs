@@ -16,6 +16,8 @@ use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
 use self::escape::multiline;
+use self::screen::Screen;
+use self::table::Column;
 use crate::args::flags::ConfirmArgs;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, date};
@@ -25,6 +27,8 @@ pub(crate) use self::waiting::Waiting;
 
 pub(crate) mod escape;
 pub(crate) mod progress;
+pub(crate) mod screen;
+pub(crate) mod table;
 mod waiting;
 
 /// A handle on the program's output. Clones share the progress bars.
@@ -58,6 +62,16 @@ impl Ui {
     /// Whether progress bars can be animated.
     pub(crate) fn is_terminal(&self) -> bool {
         self.terminal
+    }
+
+    /// The terminal that shows data. Without one, scripts rely on the lines and columns.
+    pub(crate) fn data_screen(&self) -> Option<Screen> {
+        Screen::of(io::stdout())
+    }
+
+    /// Like [`Ui::data_screen`], for messages.
+    pub(crate) fn message_screen(&self) -> Option<Screen> {
+        Screen::of(io::stderr())
     }
 
     pub(crate) fn is_coloured(&self) -> bool {
@@ -134,22 +148,17 @@ impl Ui {
         right: Range<usize>,
         rows: impl Iterator<Item = [String; N]>,
     ) -> Result<()> {
-        let rows = rows.map(|row| row.map(inline));
-        let rows: Vec<_> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
-        let mut lines = vec![String::new(); rows.len()];
-        for column in 0..N {
-            let cells = || rows.iter().map(|row| &row[column]);
-            let width = cells().map(|cell| cell.chars().count()).max().unwrap_or(0);
-            for (line, cell) in lines.iter_mut().zip(cells()) {
-                let padding = " ".repeat(width - cell.chars().count());
-                if right.contains(&column) {
-                    line.extend([&padding, cell, "  "])
-                } else {
-                    line.extend([cell, &padding, "  "])
-                }
-            }
+        let rows: Vec<_> = rows.collect();
+        let mut columns = Vec::new();
+        for (at, heading) in head.into_iter().enumerate() {
+            let cells = rows.iter().map(|row| row[at].clone());
+            columns.push(if right.contains(&at) {
+                Column::right(heading, cells)
+            } else {
+                Column::left(heading, cells)
+            });
         }
-        self.lines(lines.iter().map(|line| line.trim_end()))
+        self.lines(table::lines(&columns))
     }
 
     /// Prints a message to stderr, ignoring write errors.

@@ -305,6 +305,24 @@ pub fn run(command: &mut Command) -> Outcome {
     start(command).wait()
 }
 
+/// Runs `command` on a terminal of 80 by 24. All that it shows there is the outcome's `stdout`.
+#[track_caller]
+pub fn run_on_terminal(command: &Command) -> Outcome {
+    let mut line = "stty cols 80 rows 24; exec".to_owned();
+    for word in std::iter::once(command.get_program()).chain(command.get_args()) {
+        line.extend([" '", word.to_str().expect("UTF-8"), "'"]);
+    }
+    let mut script = Command::new("script");
+    script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => script.env(name, value),
+            None => script.env_remove(name),
+        };
+    }
+    run(script.env("TERM", "xterm"))
+}
+
 /// The program under test: `ATTIC_NODE_BIN`, or what cargo built beside the running test.
 pub fn attic_node() -> PathBuf {
     if let Some(path) = env::var_os("ATTIC_NODE_BIN") {

@@ -1,0 +1,68 @@
+//! Aligns cells in columns.
+
+use crate::ui::escape::inline;
+use crate::ui::screen::width;
+
+pub(crate) struct Column {
+    /// The heading comes first.
+    cells: Vec<String>,
+    aligns_right: bool,
+}
+
+impl Column {
+    pub(crate) fn left(heading: &str, cells: impl IntoIterator<Item = String>) -> Column {
+        Column {
+            cells: [heading.to_owned()]
+                .into_iter()
+                .chain(cells)
+                .map(inline)
+                .collect(),
+            aligns_right: false,
+        }
+    }
+
+    pub(crate) fn right(heading: &str, cells: impl IntoIterator<Item = String>) -> Column {
+        Column {
+            aligns_right: true,
+            ..Column::left(heading, cells)
+        }
+    }
+
+    fn width(&self) -> usize {
+        self.cells.iter().map(|cell| width(cell)).max().unwrap_or(0)
+    }
+}
+
+/// The line of the headings, and one for each row.
+pub(crate) fn lines(columns: &[Column]) -> Vec<String> {
+    let mut lines = vec![String::new(); columns.first().map_or(0, |first| first.cells.len())];
+    for column in columns {
+        let widest = column.width();
+        for (line, cell) in lines.iter_mut().zip(&column.cells) {
+            let padding = " ".repeat(widest - width(cell));
+            if column.aligns_right {
+                line.extend([&padding, cell, GAP])
+            } else {
+                line.extend([cell, &padding, GAP])
+            }
+        }
+    }
+    lines
+        .iter()
+        .map(|line| line.trim_end().to_owned())
+        .collect()
+}
+
+/// The first columns, as many as fit into `room`, and at least one.
+pub(crate) fn fitting(columns: &[Column], room: usize) -> &[Column] {
+    let mut used = 0;
+    for (at, column) in columns.iter().enumerate() {
+        if at > 0 && used + column.width() > room {
+            return &columns[..at];
+        }
+        used += column.width() + GAP.len();
+    }
+    columns
+}
+
+const GAP: &str = "  ";
