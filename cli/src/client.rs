@@ -16,6 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
+pub(crate) use self::activity::Written;
 use self::activity::{Activity, TrackedBody};
 pub(crate) use self::address::TokenError;
 pub use self::address::{Endpoint, Token};
@@ -32,6 +33,7 @@ mod error;
 mod owner;
 mod retry;
 mod routes;
+pub(crate) mod send_queue;
 mod service_port;
 pub(crate) mod tls;
 
@@ -184,6 +186,7 @@ impl Client {
                 }
                 Err(error) => error,
             };
+            call.written.set(0);
             failed += 1;
             response_lost |= error.may_have_run();
             if failed >= self.attempts(call, &error) {
@@ -225,8 +228,10 @@ impl Client {
             request = request.header(AUTHORIZATION, token.0.clone());
         }
         if let Some((content_type, segments)) = &call.body {
-            let body = reqwest::Body::wrap(TrackedBody::new(segments, activity.clone()));
-            request = request.header(CONTENT_TYPE, *content_type).body(body);
+            let body = TrackedBody::new(segments, activity.clone(), call.written.clone());
+            request = request
+                .header(CONTENT_TYPE, *content_type)
+                .body(reqwest::Body::wrap(body));
         }
         if let Some(encoding) = call.content_encoding {
             request = request.header(CONTENT_ENCODING, encoding);
@@ -318,6 +323,7 @@ struct Call {
     path: String,
     /// The content type, and the bytes in segments.
     body: Option<(&'static str, Vec<Bytes>)>,
+    written: Written,
     content_encoding: Option<&'static str>,
     /// Whether the request is idempotent.
     repeatable: bool,
@@ -336,6 +342,7 @@ impl Call {
             prefix: PREFIX,
             path: path.to_owned(),
             body: None,
+            written: Written::default(),
             content_encoding: None,
             repeatable: true,
             fails_fast: false,

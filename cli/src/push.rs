@@ -17,6 +17,7 @@
 //! | `session` | chunks that were sent, or must be proved |
 //! | `encode` | chunks into request bodies, on bounded threads |
 //! | `upload` | one batch: rounds, commits |
+//! | `meter` | how many bytes have left |
 //! | `state` | state shared between workers |
 //! | `objects` | build logs, realisations, and where debug information is (found by `debug_info`) |
 
@@ -45,6 +46,7 @@ use crate::nix::{Closure, LocalPath, realisations};
 use crate::path_filter::PathFilter;
 use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
+use crate::push::meter::Meter;
 use crate::push::objects::Source;
 use crate::push::plan::{Planned, Verdict, decide};
 use crate::push::private::PrivatePaths;
@@ -53,7 +55,7 @@ use crate::push::state::PushState;
 use crate::push::upload::{InFlightLimit, Upload};
 use crate::push::window::WindowPool;
 
-pub use crate::push::event::{Event, Observer};
+pub use crate::push::event::{Amounts, Event, Observer};
 
 mod batch;
 mod debug_info;
@@ -61,6 +63,7 @@ mod encode;
 mod event;
 mod exclude;
 mod measure;
+mod meter;
 mod objects;
 pub(crate) mod plan;
 pub(crate) mod private;
@@ -382,10 +385,6 @@ impl Plan {
         }
         let first = Session::new(grant, 0)?;
         let client = self.client.with_retries(RetryPolicy::PERSISTENT);
-        if self.nars.is_none() {
-            let sources = Source::of(&paths, options.logs.as_ref());
-            objects::send(sources, &client, &self.cache, &*observer).await;
-        }
         let plan = request(&self.cache, paths.iter().map(Arc::as_ref));
         let jobs = options.jobs.get().min(JOBS_MAX);
         let batches = batch::batches(&paths.iter().map(|path| &path.info).collect::<Vec<_>>());
@@ -399,6 +398,7 @@ impl Plan {
             .or_else(|| available_parallelism().ok());
         let upload = Arc::new(Upload {
             sessions: Sessions::new(client.clone(), plan, first),
+            meter: Meter::new(paths.iter().map(|path| path.info.nar_size).collect()),
             client,
             paths,
             nars: self.nars,
@@ -412,7 +412,7 @@ impl Plan {
             observer,
             state: PushState::without(lacking),
         });
-        let failed = upload.run(jobs).await;
+        let failed = upload.run(jobs, &self.cache, options.logs.as_ref()).await;
         // After a failure, let the session expire so it keeps the uploaded chunks for a retry. On a
         // full node they would only waste space.
         if failed.is_empty() || upload.state.is_node_full() {

@@ -26,6 +26,7 @@ pub(crate) use self::escape::inline;
 pub(crate) use self::waiting::Waiting;
 
 pub(crate) mod escape;
+mod pace;
 pub(crate) mod progress;
 pub(crate) mod screen;
 pub(crate) mod table;

@@ -1,4 +1,4 @@
-//! Detects stalled requests by recording when data was last transferred.
+//! Follows a request: when data was last transferred, and how much of its body is written.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -51,21 +51,59 @@ impl Activity {
     }
 }
 
+/// Bytes of a body that the current attempt has written to its socket, shared between clones.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Written(Arc<AtomicU64>);
+
+impl Written {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set(&self, bytes: u64) {
+        self.0.store(bytes, Ordering::Relaxed);
+    }
+}
+
+/// hyper reads several pieces of a body ahead, and drops each piece once it has written it.
+struct Piece {
+    bytes: Bytes,
+    /// Its end in the body.
+    end: u64,
+    written: Written,
+}
+
+impl AsRef<[u8]> for Piece {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Piece {
+    fn drop(&mut self) {
+        self.written.set(self.end);
+    }
+}
+
 /// A body of known length that records activity whenever the connection reads from it.
 #[derive(Debug)]
 pub(super) struct TrackedBody {
     segments: VecDeque<Bytes>,
     len: u64,
+    position: u64,
     activity: Activity,
+    written: Written,
 }
 
 impl TrackedBody {
-    pub(super) fn new(segments: &[Bytes], activity: Activity) -> TrackedBody {
+    pub(super) fn new(segments: &[Bytes], activity: Activity, written: Written) -> TrackedBody {
         let filled = segments.iter().filter(|segment| !segment.is_empty());
         TrackedBody {
             segments: filled.cloned().collect(),
             len: segments.iter().map(|segment| segment.len() as u64).sum(),
+            position: 0,
             activity,
+            written,
         }
     }
 }
@@ -85,22 +123,27 @@ impl Body for TrackedBody {
         if segment.is_empty() {
             self.segments.pop_front();
         }
-        self.len -= piece.len() as u64;
+        self.position += piece.len() as u64;
         self.activity.record();
+        let piece = Bytes::from_owner(Piece {
+            bytes: piece,
+            end: self.position,
+            written: self.written.clone(),
+        });
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.len == 0
+        self.position == self.len
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.len)
+        SizeHint::with_exact(self.len - self.position)
     }
 }
 
 /// Small enough to show activity every few seconds on a 10 kB/s link.
-const PIECE_LEN: usize = 64 << 10;
+const PIECE_LEN: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -109,9 +152,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_is_its_segments_in_pieces() {
+    fn a_body_comes_in_pieces_that_count_once_they_are_dropped() {
         let segments = [vec![1; PIECE_LEN + 5], vec![], vec![2; 7]].map(Bytes::from);
-        let mut body = TrackedBody::new(&segments, Activity::new());
+        let written = Written::default();
+        let mut body = TrackedBody::new(&segments, Activity::new(), written.clone());
         let mut lens = Vec::new();
         let mut left = PIECE_LEN as u64 + 12;
         loop {
@@ -119,6 +163,7 @@ mod tests {
             match Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Some(Ok(frame))) => {
                     let piece = frame.into_data().unwrap();
+                    assert_eq!(written.bytes(), body.len - left);
                     left -= piece.len() as u64;
                     lens.push(piece.len());
                 }

@@ -34,7 +34,7 @@ use bytes::Bytes;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::{Call, Client, ClientError, Result};
+use super::{Call, Client, ClientError, Result, Written};
 
 /// The node itself.
 impl Client {
@@ -485,8 +485,14 @@ impl Client {
     }
 
     /// `body` holds records in the [`attic_node_core::api::wire`] format.
-    pub(crate) async fn put_chunks(&self, session: &str, body: Vec<Bytes>) -> Result<ChunksReply> {
+    pub(crate) async fn put_chunks(
+        &self,
+        session: &str,
+        body: Vec<Bytes>,
+        written: Written,
+    ) -> Result<ChunksReply> {
         let mut call = Call::new(Method::PUT, &format!("push/{session}/chunks")).binary(body);
+        call.written = written;
         // Probe whether the session still exists. The zeros parse as two ids or one proof, for
         // nonexistent chunks.
         call.probe = Some(Box::new(missing(session, None, vec![0; CHUNK_PROOF_LEN])));

@@ -22,6 +22,7 @@ use crate::sending::{
     explain_path, left_out, observer, report_skipped, report_too_large, warn_of_disclosed,
 };
 use crate::ui::Ui;
+use crate::ui::screen::width;
 
 mod selection;
 
@@ -107,7 +108,10 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         client.await_durable(&nothing).await?;
     }
     let mut failed = match plan {
-        Some(plan) => plan.push(&args.send.options(&store), observer).await?,
+        Some(plan) => {
+            plan.push(&args.send.options(&store), observer.clone())
+                .await?
+        }
         None => Vec::new(),
     };
     failed.extend(too_large);
@@ -118,7 +122,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         }
         None => Vec::new(),
     };
-    let concluded = conclude(ui, &args, tally, &failed, &unusable);
+    let concluded = conclude(ui, &args, tally, &failed, &unusable, observer.summary());
     if let Some(left_out) = &left_out {
         ui.hint(left_out);
     }
@@ -145,6 +149,7 @@ async fn wait_until_durable(
     let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
     let mut left: BTreeMap<StorePathHash, StorePath> =
         paths.into_iter().map(|path| (*path.hash(), path)).collect();
+    let _waiting = (!args.json).then(|| ui.wait("Waiting for the bucket"));
     let mut trouble = None;
     while !left.is_empty() {
         let rest = deadline.saturating_duration_since(Instant::now());
@@ -186,10 +191,13 @@ fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Resu
     if tally.send > 0 && !args.dry_run {
         let paths = count(tally.send, "path");
         let node = endpoint.display_name();
-        ui.note(format_args!(
-            "⚙️ Pushing {paths} to \"{cache}\" on \"{node}\" \
-             ({cached} already cached, {upstream} in upstream)..."
-        ));
+        let what = format!("⚙️ Pushing {paths} to \"{cache}\" on \"{node}\"");
+        let rest = format!("({cached} already cached, {upstream} in upstream)...");
+        let line = format!("{what} {rest}");
+        match ui.message_screen() {
+            Some(screen) if width(&line) > screen.columns => ui.notes([what, format!("   {rest}")]),
+            Some(_) | None => ui.note(line),
+        }
     }
     Ok(())
 }
@@ -249,6 +257,7 @@ fn conclude(
     tally: Tally,
     failed: &[(StorePath, String)],
     unusable: &Unusable,
+    summary: Option<String>,
 ) -> Result<()> {
     let cached = tally.cached;
     let upstream = tally.upstream;
@@ -261,13 +270,16 @@ fn conclude(
         }))?;
     }
     if missed == 0 {
-        if !args.json {
+        if let Some(summary) = summary {
+            ui.note(format_args!("✅ All done! {summary}"));
+        } else if !args.json {
             ui.note(format_args!(
                 "✅ All done! ({cached} already cached, {upstream} in upstream)"
             ));
         }
         return Ok(());
     }
+    ui.notes(summary.map(|summary| format!("Pushed {summary}")));
     for (argument, reason) in &unusable.reasons {
         ui.note(format_args!("not pushed: {argument}: {reason}"));
     }

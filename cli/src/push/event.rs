@@ -7,14 +7,14 @@ use std::time::Duration;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
 
-/// A progress event. An uploaded path starts, advances and ends exactly once, but starts again on a
-/// retry. Other paths end immediately.
+/// A progress event. Each path ends exactly once.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// Reading of the path's NAR has started.
-    Started(&'a PathInfo),
-    /// This many bytes of the NAR have been read so far.
-    Advanced(&'a StorePath, u64),
+    /// How far the upload is, and the first path that it has not finished. Emitted twice a second,
+    /// if the observer [asks for it](Observer::shows_progress).
+    Advanced(Amounts, Option<&'a StorePath>),
+    /// The upload has ended, after the node took this many bytes of chunks, counted as sent.
+    Ended(u64),
     /// The path is now in the cache, after sending this many uncompressed bytes in this time.
     Pushed(&'a PathInfo, u64, Duration),
     /// The path was already in the cache.
@@ -37,9 +37,32 @@ pub enum Event<'a> {
     ObjectFailed(&'a str, &'a str),
 }
 
+/// How far an upload is, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Amounts {
+    /// The NARs of all its paths.
+    pub total: u64,
+    /// The part of `total` that has been sent, or need not be.
+    pub done: u64,
+    /// Chunks that have left this machine, compressed as sent.
+    pub sent: u64,
+    /// Chunks that are about to follow, counted like `sent`.
+    pub queued: u64,
+}
+
 /// Watches a push. Called from several tasks, in the order of events for each path; must not block
 /// for long.
 pub trait Observer: Send + Sync {
     /// Handles an event.
     fn event(&self, event: &Event<'_>);
+
+    /// Whether it wants [`Event::Advanced`], which costs some processor time.
+    fn shows_progress(&self) -> bool {
+        false
+    }
+
+    /// The paths and bytes that were pushed, if it has a person to tell them to.
+    fn summary(&self) -> Option<String> {
+        None
+    }
 }

@@ -7,7 +7,7 @@
 //! If the node runs out of space, the push stops after committing the fully uploaded paths of all
 //! batches in flight.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::wire::{ChunkProof, IDS_MAX, Possession, ids_body, proofs_body};
 use attic_node_core::api::{CommitOutcome, CommitPath, CommitRequest};
+use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
 use attic_store::hash::ChunkId;
 use attic_store::store_path::StorePath;
@@ -22,13 +23,16 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, Written};
 use crate::format::chain;
 use crate::import::NarSource;
 use crate::nix::LocalPath;
+use crate::nix::build_log::BuildLogs;
 use crate::push::batch::Batch;
 use crate::push::encode::Encoders;
 use crate::push::event::{Event, Observer};
+use crate::push::meter::{Meter, Transfer};
+use crate::push::objects::{self, Source};
 use crate::push::session::{ChunkAction, Claims, Session, Sessions};
 use crate::push::state::PushState;
 use crate::push::window::{Piece, Unreadable, Window, WindowPool, read};
@@ -48,20 +52,42 @@ pub(super) struct Upload {
     pub(super) in_flight: InFlightLimit,
     pub(super) requests: Semaphore,
     pub(super) observer: Arc<dyn Observer>,
+    pub(super) meter: Meter,
     pub(super) state: PushState,
 }
 
 impl Upload {
-    /// Sends all batches, `jobs` at a time. Returns the failed paths with reasons.
+    /// Sends logs and debug information, and then all batches, `jobs` at a time. Returns the failed
+    /// paths with reasons.
     ///
     /// Dropping the future cancels all workers; the node keeps uploaded chunks for a while.
-    pub(super) async fn run(self: &Arc<Self>, jobs: usize) -> Vec<(StorePath, String)> {
+    pub(super) async fn run(
+        self: &Arc<Self>,
+        jobs: usize,
+        cache: &CacheName,
+        logs: Option<&BuildLogs>,
+    ) -> Vec<(StorePath, String)> {
+        let observer = &*self.observer;
+        let report = self.meter.report(&self.paths, &self.batches, observer);
+        tokio::select! {
+            biased;
+            never = report, if observer.shows_progress() => match never {},
+            () = self.send_all(jobs, cache, logs) => {}
+        }
+        observer.event(&Event::Ended(self.meter.sent()));
+        self.state.failures()
+    }
+
+    async fn send_all(self: &Arc<Self>, jobs: usize, cache: &CacheName, logs: Option<&BuildLogs>) {
+        if self.nars.is_none() {
+            let sources = Source::of(&self.paths, logs);
+            objects::send(sources, &self.client, cache, &*self.observer).await;
+        }
         let mut workers = JoinSet::new();
         for _ in 0..jobs.min(self.batches.len()) {
             workers.spawn(Arc::clone(self).work());
         }
         workers.join_all().await;
-        self.state.failures()
     }
 
     async fn work(self: Arc<Self>) {
@@ -214,6 +240,9 @@ impl Upload {
         uploads: &mut [PathUpload],
     ) -> Result<(), RoundError> {
         let paths: Vec<_> = todo.iter().map(|&at| Arc::clone(&self.paths[at])).collect();
+        for &at in todo {
+            self.meter.restart(at);
+        }
         let nars = self.nars.clone();
         let observer = Arc::clone(&self.observer);
         let mut windows = read(paths, nars, observer, self.params, self.windows.clone());
@@ -233,15 +262,19 @@ impl Upload {
                 join(sending).await?;
             }
             if actions.contains(&ChunkAction::Send) {
-                let pieces = window
+                let pieces: Vec<_> = window
                     .pieces
                     .iter()
                     .zip(&actions)
                     .filter(|(_, action)| **action == ChunkAction::Send)
                     .map(|(piece, _)| piece.clone())
                     .collect();
+                let chunks = pieces
+                    .iter()
+                    .map(|piece| (todo[piece.path], piece.len()))
+                    .collect();
                 let upload = Arc::clone(self);
-                sending.spawn(upload.send(Arc::clone(session), window, pieces, claims));
+                sending.spawn(upload.send(Arc::clone(session), window, pieces, chunks, claims));
             }
         }
         while !sending.is_empty() {
@@ -327,13 +360,14 @@ impl Upload {
     ) {
         for (piece, action) in window.pieces.iter().zip(actions) {
             let upload = &mut uploads[piece.path];
-            let info = &self.paths[todo[piece.path]].info;
             if upload.chunks.is_empty() {
                 upload.begun = Instant::now();
-                self.observer.event(&Event::Started(info));
             }
             upload.chunks.push(piece.id);
             upload.read_bytes += piece.len();
+            if *action != ChunkAction::Send {
+                self.meter.skip(todo[piece.path], piece.len());
+            }
             match action {
                 ChunkAction::Send => upload.sent_bytes += piece.len(),
                 ChunkAction::AlreadySent => {
@@ -346,39 +380,47 @@ impl Upload {
                 }
             }
         }
-        let seen: BTreeSet<_> = window.pieces.iter().map(|piece| piece.path).collect();
-        for at in seen {
-            let path = &self.paths[todo[at]].info.path;
-            let bytes = uploads[at].read_bytes;
-            self.observer.event(&Event::Advanced(path, bytes));
-        }
     }
 
+    /// `chunks` describes the `pieces` to the meter.
     async fn send(
         self: Arc<Self>,
         session: Arc<Session>,
         window: Arc<Window>,
         pieces: Vec<Piece>,
+        chunks: Vec<(usize, u64)>,
         claims: Claims,
     ) -> Result<(), RoundError> {
         let encoded = self.encoders.encode(&window, pieces, self.body_max).await;
         let bodies =
             encoded.map_err(|_| RoundError::Stopped("the program is stopping".to_owned()))?;
-        for body in bodies {
-            self.put(&session, body).await?;
+        let written: Vec<_> = bodies.iter().map(|_| Written::default()).collect();
+        let transfer = self.meter.begin(Transfer {
+            chunks,
+            len: bodies.iter().flatten().map(|part| part.len() as u64).sum(),
+            bodies: written.clone(),
+        });
+        for (body, written) in bodies.into_iter().zip(written) {
+            self.put(&session, body, written).await?;
         }
+        transfer.finish();
         claims.received();
         Ok(())
     }
 
     /// Sends a body once the in-flight limit allows, unless the session was lost meanwhile.
-    async fn put(&self, session: &Session, body: Vec<Bytes>) -> Result<(), RoundError> {
+    async fn put(
+        &self,
+        session: &Session,
+        body: Vec<Bytes>,
+        written: Written,
+    ) -> Result<(), RoundError> {
         let _room = self.in_flight.room_for(&body).await;
         let _permit = self.permit().await;
         if session.lost.load(Ordering::Relaxed) {
             return Err(RoundError::SessionLost);
         }
-        let sent = self.client.put_chunks(&session.id, body).await;
+        let sent = self.client.put_chunks(&session.id, body, written).await;
         let lost = sent.as_ref().is_err_and(ClientError::is_unknown);
         session.lost.fetch_or(lost, Ordering::Relaxed);
         sent?;
@@ -438,11 +480,13 @@ impl Upload {
     }
 
     fn succeed(&self, at: usize, sent_bytes: u64, elapsed: Duration) {
+        self.meter.end(at);
         let event = Event::Pushed(&self.paths[at].info, sent_bytes, elapsed);
         self.observer.event(&event);
     }
 
     fn fail(&self, at: usize, reason: &str) {
+        self.meter.end(at);
         let path = &self.paths[at].info.path;
         self.observer.event(&Event::Failed(path, reason));
         self.state.fail(path.clone(), reason.to_owned());

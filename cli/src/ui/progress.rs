@@ -1,25 +1,36 @@
-//! Push progress: a bar per path on a terminal, a line per path elsewhere, or JSON.
+//! Push progress: a line per path, with a bar below on a terminal, or JSON.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
-use indicatif::{ProgressBar, ProgressState, ProgressStyle};
+use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use crate::format::bytes;
-use crate::push::{Event, Observer};
+use crate::format::{bytes, count};
+use crate::push::{Amounts, Event, Observer};
+use crate::ui::pace::Pace;
+use crate::ui::screen::{shorten, width};
 use crate::ui::{Ui, Waiting};
 
-/// Lines on stderr, and bars above them on a terminal.
+/// Lines on stderr, and a bar below them on a terminal.
 #[derive(Debug)]
 pub(crate) struct Bars {
     ui: Ui,
-    shown: Mutex<BTreeMap<StorePath, ProgressBar>>,
+    shown: Mutex<Shown>,
     /// Whether failures are listed at the end, and not as they come.
     lists_failures: bool,
+}
+
+#[derive(Debug, Default)]
+struct Shown {
+    /// The upload under way.
+    bar: Option<(ProgressBar, Pace)>,
+    paths: u64,
+    nar_bytes: u64,
+    sent_bytes: u64,
 }
 
 impl Bars {
@@ -31,25 +42,44 @@ impl Bars {
         }
     }
 
-    fn shown(&self) -> MutexGuard<'_, BTreeMap<StorePath, ProgressBar>> {
+    fn shown(&self) -> MutexGuard<'_, Shown> {
         self.shown.lock().expect("no panic under this lock")
     }
 
-    fn start(&self, path: &StorePath, nar_size: u64) {
+    fn advance(&self, amounts: Amounts, path: Option<&StorePath>) {
         let mut shown = self.shown();
-        if !self.ui.is_terminal() || shown.len() == BARS_MAX || shown.contains_key(path) {
-            return;
+        let (bar, pace) = shown.bar.get_or_insert_with(|| {
+            let bar = ProgressBar::new(amounts.total).with_style(style());
+            (self.ui.bars.add(bar), Pace::default())
+        });
+        let mut line = pace.advance(bar.elapsed(), amounts);
+        if let Some(path) = path {
+            line.extend([": ", path.name()]);
         }
-        let bar = ProgressBar::new(nar_size).with_style(style());
-        let bar = self.ui.bars.add(bar);
-        bar.set_message(path.name().to_owned());
-        shown.insert(path.clone(), bar);
+        bar.update(|state| {
+            state.set_len(amounts.total);
+            state.set_pos(amounts.done);
+        });
+        bar.set_message(line);
     }
 
-    fn advance(&self, path: &StorePath, bytes: u64) {
-        if let Some(bar) = self.shown().get(path) {
-            bar.set_position(bytes);
-        }
+    fn pushed(&self, info: &PathInfo, sent_bytes: u64, elapsed: Duration) {
+        let Some(screen) = self.ui.message_screen() else {
+            self.ui
+                .note(pushed_line(&info.path, info.nar_size, sent_bytes, elapsed));
+            return;
+        };
+        let mut shown = self.shown();
+        shown.paths += 1;
+        shown.nar_bytes += info.nar_size;
+        // A path's own rate counts bytes that were never sent, and would contradict the bar.
+        let size = match sent_bytes {
+            0 => "deduplicated".to_owned(),
+            _ => bytes(info.nar_size),
+        };
+        let room = screen.columns.saturating_sub(width("✅  ()") + size.len());
+        let path = shorten(&info.path.to_string(), room);
+        self.ui.note(format_args!("✅ {path} ({size})"));
     }
 
     fn fail(&self, name: &str, reason: &str) {
@@ -58,10 +88,10 @@ impl Bars {
         }
     }
 
-    /// Removes a path's bar.
-    fn end(&self, path: &StorePath) {
-        let bar = self.shown().remove(path);
-        if let Some(bar) = bar {
+    fn end(&self, sent_bytes: u64) {
+        let mut shown = self.shown();
+        shown.sent_bytes += sent_bytes;
+        if let Some((bar, _)) = shown.bar.take() {
             bar.finish_and_clear();
             self.ui.bars.remove(&bar);
         }
@@ -71,13 +101,9 @@ impl Bars {
 impl Observer for Bars {
     fn event(&self, event: &Event<'_>) {
         match *event {
-            Event::Started(info) => self.start(&info.path, info.nar_size),
-            Event::Advanced(path, bytes) => self.advance(path, bytes),
-            Event::Pushed(info, sent_bytes, elapsed) => {
-                self.end(&info.path);
-                let line = pushed_line(&info.path, info.nar_size, sent_bytes, elapsed);
-                self.ui.note(line);
-            }
+            Event::Advanced(amounts, path) => self.advance(amounts, path),
+            Event::Ended(sent_bytes) => self.end(sent_bytes),
+            Event::Pushed(info, sent_bytes, elapsed) => self.pushed(info, sent_bytes, elapsed),
             // Counted in the summary line.
             Event::Cached(_) | Event::Upstream(..) => {}
             Event::Excluded(info, reason) => {
@@ -91,15 +117,27 @@ impl Observer for Bars {
                 "Nix 2.34.7 and later cannot fetch {path}: {} is 64 levels deep, or its name is longer than 255 bytes",
                 file.display()
             )),
-            Event::Failed(path, reason) => {
-                self.end(path);
-                self.fail(&path.to_string(), reason);
-            }
+Event::Failed(path, reason) => self.fail(&path.to_string(), reason),
             Event::Unusable(argument, reason) => self.fail(argument, reason),
             Event::ObjectFailed(object, reason) => {
                 self.ui.warn(format_args!("not pushed: {object}: {reason}"));
             }
         }
+    }
+
+    fn shows_progress(&self) -> bool {
+        self.ui.is_terminal()
+    }
+
+    fn summary(&self) -> Option<String> {
+        let shown = self.shown();
+        if shown.paths == 0 {
+            return None;
+        }
+        let paths = count(shown.paths, "path");
+        let saved = shown.nar_bytes.saturating_sub(shown.sent_bytes);
+        let [size, sent, saved] = [shown.nar_bytes, shown.sent_bytes, saved].map(bytes);
+        Some(format!("{paths}, {size}: {sent} sent, {saved} saved"))
     }
 }
 
@@ -111,7 +149,7 @@ impl Observer for JsonLines {
     /// A closed stdout does not stop the push.
     fn event(&self, event: &Event<'_>) {
         let object = match *event {
-            Event::Started(_) | Event::Advanced(..) => return,
+            Event::Advanced(..) | Event::Ended(_) => return,
             Event::Pushed(info, sent_bytes, elapsed) => json!({
                 "event": "path", "path": info.path, "status": "pushed", "nar_size": info.nar_size,
                 "sent_bytes": sent_bytes, "millis": elapsed.as_millis() as u64,
@@ -156,6 +194,10 @@ impl Observer for CountingObserver {
             bar.advance();
         }
     }
+
+    fn shows_progress(&self) -> bool {
+        self.0.shows_progress()
+    }
 }
 
 /// `✅ <path> (29.69 MiB/s, 41.0% deduplicated)`
@@ -176,23 +218,11 @@ fn speed(len: u64, elapsed: Duration) -> String {
     format!("{}/s", bytes(per_second as u64))
 }
 
+/// One line, since redrawing more would erase the output of a command that `exec` runs.
 fn style() -> ProgressStyle {
-    ProgressStyle::with_template(
-        "{spinner} {msg:28!} {bar:40.green/blue} {binary_bytes:>10} ({average_speed})",
-    )
-    .expect("the template is well-formed")
-    .tick_chars("🕛🕐🕑🕒🕓🕔🕕🕖🕗🕘🕙🕚✅")
-    .progress_chars("██ ")
-    .with_key(
-        "average_speed",
-        |state: &ProgressState, text: &mut dyn std::fmt::Write| {
-            let _ = text.write_str(&speed(state.pos(), state.elapsed()));
-        },
-    )
+    ProgressStyle::with_template("{spinner} {bar:10.green/blue} {wide_msg}")
+        .expect("the template is well-formed")
 }
-
-/// Fits a small terminal.
-const BARS_MAX: usize = 10;
 
 #[cfg(test)]
 mod tests {

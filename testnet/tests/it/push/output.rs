@@ -1,7 +1,7 @@
 //! Text and JSON output of `push`.
 
 use std::fs::File;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use serde_json::json;
 use testnet::nix::NixClient;
@@ -109,43 +109,17 @@ fn the_deduplicated_share_is_reported() {
     assert!((65.0..75.1f64).contains(&share), "{outcome}");
 }
 
-/// On a terminal, progress bars are drawn in addition to the messages.
 #[test]
-fn on_a_terminal_bars_are_drawn() {
+fn a_terminal_gets_a_bar_with_the_total_and_then_the_bytes_saved() {
     let node = TestNode::start();
-    let large = NixClient::host().add_file("output-terminal", &Seed::new(69).bytes(64 << 20));
-    let push = node.cli().push_command(&[&large]);
-    let words: Vec<String> = [push.get_program()]
-        .into_iter()
-        .chain(push.get_args())
-        .map(|word| format!("'{}'", word.to_str().expect("UTF-8")))
-        .collect();
-    let mut script = Command::new("script");
-    script.args([
-        "--quiet",
-        "--return",
-        "--command",
-        &words.join(" "),
-        "/dev/null",
-    ]);
-    for (name, value) in push.get_envs() {
-        match value {
-            Some(value) => script.env(name, value),
-            None => script.env_remove(name),
-        };
-    }
-    let outcome = program::run(script.env("TERM", "xterm")).succeeds();
-    let drawn = &outcome.stdout;
-    assert!(
-        drawn.contains('\x1b') && drawn.contains("MiB/s"),
-        "{outcome}"
-    );
-    // The bar names the path without its hash, before the line that ends it.
-    let bar = drawn.find("output-terminal").expect("the path is named");
-    let done = drawn.find(&format!("✅ {}", base_name(&large)));
-    assert!(done.is_some_and(|done| bar < done), "no bar: {outcome}");
-    let outcome = outcome.prints("All done!");
-    assert!(!outcome.stdout.contains("panicked"), "{outcome}");
+    let contents = Seed::new(69).bytes(3 << 20);
+    let paths = ["output-terminal-a", "output-terminal-b"]
+        .map(|name| NixClient::host().add_file(name, &contents));
+    program::run_on_terminal(&node.cli().push_command(&paths))
+        .succeeds()
+        .prints(" 0% of 6.00 MiB, 0 B sent: output-terminal-")
+        .prints(&format!("✅ {}", base_name(&paths[0])))
+        .prints("All done! 2 paths, 6.00 MiB: 3.00 MiB sent, 3.00 MiB saved");
 }
 
 /// Every skip has its reason, and the node keeps nothing open for a dry run.

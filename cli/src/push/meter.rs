@@ -1,0 +1,189 @@
+//! Measures how far an upload is. A chunk counts when it has left the machine or the node turns out
+//! to have it, and not when it is read: reading is up to 24 MiB ahead.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::client::Written;
+use crate::client::send_queue::unacknowledged_bytes;
+use crate::nix::LocalPath;
+use crate::push::batch::Batch;
+use crate::push::event::{Amounts, Event, Observer};
+
+/// Knows paths by their position in the upload.
+pub(super) struct Meter {
+    nar_sizes: Vec<u64>,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    /// NAR bytes of each path, without those in `transfers`.
+    done: Vec<u64>,
+    /// Bytes of the bodies that the node has taken, without those in `transfers`.
+    sent: u64,
+    transfers: BTreeMap<u64, Transfer>,
+    next_id: u64,
+}
+
+/// The request bodies that were made of one window.
+pub(super) struct Transfer {
+    /// The path and the plain length of each chunk.
+    pub(super) chunks: Vec<(usize, u64)>,
+    /// Bytes in all bodies.
+    pub(super) len: u64,
+    pub(super) bodies: Vec<Written>,
+}
+
+/// A transfer under way. It counts for nothing once it is dropped unfinished.
+pub(super) struct TransferGuard<'a> {
+    meter: &'a Meter,
+    id: u64,
+}
+
+impl Meter {
+    pub(super) fn new(nar_sizes: Vec<u64>) -> Meter {
+        let counts = Mutex::new(Counts {
+            done: vec![0; nar_sizes.len()],
+            ..Counts::default()
+        });
+        Meter { nar_sizes, counts }
+    }
+
+    /// Emits [`Event::Advanced`] until it is dropped.
+    pub(super) async fn report(
+        &self,
+        paths: &[Arc<LocalPath>],
+        batches: &[Batch],
+        observer: &dyn Observer,
+    ) -> Infallible {
+        let mut unacknowledged = 0;
+        loop {
+            let path = self
+                .first_unfinished(batches)
+                .map(|at| &paths[at].info.path);
+            observer.event(&Event::Advanced(self.amounts(unacknowledged), path));
+            sleep(INTERVAL).await;
+            unacknowledged = spawn_blocking(unacknowledged_bytes).await.unwrap_or(0);
+        }
+    }
+
+    /// The path is read from its start again.
+    pub(super) fn restart(&self, path: usize) {
+        self.lock().done[path] = 0;
+    }
+
+    /// Counts a chunk that need not be sent.
+    pub(super) fn skip(&self, path: usize, len: u64) {
+        self.lock().done[path] += len;
+    }
+
+    pub(super) fn end(&self, path: usize) {
+        self.lock().done[path] = self.nar_sizes[path];
+    }
+
+    pub(super) fn begin(&self, transfer: Transfer) -> TransferGuard<'_> {
+        let mut counts = self.lock();
+        let id = counts.next_id;
+        counts.next_id += 1;
+        counts.transfers.insert(id, transfer);
+        TransferGuard { meter: self, id }
+    }
+
+    /// Bytes of the finished transfers.
+    pub(super) fn sent(&self) -> u64 {
+        self.lock().sent
+    }
+
+    /// `unacknowledged` of the written bytes are still in their sockets.
+    fn amounts(&self, unacknowledged: u64) -> Amounts {
+        let counts = self.lock();
+        let mut len = 0;
+        let mut written = 0;
+        let mut written_plain = 0;
+        for transfer in counts.transfers.values() {
+            let part: u64 = transfer.bodies.iter().map(Written::bytes).sum();
+            let plain: u64 = transfer.chunks.iter().map(|(_, len)| len).sum();
+            len += transfer.len;
+            written += part;
+            written_plain += plain * part / transfer.len.max(1);
+        }
+        let arrived = written.saturating_sub(unacknowledged);
+        let total = self.nar_sizes.iter().sum();
+        let done = counts.done.iter().sum::<u64>() + written_plain * arrived / written.max(1);
+        Amounts {
+            total,
+            done: done.min(total),
+            sent: counts.sent + arrived,
+            queued: len - arrived,
+        }
+    }
+
+    fn first_unfinished(&self, batches: &[Batch]) -> Option<usize> {
+        let counts = self.lock();
+        let mut paths = batches.iter().flat_map(|batch| &batch.paths).copied();
+        paths.find(|&at| counts.done[at] < self.nar_sizes[at])
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Counts> {
+        self.counts.lock().expect("no panic under this lock")
+    }
+}
+
+impl TransferGuard<'_> {
+    /// The node has taken all bodies.
+    pub(super) fn finish(self) {
+        let mut counts = self.meter.lock();
+        if let Some(transfer) = counts.transfers.remove(&self.id) {
+            counts.sent += transfer.len;
+            for (path, len) in transfer.chunks {
+                counts.done[path] += len;
+            }
+        }
+    }
+}
+
+impl Drop for TransferGuard<'_> {
+    fn drop(&mut self) {
+        self.meter.lock().transfers.remove(&self.id);
+    }
+}
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_count_once_they_have_left_their_socket() {
+        let meter = Meter::new(vec![1000]);
+        let read = |unacknowledged| {
+            let amounts = meter.amounts(unacknowledged);
+            [amounts.done, amounts.sent, amounts.queued]
+        };
+        let written = Written::default();
+        let transfer = || Transfer {
+            chunks: vec![(0, 800)],
+            len: 400,
+            bodies: vec![written.clone()],
+        };
+        meter.skip(0, 200);
+        let failing = meter.begin(transfer());
+        assert_eq!(read(0), [200, 0, 400]);
+        written.set(400);
+        assert_eq!(read(300), [400, 100, 300]);
+
+        drop(failing);
+        meter.restart(0);
+        assert_eq!(read(0), [0, 0, 0]);
+        meter.skip(0, 200);
+        meter.begin(transfer()).finish();
+        assert_eq!(read(50), [1000, 400, 0]);
+    }
+}

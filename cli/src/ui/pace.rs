@@ -1,0 +1,93 @@
+//! Puts the progress of an upload into words, with its rate and the time left. Pure.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::format::{bytes, elapsed};
+use crate::push::Amounts;
+
+/// The amounts of the last [`SPAN`], by their time since the start.
+#[derive(Debug, Default)]
+pub(super) struct Pace(VecDeque<(Duration, Amounts)>);
+
+impl Pace {
+    /// `41% of 7.63 MiB, 3.13 MiB sent, 466.20 KiB/s, 10 s left`
+    pub(super) fn advance(&mut self, now: Duration, amounts: Amounts) -> String {
+        let Amounts {
+            total, done, sent, ..
+        } = amounts;
+        self.0.retain(|(at, _)| *at + SPAN >= now);
+        // The first bytes fill buffers on the way, faster than the link carries them.
+        if done > 0 {
+            self.0.push_back((now, amounts));
+        }
+        let percent = u128::from(done) * 100 / u128::from(total.max(1));
+        let line = format!("{percent}% of {}, {} sent", bytes(total), bytes(sent));
+        match self.outlook(now, amounts) {
+            Some(outlook) => format!("{line}, {outlook}"),
+            None => line,
+        }
+    }
+
+    fn outlook(&self, now: Duration, amounts: Amounts) -> Option<String> {
+        if amounts.done == amounts.total {
+            return Some(WAITING.to_owned());
+        }
+        let (then, before) = self.0.front().filter(|(then, _)| *then < now)?;
+        let seconds = (now - *then).as_secs_f64();
+        let sent_rate = amounts.sent.saturating_sub(before.sent) as f64 / seconds;
+        let done_rate = amounts.done.saturating_sub(before.done) as f64 / seconds;
+        if done_rate == 0.0 {
+            return Some(WAITING.to_owned());
+        }
+        let mut left = (amounts.total - amounts.done) as f64 / done_rate;
+        // Chunks that the node had were done at once, which says nothing about those in the queue.
+        if sent_rate > 0.0 {
+            left = left.max(amounts.queued as f64 / sent_rate);
+        }
+        Some(format!(
+            "{}/s, {} left",
+            bytes(sent_rate as u64),
+            elapsed(left.ceil() as u64)
+        ))
+    }
+}
+
+const SPAN: Duration = Duration::from_secs(10);
+const WAITING: &str = "waiting for the node";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_and_time_left_are_those_of_the_link() {
+        let mut pace = Pace::default();
+        let mut check = |second, [done, sent, queued]: [u64; 3], wanted: &str| {
+            let amounts = Amounts {
+                total: 1000,
+                done,
+                sent,
+                queued,
+            };
+            assert_eq!(pace.advance(Duration::from_secs(second), amounts), wanted);
+        };
+        check(0, [0, 0, 0], "0% of 1000 B, 0 B sent");
+        check(1, [100, 50, 90], "10% of 1000 B, 50 B sent");
+        check(
+            2,
+            [120, 60, 80],
+            "12% of 1000 B, 60 B sent, 10 B/s, 44 s left",
+        );
+        check(
+            3,
+            [860, 70, 70],
+            "86% of 1000 B, 70 B sent, 10 B/s, 7 s left",
+        );
+        check(
+            13,
+            [860, 70, 70],
+            "86% of 1000 B, 70 B sent, waiting for the node",
+        );
+    }
+}
