@@ -219,10 +219,12 @@ pub(crate) enum Verb {
     BuildOnce(setup::BuildOnceVerb),
     /// List the other nodes of the cluster and their state
     ///
+    /// A terminal gets the columns that fit it, and a pipe gets all.
+    ///
     /// BEHIND: batches of changes that this node has yet to get from the peer. LACKS: those that the
     /// peer has yet to get. Both are 0 when the two agree. STRIKES: how often the peer was banned for
-    /// misbehaviour; one expires every hour. ROUTE: direct, through a member that relays, or out of
-    /// reach although another member sees it. Nodes choose their own names.
+    /// misbehaviour; one expires every hour. ROUTE: direct, or through a member that relays; in a
+    /// pipe, NOTE names that member. Nodes choose their own names.
     Peers(JsonArgs),
     /// Permanently remove a node from the cluster
     ///

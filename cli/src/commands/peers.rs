@@ -1,30 +1,36 @@
 //! `peers`
 
+use std::collections::BTreeSet;
+
+use attic_node_core::api::cluster::{Role, Route};
 use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{bytes, count, date};
-use crate::input::members::peers_in_cluster;
+use crate::input::members::{peers_in_cluster, short_id};
+use crate::ui::screen::{Screen, shorten, width};
+use crate::ui::table::{self, Column};
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
+    let ui = &context.ui;
     let peers = peers_in_cluster(&context.client()?).await?;
     if args.json {
-        return context.ui.json(&peers);
+        return ui.json(&peers);
     }
-    let head = [
-        "NAME", "STATE", "ROLE", "VERSION", "RTT", "SENT", "RECEIVED", "BEHIND", "LACKS",
-        "STRIKES", "ROUTE", "ADDRESS", "PEER", "NOTE",
-    ];
-    let (left, members): (Vec<_>, Vec<_>) = peers
+    let (left, mut members): (Vec<_>, Vec<_>) = peers
         .iter()
         .partition(|peer| matches!(peer.state, PeerState::Left { .. }));
-    context
-        .ui
-        .table(head, 4..10, members.into_iter().map(row))?;
+    if let Some(screen) = ui.data_screen() {
+        members.sort_by_key(|peer| peer.name.as_deref().map(str::to_lowercase));
+        ui.lines(fit(screen, &members))?;
+        ui.lines(screen.wrap("", &ui.advice("All columns: attic-node peers | less -S")))?;
+    } else {
+        ui.table(HEAD, 4..10, members.into_iter().map(row))?;
+    }
     if let Some(last) = left.iter().map(|peer| peer.since).max() {
-        context.ui.data(format_args!(
+        ui.data(format_args!(
             "{} left, most recently at {}; --json lists them",
             count(left.len() as u64, "node"),
             date(last)
@@ -33,22 +39,90 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     Ok(())
 }
 
-fn row(peer: &PeerView) -> [String; 14] {
-    let unknown = || "-".to_owned();
+/// As many columns as fit, and below each member what is wrong with it.
+fn fit(screen: Screen, peers: &[&PeerView]) -> Vec<String> {
+    let columns = columns(screen, peers);
+    let mut rows = table::lines(table::fitting(&columns, screen.columns)).into_iter();
+    let mut lines: Vec<_> = rows.next().into_iter().collect();
+    for (row, peer) in rows.zip(peers) {
+        lines.push(row);
+        let mut notes = troubles(peer);
+        if peer.route == Some(Route::OutOfReach) {
+            notes.extend(peer.route_text());
+        }
+        if peer.strikes > 0 {
+            notes.push(count(peer.strikes.into(), "strike"));
+        }
+        if let Some(behind @ 1..) = peer.behind {
+            notes.push(format!(
+                "this node is {} behind it",
+                count(behind, "log segment")
+            ));
+        }
+        lines.extend(screen.wrap("  └ ", &notes.join("; ")));
+    }
+    lines
+}
+
+/// The most telling ones come first.
+fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
+    let cells = |cell: fn(&PeerView) -> String| peers.iter().map(move |peer| cell(peer));
+    let name_max = screen.columns * 3 / 10;
+    let names = cells(|peer| or_dash(peer.name.as_ref())).map(|name| shorten(&name, name_max));
+    let mut columns = vec![Column::left("NAME", names)];
+    // `revoke` needs the id of a member whose name is missing, shared or cut.
+    let usable: BTreeSet<_> = peers
+        .iter()
+        .filter_map(|peer| peer.name.as_deref())
+        .filter(|name| width(name) <= name_max)
+        .collect();
+    if usable.len() < peers.len() {
+        columns.push(Column::left("PEER", cells(|peer| short_id(peer.node))));
+    }
+    let routes = cells(route).map(|route| shorten(&route, screen.columns / 5));
+    columns.extend([
+        Column::left("STATE", cells(|peer| peer.state.word().to_owned())),
+        Column::left("ROUTE", routes),
+        Column::left("ROLE", cells(role)),
+        Column::left("VERSION", cells(|peer| or_dash(peer.version.as_ref()))),
+        Column::right("SENT", cells(|peer| bytes(peer.sent_bytes))),
+        Column::right("RECEIVED", cells(|peer| bytes(peer.received_bytes))),
+        Column::right("RTT", cells(round_trip)),
+        Column::left("WRITES", cells(|peer| peer.write.join(" "))),
+        Column::left("ADDRESS", cells(|peer| or_dash(peer.address.as_ref()))),
+    ]);
+    columns
+}
+
+fn route(peer: &PeerView) -> String {
+    match peer.route {
+        Some(Route::Direct | Route::Relayed) => or_dash(peer.route_text()),
+        None if peer.state == PeerState::not_dialed() => "when needed".to_owned(),
+        Some(Route::OutOfReach) | None => "-".to_owned(),
+    }
+}
+
+fn role(peer: &PeerView) -> String {
+    match (peer.admin, peer.role) {
+        (true, Role::Member) => "admin".to_owned(),
+        (true, role) => format!("admin,{role}"),
+        (false, role) => role.to_string(),
+    }
+}
+
+fn row(peer: &PeerView) -> [String; 13] {
     [
-        peer.name.clone().unwrap_or_else(unknown),
+        or_dash(peer.name.as_ref()),
         peer.state.word().to_owned(),
         peer.role.to_string(),
-        peer.version.clone().unwrap_or_else(unknown),
-        peer.rtt_ms
-            .map_or_else(unknown, |millis| format!("{millis:.1} ms")),
+        or_dash(peer.version.as_ref()),
+        round_trip(peer),
         bytes(peer.sent_bytes),
         bytes(peer.received_bytes),
-        peer.behind.map_or_else(unknown, |count| count.to_string()),
-        peer.lacks.map_or_else(unknown, |count| count.to_string()),
+        or_dash(peer.behind),
+        or_dash(peer.lacks),
         peer.strikes.to_string(),
-        peer.route_text().unwrap_or_else(unknown),
-        peer.address.clone().unwrap_or_else(unknown),
+        or_dash(peer.address.as_ref()),
         peer.node.to_string(),
         note(peer),
     ]
@@ -56,34 +130,59 @@ fn row(peer: &PeerView) -> [String; 14] {
 
 fn note(peer: &PeerView) -> String {
     if peer.quarantined {
-        return "in quarantine: wrote two logs with one key".to_owned();
+        return QUARANTINED.to_owned();
     }
-    let state = match &peer.state {
+    let mut notes = Vec::new();
+    if peer.admin {
+        notes.push("administrator".to_owned());
+    } else if !peer.write.is_empty() {
+        notes.push(format!("writes {}", peer.write.join(" ")));
+    }
+    notes.extend(troubles(peer));
+    if peer.state == PeerState::not_dialed() {
+        notes.push("dialed only when needed".to_owned());
+    } else if peer.route != Some(Route::Direct) {
+        notes.extend(peer.route_text());
+    }
+    notes.join("; ")
+}
+
+fn troubles(peer: &PeerView) -> Vec<String> {
+    if peer.quarantined {
+        return vec![QUARANTINED.to_owned()];
+    }
+    let mut notes = Vec::new();
+    if peer.pending {
+        notes.push("has not taken up its new rights".to_owned());
+    }
+    if peer.needs_upgrade {
+        notes.push("needs an upgrade to carry paths through a relay".to_owned());
+    }
+    notes.extend(match &peer.state {
         PeerState::Connected if peer.log_too_long => {
-            "publishes more than is kept of one node (mesh.log-max)".to_owned()
+            Some("publishes more than is kept of one node (mesh.log-max)".to_owned())
         }
-        PeerState::Connected => String::new(),
-        PeerState::Away { reason } => reason.clone().unwrap_or_default(),
-        PeerState::Left { left_at } => format!("at {}", date(*left_at)),
+        PeerState::Away { reason } if peer.state != PeerState::not_dialed() => reason.clone(),
         PeerState::Banned {
             banned_until,
             reason,
-        } => format!("until {}: {reason}", date(*banned_until)),
-    };
-    let writes = format!("writes {}", peer.write.join(" "));
-    let notes = [
-        (peer.admin, "administrator"),
-        (!peer.admin && !peer.write.is_empty(), &writes),
-        (peer.pending, "has not taken up its new rights"),
-        (
-            peer.needs_upgrade,
-            "needs an upgrade to carry paths through a relay",
-        ),
-        (!state.is_empty(), &state),
-    ];
+        } => Some(format!("until {}: {reason}", date(*banned_until))),
+        PeerState::Connected | PeerState::Away { .. } | PeerState::Left { .. } => None,
+    });
     notes
-        .into_iter()
-        .filter_map(|(holds, note)| holds.then_some(note))
-        .collect::<Vec<_>>()
-        .join("; ")
 }
+
+fn round_trip(peer: &PeerView) -> String {
+    or_dash(peer.rtt_ms.map(|millis| format!("{millis:.1} ms")))
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// Scripts read these by position, and the last is free text. So news goes into the note.
+const HEAD: [&str; 13] = [
+    "NAME", "STATE", "ROLE", "VERSION", "RTT", "SENT", "RECEIVED", "BEHIND", "LACKS", "STRIKES",
+    "ADDRESS", "PEER", "NOTE",
+];
+const QUARANTINED: &str = "in quarantine: wrote two logs with one key";

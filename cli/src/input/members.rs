@@ -42,5 +42,10 @@ pub(crate) fn find(peers: &[PeerView], text: &str) -> Result<NodeId> {
     }))
 }
 
+/// The shortest beginning of an id that [`find`] takes.
+pub(crate) fn short_id(node: NodeId) -> String {
+    node.to_string().chars().take(ID_PREFIX_LEN_MIN).collect()
+}
+
 /// All ids share their first eight characters; a few more make an accidental match unlikely.
 const ID_PREFIX_LEN_MIN: usize = 12;

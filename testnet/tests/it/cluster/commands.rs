@@ -3,7 +3,7 @@
 use attic_node_core::api::{PeerState, PeerView};
 use serde_json::json;
 use testnet::node::{ISOLATED, TestNode};
-use testnet::program::until;
+use testnet::program::{run_on_terminal, until};
 use testnet::proxy::FaultProxy;
 use testnet::sys::unix_time;
 
@@ -266,10 +266,28 @@ fn peers_shows_the_state_of_each_peer() {
         line.split_whitespace().map(str::to_owned).collect()
     };
     let version = env!("CARGO_PKG_VERSION");
-    assert_eq!(row("NAME")[..4], ["NAME", "STATE", "ROLE", "VERSION"]);
+    let released =
+        "NAME STATE ROLE VERSION RTT SENT RECEIVED BEHIND LACKS STRIKES ADDRESS PEER NOTE";
+    assert_eq!(row("NAME").join(" "), released);
     assert_eq!(row("desk")[..4], ["desk", "connected", "member", version]);
     assert_eq!(row("desk")[5], "ms");
     assert_eq!(row("laptop")[..3], ["laptop", "away", "member"]);
+}
+
+#[test]
+fn on_a_terminal_peers_fits_and_shows_ids_only_where_names_fail() {
+    let founder = office();
+    let peers = || run_on_terminal(&founder.cli().command(&["peers"])).succeeds();
+    let _desk = member(&founder, "desk");
+    let shown = peers().prints("desk  connected  direct  member");
+    assert!(!shown.stdout.contains("12D3"), "{shown}");
+
+    let long = member(&founder, "the-workstation-by-the-window-on-floor-2");
+    let shown = peers().prints(&format!("floor-2  {}  ", &long.id()[..12]));
+    assert!(
+        shown.lines().all(|line| line.chars().count() <= 80),
+        "{shown}"
+    );
 }
 
 #[test]

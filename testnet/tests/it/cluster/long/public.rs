@@ -151,8 +151,7 @@ fn peers_names_the_relay() {
     wait_for_route_to_desk(&cluster, Route::Relayed);
     cluster[LAPTOP]
         .run_ok(&["peers"])
-        .prints(" direct ")
-        .prints(" through hub ")
+        .prints(" through hub")
         .prints("p2p-circuit");
 }
 
