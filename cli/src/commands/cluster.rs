@@ -9,9 +9,9 @@ use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
-use crate::show::cluster::show_port;
+use crate::show::cluster::{presence, show_port};
 use crate::show::storage::bucket_line;
-use crate::ui::{Ui, certificate_status};
+use crate::ui::{Ui, certificate_status, unix_now};
 
 mod backup;
 
@@ -130,12 +130,18 @@ async fn rebuild(context: &Context, request: RebuildRequest, args: JsonArgs) -> 
 fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
     let issuer = suffix(cluster.issuer.then_some(", administrator"));
     let revoked = cluster.revoked.as_ref();
-    let certificate = certificate_status(
+    let mut certificate = certificate_status(
         (cluster.certificate_expires, cluster.lasting),
         revoked,
         cluster.forked,
     );
-    let members = format!("{} ({} connected)", cluster.members, cluster.connected);
+    let mut members = format!("{} ({} connected)", cluster.members, cluster.connected);
+    if ui.data_screen().is_some() && revoked.is_none() && !cluster.forked {
+        members = presence(cluster.connected, cluster.members);
+        if cluster.certificate_expires >= unix_now() {
+            certificate.push_str("; renewed automatically");
+        }
+    }
     let mut lines = vec![
         ("Name", cluster.name.clone()),
         ("Cluster", cluster.cluster.to_string()),

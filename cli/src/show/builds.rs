@@ -18,7 +18,7 @@ pub(crate) fn print(ui: &Ui, is_on: Option<bool>, builds: &BuildsStatus) -> Resu
     ui.lines(builds.under_way.iter().take(LINES_MAX).map(line))
 }
 
-fn line(build: &BuildView) -> String {
+pub(crate) fn line(build: &BuildView) -> String {
     let what = build
         .path
         .as_ref()

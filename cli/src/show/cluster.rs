@@ -60,6 +60,12 @@ pub(crate) async fn show_port(ui: &Ui, client: &Client) {
     }
 }
 
+/// `3 of 3 members connected`. This node counts, as on the web page.
+pub(crate) fn presence(other_connected: u64, members: u64) -> String {
+    let connected = (other_connected + 1).min(members);
+    format!("{connected} of {} connected", count(members, "member"))
+}
+
 pub(crate) fn patterns(patterns: &[String]) -> String {
     match patterns {
         [] => "nothing".to_owned(),

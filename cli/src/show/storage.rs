@@ -8,12 +8,8 @@ use crate::format::{bytes, count, suffix};
 use crate::ui::Ui;
 
 pub(crate) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<()> {
-    let used = bytes(store.disk_bytes);
     let packs = count(store.packs, "pack");
-    let [cap, free] = [store.size_cap, store.free_bytes].map(|len| len.map(bytes));
-    let limit = cap.map_or("no limit".into(), |cap| format!("of {cap}"));
-    let free = suffix(free.map(|free| format!(", {free} free")));
-    ui.field("On disk, deduplicated", format!("{used} ({limit}{free})"))?;
+    ui.field("On disk, deduplicated", disk_line(store))?;
     ui.field("Chunks", format!("{} in {packs}", store.chunks))?;
     if store.full {
         ui.data(
@@ -21,6 +17,14 @@ pub(crate) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<()> {
         )?;
     }
     ui.count_if_any("Damaged and not served", store.damaged_nars, "NAR")
+}
+
+pub(crate) fn disk_line(store: &StoreUsage) -> String {
+    let used = bytes(store.disk_bytes);
+    let [cap, free] = [store.size_cap, store.free_bytes].map(|len| len.map(bytes));
+    let limit = cap.map_or("no limit".into(), |cap| format!("of {cap}"));
+    let free = suffix(free.map(|free| format!(", {free} free")));
+    format!("{used} ({limit}{free})")
 }
 
 pub(crate) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<()> {

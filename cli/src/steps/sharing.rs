@@ -103,7 +103,7 @@ pub(crate) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
     ))
 }
 
-fn state(status: &SharingStatus) -> String {
+pub(crate) fn state(status: &SharingStatus) -> String {
     let offer = &status.offer;
     let store = describe(offer.state, offer);
     match offer.pause {

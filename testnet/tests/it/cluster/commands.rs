@@ -291,6 +291,27 @@ fn on_a_terminal_peers_fits_and_shows_ids_only_where_names_fail() {
 }
 
 #[test]
+fn on_a_terminal_status_fits_and_counts_this_node_as_connected() {
+    let founder = office();
+    let _desk = member(&founder, "desk");
+    let shown = run_on_terminal(&founder.cli().command(&["status"]))
+        .succeeds()
+        .prints("office, 2 of 2 members connected");
+    let lines: Vec<_> = shown.lines().collect();
+    assert!(
+        lines[0].contains("This node ") && lines.len() <= 22,
+        "{shown}"
+    );
+    assert!(
+        lines.iter().all(|line| line.chars().count() <= 80),
+        "{shown}"
+    );
+    founder
+        .run_ok(&["status"])
+        .prints("Cluster: office, 2 members (1 connected)");
+}
+
+#[test]
 fn revoke_revokes_nobody_after_a_typo_or_without_confirmation() {
     let founder = office();
     let members = [member(&founder, "desk"), member(&founder, "desk")];

@@ -1,0 +1,94 @@
+//! Asks the node for all that `status` shows.
+
+use std::time::{Duration, Instant};
+
+use attic_node_core::api::{GcReply, Status};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::client::RetryPolicy;
+use crate::context::Context;
+use crate::doctor;
+use crate::exit::Result;
+use crate::format::{bytes, count, elapsed};
+use crate::machine::build_hook;
+use crate::ui::unix_now;
+
+#[derive(Serialize)]
+pub(super) struct Snapshot {
+    #[serde(flatten)]
+    pub(super) status: Status,
+    /// `None` if the dry run took too long.
+    next_collection: Option<GcReply>,
+    /// Whether the node refuses the dry run, as it does to a guest.
+    #[serde(skip)]
+    is_guest: bool,
+    #[serde(skip)]
+    dry_run_at: Instant,
+    /// Whether this machine's Nix has the build hook, if the node is this machine's.
+    #[serde(skip)]
+    pub(super) builds_once: Option<bool>,
+}
+
+impl Snapshot {
+    pub(super) async fn take(context: &Context, before: Option<Snapshot>) -> Result<Snapshot> {
+        let client = context.viewer()?;
+        let mut status = match before {
+            Some(_) => client.recent_status().await?,
+            None => client.status().await?,
+        };
+        status.problems.extend(status.now.and_then(doctor::clock));
+        status
+            .problems
+            .extend(doctor::keys(&context.client()?).await);
+        if !context.names_endpoint() {
+            status.problems.extend(doctor::build_once::misconfigured());
+        }
+        for problem in &mut status.problems {
+            problem.detail = context.ui.advice(&problem.detail);
+            problem.remedy = context.ui.advice(&problem.remedy);
+        }
+        status.problems.sort_by_key(|problem| problem.severity);
+        // A dry run reads the whole index, so it is not repeated each time.
+        if let Some(before) = before.filter(|before| {
+            before.next_collection.is_some() && before.dry_run_at.elapsed() < 30 * WATCH_INTERVAL
+        }) {
+            return Ok(Snapshot { status, ..before });
+        }
+        // A large cache answers 503 until its dry run has finished.
+        let client = client.with_retries(RetryPolicy::NONE);
+        let dry_run = timeout(WATCH_INTERVAL, client.next_collection()).await;
+        Ok(Snapshot {
+            status,
+            is_guest: matches!(&dry_run, Ok(Err(error)) if matches!(error.status(), Some(401 | 403))),
+            next_collection: dry_run.ok().and_then(Result::ok),
+            dry_run_at: Instant::now(),
+            builds_once: (!context.names_endpoint()).then(build_hook::is_on),
+        })
+    }
+
+    /// Whether the node is of a version that reports neither problems nor collections.
+    pub(super) fn is_of_old_node(&self) -> bool {
+        self.status.next_collection_at == 0
+    }
+
+    /// When the next collection is due, and what it would do.
+    pub(super) fn collection(&self) -> String {
+        let now = self.status.now.unwrap_or_else(unix_now);
+        let due = elapsed(self.status.next_collection_at.saturating_sub(now));
+        match &self.next_collection {
+            _ if self.is_guest => format!("in {due}"),
+            Some(next) => format!("in {due}; {}", removal(next)),
+            None => format!("in {due}; its dry run has not finished: try again"),
+        }
+    }
+}
+
+fn removal(next: &GcReply) -> String {
+    let expired: u64 = next.expired.iter().map(|expired| expired.paths).sum();
+    let paths = count(next.evicted_paths + expired, "path");
+    let freed = bytes(next.freed_bytes);
+    format!("as of now it would remove {paths} and free {freed}")
+}
+
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_secs(2);
