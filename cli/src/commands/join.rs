@@ -103,7 +103,7 @@ async fn conclude(
 }
 
 async fn show_progress(ui: &Ui, client: &Client, joined: &Joined) -> Result<()> {
-    show_joined(ui, joined);
+    show_joined(ui, client, joined).await;
     show_port(ui, client).await;
     watch_peers(ui, client).await
 }

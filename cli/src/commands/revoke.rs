@@ -6,14 +6,21 @@ use crate::args::cluster::RevokeArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::count;
-use crate::input::members::{find, peers_in_cluster};
+use crate::input::members::{find, name_of, peers_in_cluster, short_id};
 use crate::show::cluster::advise_rotation;
+use crate::ui::inline;
 
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let node = find(&peers_in_cluster(&client).await?, &args.peer)?;
-    let question = format_args!("Revoke {node}? It can never rejoin the cluster under this id.");
+    let peers = peers_in_cluster(&client).await?;
+    let node = find(&peers, &args.peer)?;
+    let name = name_of(&peers, node);
+    // Members choose their own names, and two may have the same.
+    let whom = name.map_or(node.to_string(), |name| {
+        format!("{} ({})", inline(name), short_id(node))
+    });
+    let question = format_args!("Revoke {whom}? It can never rejoin under this id.");
     ui.confirm(args.confirm, question)?;
     let reply = client.revoke(&node).await?;
     if args.json.json {
@@ -24,9 +31,15 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
             "open_tickets": reply.open_tickets,
         }));
     }
-    ui.note(format_args!(
-        "✅ Revoked {node}; no node of the cluster talks to it any more"
-    ));
+    ui.note(match name {
+        Some(name) if ui.message_screen().is_some() => {
+            format!("✅ Revoked {name}; no node of the cluster talks to it any more")
+        }
+        _ => format!(
+            "✅ Revoked {node}; no node of the cluster talks to {} any more",
+            name.unwrap_or("it")
+        ),
+    });
     if reply.tickets_withdrawn > 0 {
         ui.note(format_args!(
             "{} that admitted this node and could admit others: withdrawn",

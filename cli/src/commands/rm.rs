@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::{PushedByReply, REMOVE_MAX, RemoveReply, RemoveRequest};
+use attic_node_core::api::{NodeId, PushedByReply, REMOVE_MAX, RemoveReply, RemoveRequest};
 use attic_store::cache_name::CacheName;
 use attic_store::store_path::StorePathHash;
 
@@ -12,6 +12,8 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::input::cache_paths::all_found;
+use crate::input::members::name_of;
+use crate::show::cluster::member_id_first;
 
 pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
     let removal = Removal {
@@ -42,14 +44,8 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         how: args.how,
     };
     let removed = removal.run(context, &pushed.paths).await;
-    for node in &pushed.silent {
-        context.ui.note(format_args!("did not answer: {node}"));
-    }
-    for node in &pushed.cut {
-        context
-            .ui
-            .note(format_args!("has records of recent pushes only: {node}"));
-    }
+    name_members(context, "did not answer", &pushed.silent).await?;
+    name_members(context, "has records of recent pushes only", &pushed.cut).await?;
     removed?;
     let (nodes, advice) = match (pushed.silent.len(), pushed.cut.len()) {
         (0, 0) => return Ok(()),
@@ -60,6 +56,19 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         "{} may have more matching paths: {advice}",
         count(nodes as u64, "node")
     )))
+}
+
+async fn name_members(context: &Context, label: &str, nodes: &[NodeId]) -> Result<()> {
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    // Not every token may see the names.
+    let members = context.client()?.members().await.unwrap_or_default();
+    for &node in nodes {
+        let member = member_id_first(&context.ui, node, name_of(&members, node));
+        context.ui.note(format_args!("{label}: {member}"));
+    }
+    Ok(())
 }
 
 /// `token create` trims a subject, which older nodes did not.

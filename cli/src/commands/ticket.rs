@@ -9,6 +9,7 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
 use crate::input::ticket;
+use crate::show;
 
 pub(super) async fn run(context: &Context, verb: TicketVerb) -> Result<()> {
     let client = context.client()?;
@@ -88,9 +89,7 @@ async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> 
             name,
             too_old,
         } = member;
-        let name = name
-            .as_ref()
-            .map_or(node.to_string(), |name| format!("{name} ({node})"));
+        let name = show::cluster::member(ui, *node, name.as_deref());
         if *too_old {
             ui.warn(format_args!("{name} is too old to heed this, and admits the ticket's holders until it is upgraded"));
         } else {

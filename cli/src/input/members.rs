@@ -42,6 +42,10 @@ pub(crate) fn find(peers: &[PeerView], text: &str) -> Result<NodeId> {
     }))
 }
 
+pub(crate) fn name_of(peers: &[PeerView], node: NodeId) -> Option<&str> {
+    peers.iter().find(|peer| peer.node == node)?.name.as_deref()
+}
+
 /// The shortest beginning of an id that [`find`] takes.
 pub(crate) fn short_id(node: NodeId) -> String {
     node.to_string().chars().take(ID_PREFIX_LEN_MIN).collect()

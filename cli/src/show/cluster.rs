@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use attic_node_core::api::LeaveReply;
+use attic_node_core::api::{LeaveReply, NodeId};
 
 use crate::client::Client;
 use crate::format::count;
@@ -57,6 +57,23 @@ pub(crate) async fn show_port(ui: &Ui, client: &Client) {
             "Other nodes connect to TCP port {} of this machine: allow it in your firewall (mesh.listen sets another)",
             Vec::from_iter(ports).join(", ")
         ));
+    }
+}
+
+/// A member in a message: its name for a person, and also its id in a log.
+pub(crate) fn member(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
+    match name {
+        Some(name) if ui.message_screen().is_some() => name.to_owned(),
+        Some(name) => format!("{name} ({node})"),
+        None => node.to_string(),
+    }
+}
+
+/// Like [`member`], at the end of a line in which a script finds the id by its position.
+pub(crate) fn member_id_first(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
+    match name {
+        Some(name) if ui.message_screen().is_none() => format!("{node} ({name})"),
+        name => member(ui, node, name),
     }
 }
 

@@ -14,6 +14,8 @@ use tokio::time::sleep;
 
 use crate::client::Client;
 use crate::exit::{CliError, Result};
+use crate::input::members::name_of;
+use crate::show::cluster::{member, member_id_first};
 use crate::ui::Ui;
 
 pub(crate) enum Joined {
@@ -110,14 +112,14 @@ async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<Joined
 pub(crate) async fn for_install(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<bool> {
     let joined = join(ui, client, request).await?;
     joined.check_complete()?;
-    show_joined(ui, &joined);
+    show_joined(ui, client, &joined).await;
     watch_peers(ui, client).await?;
     Ok(matches!(joined, Joined::Now(_)))
 }
 
-pub(crate) fn show_joined(ui: &Ui, joined: &Joined) {
+pub(crate) async fn show_joined(ui: &Ui, client: &Client, joined: &Joined) {
     match joined {
-        Joined::Now(reply) => show_admitted(ui, reply),
+        Joined::Now(reply) => show_admitted(ui, client, reply).await,
         Joined::Before(cluster, redeemed) => show_redeemed(ui, &cluster.name, redeemed),
     }
     for cache in joined.dropped() {
@@ -140,10 +142,14 @@ pub(crate) fn show_joined(ui: &Ui, joined: &Joined) {
     }
 }
 
-fn show_admitted(ui: &Ui, reply: &JoinReply) {
+pub(crate) async fn show_admitted(ui: &Ui, client: &Client, reply: &JoinReply) {
+    // The join has succeeded, even if the name cannot be had.
+    let peers = client.peers().await.unwrap_or_default();
+    let node = reply.admitted_by;
+    let by = member_id_first(ui, node, name_of(&peers, node));
     ui.note(format_args!(
-        "✅ Joined cluster \"{}\", admitted by {}",
-        reply.name, reply.admitted_by
+        "✅ Joined cluster \"{}\", admitted by {by}",
+        reply.name
     ));
     if reply.new_identity {
         ui.note("This node was revoked permanently: it has another id now");
@@ -191,7 +197,8 @@ pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
                     Some(relay) => format!("through {relay}"),
                     None => format!("at {address}"),
                 };
-                ui.note(format_args!("🔗 {} {place}", display_name(peer)));
+                let name = member(ui, peer.node, peer.name.as_deref());
+                ui.note(format_args!("🔗 {name} {place}"));
             }
         }
         let all = !peers.is_empty() && peers.iter().all(is_connected);
@@ -212,13 +219,6 @@ pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
 
 fn is_connected(peer: &PeerView) -> bool {
     peer.state == PeerState::Connected
-}
-
-fn display_name(peer: &PeerView) -> String {
-    match &peer.name {
-        Some(name) => format!("{name} ({})", peer.node),
-        None => peer.node.to_string(),
-    }
 }
 
 /// Maximum wait for unreachable peers.

@@ -215,13 +215,11 @@ async fn join(ui: &Ui, job: &Job, ticket: String, may_only_read: bool) -> Result
         ticket,
         temporary: true,
     };
-    let joined = joining::join(ui, &job.start_node(ui).await?, &request).await?;
+    let client = job.start_node(ui).await?;
+    let joined = joining::join(ui, &client, &request).await?;
     joined.check_complete()?;
     if let Joined::Now(reply) = joined {
-        ui.note(format_args!(
-            "✅ Joined cluster \"{}\", admitted by {}",
-            reply.name, reply.admitted_by
-        ));
+        joining::show_admitted(ui, &client, &reply).await;
     }
     Ok(may_push)
 }

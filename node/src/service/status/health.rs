@@ -29,7 +29,7 @@ pub(crate) fn problems(
         shut_out,
         relayed_older_members(peers),
         cluster.and_then(lapsing),
-        cluster.and_then(single_admin),
+        cluster.and_then(|cluster| single_admin(cluster, peers)),
         cluster.and_then(announcing),
         cluster.and_then(|cluster| copies(cluster, status.bucket.is_some())),
         cluster.and_then(keeping_all),
@@ -159,11 +159,14 @@ fn lapsing(cluster: &ClusterStatus) -> Option<Problem> {
     (!cluster.lapsing.is_empty()).then(|| Warning.of(title, cluster.lapsing.join(", "), remedy))
 }
 
-fn single_admin(cluster: &ClusterStatus) -> Option<Problem> {
+fn single_admin(cluster: &ClusterStatus, peers: &[PeerView]) -> Option<Problem> {
+    let admin = match peers.iter().find(|peer| peer.admin && !peer.pending) {
+        Some(peer) => peer.name.clone().unwrap_or_else(|| peer.node.to_string()),
+        None => "this machine".to_owned(),
+    };
     let title = "The cluster has one administrator and no backup";
-    let remedy =
-        "On that machine, run `attic-node cluster backup FILE`, or `attic-node admin add NODE`.";
-    (cluster.admins == 1 && !cluster.has_backup).then(|| Notice.of(title, "", remedy))
+    let remedy = "On the administrator, run `attic-node cluster backup FILE`, or `attic-node admin add NODE`.";
+    (cluster.admins == 1 && !cluster.has_backup).then(|| Notice.of(title, admin, remedy))
 }
 
 fn announcing(cluster: &ClusterStatus) -> Option<Problem> {

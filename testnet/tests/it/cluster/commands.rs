@@ -312,6 +312,26 @@ fn on_a_terminal_status_fits_and_counts_this_node_as_connected() {
 }
 
 #[test]
+fn messages_call_members_by_name() {
+    let founder = office();
+    let desk = member(&founder, "desk");
+    for (node, admin) in [(&founder, "this machine"), (&desk, "hub")] {
+        until("the administrator to be named", || {
+            node.run_ok(&["status"])
+                .stdout
+                .contains(&format!("no backup: {admin}"))
+        });
+    }
+    run_on_terminal(
+        &founder
+            .cli()
+            .command(&["revoke", &desk.id(), "--no-confirm"]),
+    )
+    .succeeds()
+    .prints("Revoked desk;");
+}
+
+#[test]
 fn revoke_revokes_nobody_after_a_typo_or_without_confirmation() {
     let founder = office();
     let members = [member(&founder, "desk"), member(&founder, "desk")];
