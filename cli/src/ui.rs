@@ -223,7 +223,7 @@ impl Ui {
         // Not locked, since a node in this process goes on logging.
         let mut stderr = io::stderr();
         let question = multiline(question);
-        let asked = write!(stderr, "{question} [yes/no] ").and_then(|()| stderr.flush());
+        let asked = write!(stderr, "{question} [y/N] ").and_then(|()| stderr.flush());
         let mut answer = String::new();
         asked.is_ok()
             && io::stdin().lock().read_line(&mut answer).is_ok()
