@@ -2,4 +2,5 @@
 
 pub(crate) mod build_once;
 pub(crate) mod joining;
+pub(crate) mod pushing;
 pub(crate) mod sharing;

@@ -78,6 +78,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         Entry { verb: "install", page: "guides/install.md", examples: &[
             "sudo attic-node install TICKET",
             "sudo attic-node install TICKET --push main",
+            "sudo attic-node install --no-push",
         ] },
         Entry { verb: "status", page: "operations/monitoring.md", examples: &[
             "attic-node status --watch",

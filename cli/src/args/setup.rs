@@ -18,11 +18,14 @@ pub(crate) struct InstallArgs {
     pub(crate) ticket: Vec<String>,
     #[command(flatten)]
     pub(crate) share: ShareArgs,
-    /// Push all that Nix builds here to this cache, until `uninstall`
+    /// Push all that Nix builds here to this cache, until --no-push
     #[arg(long, value_name = "CACHE")]
     pub(crate) push: Option<CacheName>,
     #[command(flatten)]
     pub(crate) filter: PathFilter,
+    /// Stop pushing what Nix builds here; paths that were pushed stay
+    #[arg(long, conflicts_with_all = ["push", "filter"])]
+    pub(crate) no_push: bool,
     /// Which pushed paths this member keeps: all that it may read, some for others, or only its own;
     /// sets mesh.copies [default: leave it as it is]
     #[arg(long, value_name = "WHICH", value_parser = ["all", "some", "own"])]

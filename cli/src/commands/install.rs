@@ -31,7 +31,7 @@ use crate::nix::program::RunError;
 use crate::nix_conf::Substituter;
 use crate::queue::Queue;
 use crate::sending::check_cache;
-use crate::steps::{build_once, joining, sharing};
+use crate::steps::{build_once, joining, pushing, sharing};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
@@ -63,6 +63,10 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     wanted.has_upstream = is_offline;
     wanted.copies.clone_from(&args.copies);
     wanted.service = Some(Service::Running);
+    if args.no_push && !changes.dry_run {
+        // A stopped pusher would otherwise start with the node, and send its queue.
+        wanted.pusher = None;
+    }
     machine.apply(&wanted, Restart::Never)?;
     let client = service.client()?;
     if !changes.dry_run {
@@ -106,6 +110,11 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         wanted.push_filter = args.filter.or(&wanted.push_filter);
         wanted.queue_hook = None;
     }
+    if args.no_push {
+        wanted.push_hook = Hook::default();
+        wanted.pusher = None;
+        wanted.needs_daemon = Some(false);
+    }
     if let Some(build_hook) = build_hook {
         wanted.build_hook = build_hook;
     }
@@ -113,6 +122,9 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         wanted.needs_daemon = Some(true);
     }
     let applied = machine.apply(&wanted, Restart::AfterBuilds);
+    if args.no_push {
+        pushing::warn_of_leftovers(changes);
+    }
     if changes.dry_run {
         applied?;
         return sharing::preview(&service, args.share);
@@ -334,6 +346,9 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     }
     if let Some(size) = args.filter.size_max {
         lines.push(format!("pushSizeMax = {size};"));
+    }
+    if args.no_push {
+        lines.push("push = null;".to_owned());
     }
     if let Some(copies) = &args.copies {
         lines.push(format!("copies = \"{copies}\";"));

@@ -5,15 +5,14 @@ use attic_node_core::api::ErrorKind;
 use crate::args::setup::UninstallArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::format::count;
 use crate::machine::apply::{Restart, save_cluster_key};
 use crate::machine::changes::Changes;
 use crate::machine::conf::Scope;
-use crate::machine::service::{DATA_DIR, data_dir, queue};
+use crate::machine::service::{DATA_DIR, data_dir};
 use crate::machine::setup::Service;
-use crate::machine::{Machine, hook, token};
-use crate::queue::Queue;
+use crate::machine::{Machine, token};
 use crate::show::cluster::show_left;
+use crate::steps::pushing;
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
@@ -36,17 +35,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         }
         cleared => cleared?,
     }
-    if let Ok(queue) = Queue::new(queue()).read()
-        && queue.len() > 0
-    {
-        ui.warn(format_args!(
-            "{} built here, but not pushed yet; `install --push CACHE` resumes",
-            count(queue.len() as u64, "path")
-        ));
-    }
-    if !args.dry_run {
-        hook::warn_if_in_use(ui);
-    }
+    pushing::warn_of_leftovers(changes);
     if args.keep_node {
         return Ok(());
     }

@@ -33,6 +33,10 @@ pub(super) fn set_up(observed: &Observed, present: &Setup, wanted: &Setup) -> Ve
         steps.extend(units.set_data_drop_in(unit::data_drop_in(data)));
     }
     let has_new_input = !steps.is_empty();
+    // Before the node starts, as that would start the pusher too.
+    if present.pusher.is_some() && wanted.pusher.is_none() {
+        steps.extend(units.stop(&PUSHER));
+    }
     if is_updated {
         let start = wanted.service == Some(Service::Running);
         steps.extend(units.set_up_node(start, has_new_input));
@@ -69,7 +73,6 @@ pub(super) fn take_down(observed: &Observed, present: &Setup, wanted: &Setup) ->
     if let Some(manager) = facts.manager {
         let units = Units { observed, manager };
         if present.pusher.is_some() && wanted.pusher.is_none() {
-            steps.extend(units.stop(&PUSHER));
             steps.extend(units.remove(&[PUSHER]));
         }
         match wanted.service {

@@ -54,7 +54,7 @@ fn unpushed(queue: QueueHealth) -> Option<Problem> {
         QueueStall::NoWorker => Warning.of(
             "Builds are not pushed, because nothing works on their queue",
             waiting,
-            format!("Run {restart}"),
+            format!("Run {restart} If pushing was turned off, delete `queue` in the data directory."),
         ),
         QueueStall::Hanging => Warning.of(
             "Builds are not pushed, because a push does not end",

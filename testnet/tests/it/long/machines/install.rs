@@ -161,6 +161,24 @@ fn exclusions_stay_until_install_gets_the_same_option_again() {
 }
 
 #[test]
+fn no_push_undoes_push_and_sends_nothing_more() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    let files =
+        || printed(machine.root("find /etc/nix /etc/systemd | sort; cat /etc/nix/nix.conf"));
+    machine.root_ok("echo 'allowed-users = alice' >> /etc/nix/nix.conf; attic-node install");
+    let before = files();
+    machine.root_ok("attic-node install --push main; systemctl stop attic-node attic-node-push");
+    build(&machine, "queued");
+
+    machine
+        .root_ok("attic-node install --no-push")
+        .prints("1 path built here, but not pushed");
+    assert_eq!(files(), before);
+    assert!(!printed(machine.root("attic-node ls main")).contains("queued"));
+}
+
+#[test]
 fn copies_is_set_by_its_option_and_stays_without_it() {
     let mut lab = Lab::new();
     let machine = lab.machine();
