@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
+use attic_p2p::record::CopyPolicy;
 use attic_store::CacheName;
 use attic_store::bucket::s3::Credentials;
 use attic_store::http_client::Proxies;
@@ -67,6 +68,16 @@ pub struct Config {
 }
 
 impl Config {
+    /// `mesh.copies`
+    pub fn copies(&self) -> CopyPolicy {
+        self.cluster.copies
+    }
+
+    /// `store.size-cap`, in bytes.
+    pub fn size_cap(&self) -> Option<u64> {
+        self.store.size_cap
+    }
+
     /// The proxies for requests to servers other than the bucket and members.
     pub fn proxies(&self) -> Proxies {
         self.pull_through.proxies.clone()

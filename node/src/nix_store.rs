@@ -315,6 +315,16 @@ impl NixStore {
     }
 }
 
+/// The owner's choices, with which a node would start on this data. Only `state` and `builds` are set.
+pub fn saved_offer(data: &DataDir, config: &NixStoreConfig) -> OfferStatus {
+    let switch = Switch::open(data.sharing(), config);
+    OfferStatus {
+        state: switch.state(),
+        builds: switch.builds(),
+        ..OfferStatus::default()
+    }
+}
+
 /// The paths that a new node would offer. A running one adds those that its caches have signed.
 pub fn preview(config: &NixStoreConfig, with_builds: bool) -> io::Result<BTreeSet<StorePath>> {
     let mut rules = Rules::new(config, with_builds, [], unix_now());

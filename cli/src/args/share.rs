@@ -49,3 +49,11 @@ pub(crate) struct ShareArgs {
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
+
+impl ShareArgs {
+    /// Whether the store is to be shared; `None` leaves it as it is.
+    pub(crate) fn store(self) -> Option<bool> {
+        self.share_store
+            .or(self.share_builds.filter(|shares| *shares))
+    }
+}

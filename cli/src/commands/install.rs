@@ -4,12 +4,13 @@ use std::env;
 use std::path::PathBuf;
 
 use attic_node_core::api::JoinRequest;
-use attic_node_core::api::cluster::{ticket_cluster, ticket_may_write};
+use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::sys::data_dir::DataDir;
-use attic_store::CacheName;
 
+use self::questions::Answers;
 use crate::args::setup::InstallArgs;
+use crate::args::share::ShareArgs;
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::doctor::report::Report;
@@ -34,6 +35,10 @@ use crate::sending::check_cache;
 use crate::steps::{build_once, joining, pushing, sharing};
 use crate::ui::Ui;
 
+mod questions;
+mod rights;
+mod summary;
+
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
     let ticket = read_ticket(ui, args)?;
@@ -44,7 +49,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.share.dry_run)?;
     check_machine(&service, args)?;
-    check_rights(&service, args, ticket.as_deref()).await?;
+    rights::check(&service, args, ticket.as_deref()).await?;
     let build_hook = match args.build_once {
         Some(true) => Some(BuildHook::for_this_nix()?),
         Some(false) => Some(BuildHook::default()),
@@ -52,40 +57,19 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     };
     note_node_by_hand(ui);
     note_left_behind(ui);
+    let Answers { share, follows } = questions::ask(&service, args, ticket.as_deref()).await?;
 
     // The service comes first, since only the node and its cluster know the keys.
     let scope = Scope::System(file.clone());
     let machine = Machine::lock(changes, scope.clone())?;
     let was_enabled = machine.is_service_enabled();
-    let mut wanted = machine.setup();
-    let is_offline = offline::is_offline(&file, wanted.is_offline);
-    let was_agreed = wanted.new_caches.as_ref().and_then(|new| new.is_agreed);
-    wanted.has_upstream = is_offline;
-    wanted.copies.clone_from(&args.copies);
-    wanted.service = Some(Service::Running);
-    if args.no_push && !changes.dry_run {
-        // A stopped pusher would otherwise start with the node, and send its queue.
-        wanted.pusher = None;
-    }
-    machine.apply(&wanted, Restart::Never)?;
-    let client = service.client()?;
-    if !changes.dry_run {
-        // launchd does not wait until the node is ready.
-        let retries = RetryPolicy {
-            attempts_max: 8,
-            connects_max: 8,
-        };
-        client.with_retries(retries).about().await?;
-    }
+    let is_offline = offline::is_offline(&file, machine.setup().is_offline);
+    let client = start_service(&service, machine, args, is_offline).await?;
     let has_joined = join_with(changes, &client, ticket).await?;
     let may_push = match &args.push {
         Some(cache) if !changes.dry_run => check_cache(&service, cache).await,
         Some(_) | None => Ok(()),
     };
-    let mut follows = args.follow_new_caches.or(was_agreed);
-    if follows.is_none() && !changes.dry_run && ui.can_ask() {
-        follows = Some(ui.ask(NEW_CACHES_QUESTION));
-    }
 
     let machine = Machine::lock(changes, scope)?;
     let mut wanted = machine.setup();
@@ -101,24 +85,13 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         Err(_) if changes.dry_run => add_placeholder(&mut wanted, &client),
         Err(error) => return Err(error),
     }
-    if let Some(cache) = &args.push
-        && may_push.is_ok()
-    {
-        let script = hook::script(service::program().as_ref(), &service::queue());
-        wanted.push_hook = Hook::running(script);
-        wanted.pusher = Some(cache.clone());
-        wanted.push_filter = args.filter.or(&wanted.push_filter);
-        wanted.queue_hook = None;
-    }
-    if args.no_push {
-        wanted.push_hook = Hook::default();
-        wanted.pusher = None;
-        wanted.needs_daemon = Some(false);
+    if may_push.is_ok() {
+        set_pushing(&mut wanted, args);
     }
     if let Some(build_hook) = build_hook {
         wanted.build_hook = build_hook;
     }
-    if wanted.pusher.is_some() || will_share(&client, args).await {
+    if wanted.pusher.is_some() || will_share(&client, share).await {
         wanted.needs_daemon = Some(true);
     }
     let applied = machine.apply(&wanted, Restart::AfterBuilds);
@@ -127,11 +100,11 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     }
     if changes.dry_run {
         applied?;
-        return sharing::preview(&service, args.share);
+        return sharing::preview(&service, share);
     }
 
     // None of these failures keeps the rest from being done.
-    let shared = sharing::decide(&service, args.share).await;
+    let shared = sharing::set(&service, share).await;
     applied?;
     if args.build_once == Some(true) {
         build_once::confirm(changes)?;
@@ -144,25 +117,71 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     note_filter(ui, &wanted);
     if wanted.caches.is_empty() {
         ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
-        // The owner has taken them all out, so there is nothing to check.
-        if was_enabled && !has_joined {
-            return Ok(());
-        }
     }
-    let mut report = Report::make(&client, None, false).await;
-    report.check_publishing(&client).await;
-    report.print(ui)?;
-    report.outcome()
+    // If the owner has taken all caches out, there is nothing to check.
+    if !wanted.caches.is_empty() || !was_enabled || has_joined {
+        let mut report = Report::make(&client, None, false).await;
+        report.check_publishing(&client).await;
+        report.print(ui)?;
+        report.outcome()?;
+    }
+    if ui.is_terminal() {
+        summary::print(&service, &wanted).await?;
+    }
+    Ok(())
 }
 
-async fn will_share(client: &Client, args: &InstallArgs) -> bool {
-    if let Some(shares) = args.share.share_store {
+/// Leaves Nix's settings as they are, and returns a client once the node answers.
+async fn start_service(
+    service: &Context,
+    machine: Machine<'_>,
+    args: &InstallArgs,
+    is_offline: bool,
+) -> Result<Client> {
+    let dry_run = args.share.dry_run;
+    let mut wanted = machine.setup();
+    wanted.has_upstream = is_offline;
+    wanted.copies.clone_from(&args.copies);
+    wanted.service = Some(Service::Running);
+    if args.no_push && !dry_run {
+        // A stopped pusher would otherwise start with the node, and send its queue.
+        wanted.pusher = None;
+    }
+    machine.apply(&wanted, Restart::Never)?;
+    let client = service.client()?;
+    if !dry_run {
+        // launchd does not wait until the node is ready.
+        let retries = RetryPolicy {
+            attempts_max: 8,
+            connects_max: 8,
+        };
+        client.with_retries(retries).about().await?;
+    }
+    Ok(client)
+}
+
+fn set_pushing(wanted: &mut Setup, args: &InstallArgs) {
+    if let Some(cache) = &args.push {
+        let script = hook::script(service::program().as_ref(), &service::queue());
+        wanted.push_hook = Hook::running(script);
+        wanted.pusher = Some(cache.clone());
+        wanted.push_filter = args.filter.or(&wanted.push_filter);
+        wanted.queue_hook = None;
+    } else if args.no_push {
+        wanted.push_hook = Hook::default();
+        wanted.pusher = None;
+        wanted.needs_daemon = Some(false);
+    }
+}
+
+async fn will_share(client: &Client, share: ShareArgs) -> bool {
+    if let Some(shares) = share.store() {
         return shares;
     }
-    args.share.share_builds == Some(true)
-        || client.sharing().await.is_ok_and(|status| {
-            !matches!(status.offer.state, ShareState::Undecided | ShareState::Off)
-        })
+    client
+        .sharing()
+        .await
+        .is_ok_and(|status| !matches!(status.offer.state, ShareState::Undecided | ShareState::Off))
 }
 
 fn read_ticket(ui: &Ui, args: &InstallArgs) -> Result<Option<String>> {
@@ -194,45 +213,6 @@ fn check_machine(service: &Context, args: &InstallArgs) -> Result<()> {
         hook::refuse_other()?;
     }
     Ok(())
-}
-
-/// Refuses the options that need a right to write which the node will not have.
-async fn check_rights(service: &Context, args: &InstallArgs, ticket: Option<&str>) -> Result<()> {
-    let mut written = Vec::new();
-    written.extend(args.push.clone().map(|cache| ("--push", cache)));
-    if args.share.share_builds == Some(true) {
-        written.push((
-            "--share-builds",
-            service.config()?.nix_store.local_builds_cache,
-        ));
-    }
-    for (option, cache) in written {
-        if ticket.is_some_and(|ticket| ticket_may_write(ticket, &cache)) {
-            continue;
-        }
-        let is_allowed = match right_to_write(service, &cache).await {
-            Some(is_allowed) => is_allowed,
-            None => ticket.is_none(),
-        };
-        if !is_allowed {
-            return Err(CliError::Incomplete(format!(
-                "nothing was changed, since {option} needs the right to write \"{cache}\": leave the option out, or use a ticket from `attic-node invite --write {cache}`"
-            )));
-        }
-    }
-    Ok(())
-}
-
-/// Whether the running node may write the cache; `None` if that depends on a cluster yet to be joined.
-async fn right_to_write(service: &Context, cache: &CacheName) -> Option<bool> {
-    let client = service.client().ok()?;
-    client.cache(cache).await.ok()?;
-    let Ok(cluster) = client.cluster().await else {
-        // Every node starts with a cache of this name, which gives way to the cluster's.
-        return (cache.as_str() != "main").then_some(true);
-    };
-    let shared = cluster.caches.iter().find(|shared| shared.name == *cache);
-    Some(shared.is_none_or(|shared| shared.writable))
 }
 
 /// The options may be those of an earlier `install`.
@@ -304,7 +284,10 @@ async fn join_with(changes: Changes<'_>, client: &Client, ticket: Option<String>
         temporary: false,
     };
     let joined = joining::for_install(ui, client, &request).await;
-    joined.inspect_err(|_| ui.note("The service runs, but Nix's settings were not changed."))
+    joined.inspect_err(|_| {
+        ui.note("The service runs, but Nix's settings were not changed.");
+        ui.note("You can repeat this command; `attic-node uninstall` removes the service.");
+    })
 }
 
 /// For a dry run before the node has made its key.
@@ -378,5 +361,3 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
 const GENERATED: &str = "this system is built from a configuration, so nothing was changed: add the module above, and rebuild";
 const NO_MANAGER: &str = "this machine runs neither systemd nor launchd: start `attic-node up` yourself, \
     then run `attic-node use main --system`";
-const NEW_CACHES_QUESTION: &str = "Nix can also use the public caches that the cluster gains later, without asking.\n\
-    Whoever may create or write such a cache can then run code on this machine. Follow new caches?";

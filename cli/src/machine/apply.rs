@@ -92,7 +92,7 @@ impl Run<'_> {
             Step::CreateDataDir(dir) => change_file(changes, "create", dir, || data::create(dir))?,
             Step::Purge { kept } => purge(changes, kept)?,
             Step::SaveClusterKey => save_cluster_key(changes)?,
-            Step::Run(line) => run(changes, line)?,
+            Step::Run(line) => run_minor(changes, line)?,
             Step::Restart(name) => restart_unit(changes, name)?,
             Step::Unload(job) => unload(changes, job)?,
             Step::ForgetNarinfos(nodes) => {
@@ -135,7 +135,7 @@ impl Run<'_> {
         }
         // Past its limit of starts, systemd would stop the daemon and not start it again.
         if ServiceManager::find() == Some(ServiceManager::Systemd) {
-            run(changes, "systemctl reset-failed nix-daemon")?;
+            run_minor(changes, "systemctl reset-failed nix-daemon")?;
         }
         run(changes, line)?;
         if !changes.dry_run && !daemon::await_answer() {
@@ -201,7 +201,7 @@ fn change_file(
     path: &Path,
     change: impl FnOnce() -> io::Result<()>,
 ) -> Result<()> {
-    if changes.step(format_args!("{action} {}", path.display())) {
+    if changes.minor_step(format_args!("{action} {}", path.display())) {
         change().map_err(CliError::file(action, path))?;
     }
     Ok(())
@@ -274,9 +274,20 @@ fn purge(changes: Changes, kept: &[PathBuf]) -> Result<()> {
 }
 
 fn run(changes: Changes, line: &str) -> Result<()> {
-    if !changes.step(format_args!("run {line}")) {
-        return Ok(());
+    if changes.step(format_args!("run {line}")) {
+        execute(line)?;
     }
+    Ok(())
+}
+
+fn run_minor(changes: Changes, line: &str) -> Result<()> {
+    if changes.minor_step(format_args!("run {line}")) {
+        execute(line)?;
+    }
+    Ok(())
+}
+
+fn execute(line: &str) -> Result<()> {
     let mut command = command(line);
     let status = command
         .status()

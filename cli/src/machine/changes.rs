@@ -1,4 +1,4 @@
-//! Prints each step that changes the machine. A dry run takes the same way and only prints.
+//! Prints the steps that change the machine. A dry run takes the same way and only prints.
 
 use std::fmt::Display;
 use std::process::{Command, Stdio};
@@ -36,6 +36,14 @@ impl Changes<'_> {
         let mark = if self.dry_run { "would" } else { "⚙️" };
         self.ui.note(format_args!("{mark} {step}"));
         !self.dry_run
+    }
+
+    /// Like [`Changes::step`], for the many small steps that a log records and a terminal leaves out.
+    pub(super) fn minor_step(self, step: impl Display) -> bool {
+        if self.ui.is_terminal() && !self.dry_run {
+            return true;
+        }
+        self.step(step)
     }
 }
 

@@ -4,6 +4,7 @@
 //! line. So a cache that the owner has refused, or takes out again, stays out.
 
 use std::collections::BTreeSet;
+use std::fs;
 
 use attic_store::CacheName;
 
@@ -14,6 +15,11 @@ pub(crate) struct NewCaches {
 }
 
 impl NewCaches {
+    /// The owner's answer; `None` if the question was never asked.
+    pub(crate) fn saved_answer() -> Option<bool> {
+        NewCaches::parse(&fs::read_to_string(FILE).ok()?)?.is_agreed
+    }
+
     pub(super) fn parse(text: &str) -> Option<NewCaches> {
         let mut words = text.split_whitespace();
         let is_agreed = match words.next()? {

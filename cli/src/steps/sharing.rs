@@ -11,36 +11,42 @@ use crate::args::share::ShareArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, date};
+use crate::steps::pushing;
 use crate::ui::Ui;
 
 /// Follows `--share-store` and `--share-builds`, or asks what was not answered before.
-pub(crate) async fn decide(context: &Context, args: ShareArgs) -> Result<()> {
-    let mut share = args
-        .share_store
-        .or(args.share_builds.filter(|shares| *shares));
-    let mut builds = args.share_builds;
+pub(crate) async fn decide(context: &Context, mut args: ShareArgs) -> Result<()> {
     // A node of an older version has no such route.
-    if share.is_none()
-        && context.ui.can_ask()
+    if context.ui.can_ask()
         && let Ok(SharingStatus { offer, .. }) = context.client()?.sharing().await
-        && offer.state == ShareState::Undecided
     {
-        let ask = async |question| {
-            let ui = context.ui.clone();
-            spawn_blocking(move || ui.ask(question)).await.ok()
-        };
-        share = ask(QUESTION).await;
-        if share == Some(true) && builds.or(offer.builds).is_none() && offer.cannot_sign.is_none() {
-            builds = ask(BUILDS_QUESTION).await;
-        }
+        let ui = context.ui.clone();
+        args = spawn_blocking(move || ask(&ui, args, &offer)).await?;
     }
-    if let Some(builds) = builds {
+    set(context, args).await
+}
+
+/// Asks what neither `args` nor an earlier choice answers. Blocks on the terminal.
+pub(crate) fn ask(ui: &Ui, mut args: ShareArgs, offer: &OfferStatus) -> ShareArgs {
+    if args.store().is_some() || offer.state != ShareState::Undecided {
+        return args;
+    }
+    let shares = ui.ask(QUESTION);
+    args.share_store = Some(shares);
+    if shares && args.share_builds.or(offer.builds).is_none() && offer.cannot_sign.is_none() {
+        args.share_builds = Some(ui.ask(BUILDS_QUESTION));
+    }
+    args
+}
+
+pub(crate) async fn set(context: &Context, args: ShareArgs) -> Result<()> {
+    if let Some(builds) = args.share_builds {
         context
             .client()?
             .change_sharing(ShareChange::Builds(builds))
             .await?;
     }
-    match share {
+    match args.store() {
         Some(share) => apply(context, ShareChange::Share(share)).await,
         None => Ok(()),
     }
@@ -78,7 +84,7 @@ pub(crate) async fn apply(context: &Context, change: ShareChange) -> Result<()> 
 pub(crate) fn hint_at_builds(ui: &Ui, SharingStatus { offer, .. }: &SharingStatus) {
     match (offer.state, offer.builds, &offer.cannot_sign) {
         (ShareState::On, Some(true), Some(cause)) => ui.warn(format_args!("local builds are not shared: {cause}")),
-        (ShareState::On, None | Some(false), _) => ui.note("Paths that are built here are left out; `attic-node share on --builds` offers them too."),
+        (ShareState::On, None | Some(false), _) if pushing::cache().is_none() => ui.note("Paths that are built here are left out; `attic-node share on --builds` offers them too."),
         _ => {}
     }
 }
@@ -130,8 +136,12 @@ fn describe(state: ShareState, offer: &OfferStatus) -> String {
     }
 }
 
-const QUESTION: &str = "Other members can fetch paths from this machine's Nix store instead of the internet.\n\
-    Members can find out which programs are installed here. Share?";
+const QUESTION: &str = "\
+Members can fetch from this machine's Nix store instead of the internet.
+They can then find out which programs are installed here.
+Share the Nix store?";
 
-const BUILDS_QUESTION: &str = "Members can also fetch what is built here, instead of building it again.\n\
-    The cluster then trusts every user of this machine who may use Nix, and members can read all that they build. Share builds?";
+const BUILDS_QUESTION: &str = "\
+Members can also fetch what is built here, instead of building it again.
+They can then read all those builds, and trust every user of this machine's Nix.
+Share builds?";

@@ -42,6 +42,7 @@ use crate::api::text;
 pub use attic_p2p::ids::{ClusterId, NodeId};
 /// Ids in this API are text: a node is its libp2p peer id, a cluster 32 hexadecimal digits.
 pub use attic_p2p::membership::time::UnixTime;
+pub use attic_p2p::record::CopyPolicy;
 
 /// An empty object, for when the request line and status carry all the information.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

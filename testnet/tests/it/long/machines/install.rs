@@ -161,6 +161,38 @@ fn exclusions_stay_until_install_gets_the_same_option_again() {
 }
 
 #[test]
+fn on_a_terminal_the_questions_come_first_and_once_and_a_summary_last() {
+    let mut lab = Lab::new();
+    let [first, reader] = [lab.machine(), lab.machine()];
+    let check = |machine: &Machine, arguments: &str, keys: &str, questions: usize, does: &str| {
+        let screen = printed(machine.root(&format!(
+            "printf '{keys}' | TERM=xterm script -qec 'attic-node install {arguments}' /dev/null"
+        )));
+        eprintln!("{screen}");
+        let (asked, rest) = screen.split_once('⚙').unwrap();
+        assert_eq!(asked.matches("? [y/N]").count(), questions);
+        assert!(!rest.contains("[y/N]") && !rest.contains("systemctl enable"));
+        let (_, summary) = rest.split_once("This machine now").unwrap();
+        for text in [does, "uses no new caches", "never expire", "no size cap"] {
+            assert!(summary.contains(text), "no {text:?}");
+        }
+    };
+    check(&first, "", r"\n\n", 2, "does not share its Nix store");
+    first.root_ok("systemctl stop attic-node");
+    check(
+        &first,
+        "--push main",
+        "",
+        0,
+        "pushes its builds to \"main\"",
+    );
+
+    // It cannot sign builds, so it is not asked about them.
+    let ticket = printed(first.root("attic-node invite"));
+    check(&reader, &ticket, r"y\n\n", 2, "shares the packages");
+}
+
+#[test]
 fn no_push_undoes_push_and_sends_nothing_more() {
     let mut lab = Lab::new();
     let machine = lab.machine();

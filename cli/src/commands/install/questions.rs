@@ -1,0 +1,59 @@
+//! The questions of `install`. They come before the first change, so Ctrl-C leaves nothing behind.
+
+use attic_node_core::api::sharing::OfferStatus;
+use attic_node_core::nix_store::saved_offer;
+use attic_node_core::sys::data_dir::DataDir;
+
+use crate::args::setup::InstallArgs;
+use crate::args::share::ShareArgs;
+use crate::commands::install::rights::may_write;
+use crate::context::Context;
+use crate::exit::Result;
+use crate::machine::new_caches::NewCaches;
+use crate::machine::service::data_dir;
+use crate::steps::sharing;
+
+/// The options, with the owner's answers in place of those that were left out.
+pub(super) struct Answers {
+    pub(super) share: ShareArgs,
+    pub(super) follows: Option<bool>,
+}
+
+pub(super) async fn ask(
+    service: &Context,
+    args: &InstallArgs,
+    ticket: Option<&str>,
+) -> Result<Answers> {
+    let ui = &service.ui;
+    let mut share = args.share;
+    let mut follows = args.follow_new_caches.or_else(NewCaches::saved_answer);
+    if ui.can_ask() && !share.dry_run {
+        share = sharing::ask(ui, share, &expected_offer(service, ticket).await?);
+        follows.get_or_insert_with(|| ui.ask(NEW_CACHES_QUESTION));
+    }
+    Ok(Answers { share, follows })
+}
+
+/// The offer that the node will report once it runs and has joined.
+async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<OfferStatus> {
+    let config = service.config()?.nix_store;
+    let mut offer = if let Ok(client) = service.client()
+        && let Ok(status) = client.sharing().await
+    {
+        status.offer
+    } else {
+        saved_offer(&DataDir::new(data_dir()), &config)
+    };
+    let cache = &config.local_builds_cache;
+    offer.cannot_sign = if may_write(service, ticket, cache).await {
+        None
+    } else {
+        Some(format!("this node may not write {cache}"))
+    };
+    Ok(offer)
+}
+
+const NEW_CACHES_QUESTION: &str = "\
+Nix can also use the public caches that the cluster gains later, without asking.
+Whoever may create or write such a cache can then run code on this machine.
+Follow new caches?";

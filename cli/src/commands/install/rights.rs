@@ -1,0 +1,53 @@
+//! Whether the node will be allowed to write a cache, before it has started or joined.
+
+use attic_node_core::api::cluster::ticket_may_write;
+use attic_store::CacheName;
+
+use crate::args::setup::InstallArgs;
+use crate::context::Context;
+use crate::exit::{CliError, Result};
+
+/// Refuses the options that need a right to write which the node will not have.
+pub(super) async fn check(
+    service: &Context,
+    args: &InstallArgs,
+    ticket: Option<&str>,
+) -> Result<()> {
+    let mut written = Vec::new();
+    written.extend(args.push.clone().map(|cache| ("--push", cache)));
+    if args.share.share_builds == Some(true) {
+        written.push((
+            "--share-builds",
+            service.config()?.nix_store.local_builds_cache,
+        ));
+    }
+    for (option, cache) in written {
+        if !may_write(service, ticket, &cache).await {
+            return Err(CliError::Incomplete(format!(
+                "nothing was changed, since {option} needs the right to write \"{cache}\": leave the option out, or use a ticket from `attic-node invite --write {cache}`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn may_write(service: &Context, ticket: Option<&str>, cache: &CacheName) -> bool {
+    if ticket.is_some_and(|ticket| ticket_may_write(ticket, cache)) {
+        return true;
+    }
+    right_to_write(service, cache)
+        .await
+        .unwrap_or(ticket.is_none())
+}
+
+/// Whether the running node may write the cache; `None` if that depends on a cluster yet to be joined.
+async fn right_to_write(service: &Context, cache: &CacheName) -> Option<bool> {
+    let client = service.client().ok()?;
+    client.cache(cache).await.ok()?;
+    let Ok(cluster) = client.cluster().await else {
+        // Every node starts with a cache of this name, which gives way to the cluster's.
+        return (cache.as_str() != "main").then_some(true);
+    };
+    let shared = cluster.caches.iter().find(|shared| shared.name == *cache);
+    Some(shared.is_none_or(|shared| shared.writable))
+}

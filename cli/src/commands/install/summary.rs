@@ -1,0 +1,71 @@
+//! Sums up what the machine does after `install`, with what earlier commands have set.
+
+use attic_node_core::api::cluster::CopyPolicy;
+use attic_node_core::api::insight::ReadableCache;
+use attic_node_core::api::sharing::{OfferStatus, ShareState};
+
+use crate::context::Context;
+use crate::exit::Result;
+use crate::format::{bytes, span};
+use crate::machine::build_hook;
+use crate::machine::new_caches::NewCaches;
+use crate::machine::setup::Setup;
+use crate::steps::pushing;
+
+pub(super) async fn print(service: &Context, setup: &Setup) -> Result<()> {
+    let client = service.client()?;
+    let config = service.config()?;
+    let mut caches = client.about().await?.caches;
+    caches.retain(|cache| !setup.urls(&cache.view.name).is_empty());
+    let mut lines: Vec<String> = caches.iter().map(fetches).collect();
+    lines.push(match NewCaches::saved_answer() {
+        Some(true) => "also uses the public caches that the cluster gains".to_owned(),
+        Some(false) | None => "uses no new caches by itself (--follow-new-caches)".to_owned(),
+    });
+    lines.push(shares(&client.sharing().await?.offer).to_owned());
+    lines.push(match pushing::cache() {
+        Some(cache) => format!("pushes its builds to \"{cache}\" (--no-push ends that)"),
+        None => "pushes no builds (--push CACHE)".to_owned(),
+    });
+    lines.push(if build_hook::is_on() {
+        "waits for a member that builds the same derivation".to_owned()
+    } else {
+        "does not wait for a member that builds the same (--build-once)".to_owned()
+    });
+    let copies = match config.copies() {
+        CopyPolicy::All => "every pushed path",
+        CopyPolicy::Some => "its share of the pushed paths",
+        CopyPolicy::Own => "no new copies for others",
+    };
+    lines.push(match config.size_cap() {
+        Some(cap) => format!("keeps {copies}, within {}", bytes(cap)),
+        None => format!("keeps {copies}, with no size cap"),
+    });
+    service.ui.notes(["", "This machine now"]);
+    service
+        .ui
+        .notes(lines.iter().map(|line| format!("  - {line}")));
+    Ok(())
+}
+
+fn fetches(cache: &ReadableCache) -> String {
+    let expiry = match cache.retention_seconds {
+        Some(seconds) => format!("expire after {} without use", span(seconds)),
+        None => "never expire".to_owned(),
+    };
+    format!("fetches from \"{}\", whose paths {expiry}", cache.view.name)
+}
+
+fn shares(offer: &OfferStatus) -> &'static str {
+    match offer.state {
+        ShareState::Undecided | ShareState::Off => "does not share its Nix store (--share-store)",
+        ShareState::Paused { .. } | ShareState::PausedByHook => {
+            "has paused the sharing of its Nix store"
+        }
+        ShareState::On if offer.unreadable.is_some() => "cannot read its Nix store to share it",
+        ShareState::On if offer.includes_builds() => {
+            "shares its Nix store, with all that is built here"
+        }
+        ShareState::On => "shares the packages that Nix has downloaded",
+    }
+}
