@@ -98,10 +98,20 @@ async fn leave_cluster(service: &Context, changes: Changes<'_>, is_purge: bool) 
     if !changes.step(format_args!("leave cluster \"{}\"", cluster.name)) {
         return Ok(());
     }
+    let is_revoked = cluster
+        .revoked
+        .as_ref()
+        .is_some_and(|revoked| revoked.proven_at.is_some());
     let reply = match client.leave(false).await {
         Err(error) if error.is(ErrorKind::HoldsClusterKey) && is_purge => {
             save_cluster_key(changes)?;
             client.leave(true).await?
+        }
+        Err(error) if error.is(ErrorKind::HoldsClusterKey) && is_revoked => {
+            changes
+                .ui
+                .warn("this node was revoked, but its data still holds the cluster's key");
+            return Ok(());
         }
         Err(error) if error.is(ErrorKind::HoldsClusterKey) => {
             changes.ui.warn("this node stays in the cluster, as it holds the cluster's key: without it no member is invited or revoked");
