@@ -31,7 +31,7 @@ pub(crate) enum ShareVerb {
     },
     /// End a pause
     Resume,
-    /// Show what is shared, the builds that members cannot use, and the bytes saved
+    /// Show what is shared, the references that shared builds lack, and the bytes saved
     Status(JsonArgs),
 }
 

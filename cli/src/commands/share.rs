@@ -1,5 +1,6 @@
 //! `share`
 
+use attic_node_core::api::diagnosis::StoreOffer;
 use attic_node_core::api::sharing::{MissingReference, ShareChange, ShareState};
 use serde_json::json;
 
@@ -56,9 +57,16 @@ async fn status(context: &Context, json: bool) -> Result<()> {
         offer,
     } in &missing
     {
-        if let Some((why, remedy)) = why_withheld(offer) {
+        if *offer == StoreOffer::Source {
+            ui.note(format_args!(
+                "{build} needs the source or download {reference}, which is not offered: members get it from their own checkout"
+            ));
+            ui.hint(format_args!(
+                "for those without one, run: attic-node push CACHE /nix/store/{reference}"
+            ));
+        } else if let Some((why, remedy)) = why_withheld(offer) {
             ui.warn(format_args!(
-                "members cannot use {build}: it needs {reference}, which is not offered, as {why}"
+                "to fetch {build}, members must build {reference} or get it elsewhere: it is not offered, as {why}"
             ));
             ui.hint(format_args!(
                 "{remedy}, or run: attic-node push CACHE /nix/store/{reference}"

@@ -95,7 +95,12 @@ impl Search<'_> {
                 put_in_force(&cache.name, &substituter),
             ));
         }
-        if problems.iter().all(|problem| problem.severity != Error) {
+        // Asked for the bare path, Nix would miss the sources that the derivation supplies.
+        let supplies_sources = is_derivation(subject)
+            && problems
+                .iter()
+                .any(|problem| problem.title == NEEDS_SOURCES);
+        if !supplies_sources && problems.iter().all(|problem| problem.severity != Error) {
             problems.extend(self.remembered_miss(cache, path));
         }
         let place = format!(
@@ -235,6 +240,7 @@ impl Search<'_> {
         let mut seen = BTreeSet::from([root.clone()]);
         let mut problems = Vec::new();
         let mut elsewhere = Vec::new();
+        let mut sources = Vec::new();
         // On the machine that has built it, the question is what the others get.
         let is_needed = |path: &StorePath| is_here(root) || !is_here(path);
         while let Some(path) = todo.pop() {
@@ -246,6 +252,7 @@ impl Search<'_> {
                 Err(diagnoses) if self.offered_here(&diagnoses).is_some() => {
                     todo.extend(references(&path))
                 }
+                Err(diagnoses) if diagnoses.iter().any(is_source) => sources.push(path.to_string()),
                 Err(mut diagnoses) => {
                     // Most references are in this store, and come from cache.nixos.org.
                     for diagnosis in &mut diagnoses {
@@ -263,6 +270,11 @@ impl Search<'_> {
                     problems.extend(causes);
                 }
             }
+        }
+        if !sources.is_empty() {
+            sources.truncate(NAMED_MAX);
+            let remedy = "A member with the same checkout has them, or downloads them again. For others, push the path or set `nix-store.share-sources`.";
+            problems.push(Notice.of(NEEDS_SOURCES, sources.join(", "), remedy));
         }
         if !elsewhere.is_empty() {
             let title = format!(
@@ -397,6 +409,14 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
     problems
 }
 
+fn is_source(diagnosis: &Diagnosis) -> bool {
+    diagnosis.own_store == StoreOffer::Source
+        || diagnosis
+            .stores
+            .iter()
+            .any(|(_, offer)| *offer == StoreOffer::Source)
+}
+
 fn is_offered_by(member: &str, diagnoses: &[Diagnosis]) -> bool {
     let mut stores = diagnoses.iter().flat_map(|diagnosis| &diagnosis.stores);
     stores.any(|(name, offer)| name == member && matches!(offer, StoreOffer::Offered(_)))
@@ -490,5 +510,6 @@ fn full(path: &StorePath) -> String {
     path.full(&StoreDir::default())
 }
 
+const NEEDS_SOURCES: &str = "It needs sources or downloads that are not offered";
 const NAMED_MAX: usize = 5;
 const PLAN_TIMEOUT: Duration = Duration::from_secs(45);

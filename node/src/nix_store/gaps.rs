@@ -1,4 +1,4 @@
-//! Finds the offered builds that members cannot use, because a reference is not offered. Blocking.
+//! Finds the references of offered builds that members have to get elsewhere. Blocking.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

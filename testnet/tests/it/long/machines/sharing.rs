@@ -6,7 +6,7 @@ use testnet::machine::Machine;
 use testnet::nix::{KeyPair, NixClient};
 use testnet::program::until;
 
-use super::{Lab, await_path, build, printed};
+use super::{Lab, await_path, build, derivation, printed, shows};
 
 fn status(machine: &Machine) -> SharingStatus {
     serde_json::from_str(&printed(machine.root("attic-node share status --json"))).unwrap()
@@ -70,4 +70,23 @@ fn three_machines_install_a_closure_from_each_other_without_a_push() {
     await_path(third, &signed);
     third.user(&format!("nix-store -r {signed}")).succeeds();
     assert!(!printed(second.root("attic-node share on --dry-run")).contains(&unsigned));
+}
+
+#[test]
+fn a_source_that_a_shared_build_needs_raises_no_alarm() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install --share-builds; attic-node cluster init");
+    let app = derivation("app", "echo ${./source} > $out");
+    machine.root_ok(&format!(
+        "echo > source; nix-build --no-substitute -E '{app}'"
+    ));
+    until("the source to be named", || {
+        let status = machine.root_ok("attic-node share status");
+        status.stderr.contains("from their own checkout")
+    });
+    shows(
+        machine.root_ok("attic-node doctor ./result"),
+        "It needs sources",
+    );
 }
