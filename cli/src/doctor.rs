@@ -139,6 +139,27 @@ pub(crate) fn unused(client: &Client, about: &About, settings: &Settings) -> Vec
     unused.filter_map(notice).collect()
 }
 
+/// The private caches of the cluster that the caller may read, and that Nix is not set to use.
+pub(crate) fn unused_private(client: &Client, about: &About, settings: &Settings) -> Vec<Problem> {
+    let used = in_use(settings, client.endpoint(), about);
+    let caches = about.caches.iter().map(|cache| &cache.view);
+    let unused = caches
+        .filter(|cache| !cache.public && cache.shared && !used.is_empty() && !used.contains(cache));
+    let notice = |CacheView { name, .. }: &CacheView| {
+        let remedy = if service::is_from_module() {
+            service::follow_advice(name, false)
+        } else {
+            format!("run `sudo attic-node use {name} --system`")
+        };
+        Notice.of(
+            format!("Nix does not use the private cache \"{name}\""),
+            "",
+            format!("If every user of this machine may read it, {remedy}."),
+        )
+    };
+    unused.map(notice).collect()
+}
+
 /// The short form, with which other commands end. It prints nothing without problems.
 pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheView) -> bool) {
     // A node of an older version has no such route.

@@ -11,6 +11,7 @@ use crate::doctor::path::{Search, outputs};
 use crate::doctor::settings::out_of_date;
 use crate::doctor::{
     build_once, describe, examine, prove, remembered_misses, unchecked, unreachable, unused,
+    unused_private,
 };
 use crate::exit::{CliError, Result};
 use crate::machine::caches::{NodeCaches, in_use};
@@ -74,6 +75,9 @@ impl Report {
             if name.is_none() {
                 report.problems.extend(unchecked(client, &about, settings));
                 report.problems.extend(unused(client, &about, settings));
+                report
+                    .problems
+                    .extend(unused_private(client, &about, settings));
             }
             report.problems.extend(remembered_misses(settings));
         }

@@ -346,3 +346,14 @@ fn with_a_generated_nix_conf_no_key_is_copied_or_advised() {
         "systemctl start attic-node",
     );
 }
+
+#[test]
+fn doctor_names_an_unused_private_cache_only_to_its_readers() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok(
+        "attic-node install; attic-node cluster init; attic-node cache create team --private",
+    );
+    shows(machine.root_ok("attic-node doctor"), "use team --system");
+    assert!(!printed(machine.user("attic-node doctor")).contains("team"));
+}
