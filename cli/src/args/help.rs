@@ -26,7 +26,7 @@ pub fn command() -> Command {
 }
 
 fn template(command: &Command) -> String {
-    let mut text = format!("{{about}}\n\n{FIRST_CLUSTER}\n\n{{usage-heading}} {{usage}}\n");
+    let mut text = format!("{{about}}\n\n{RECIPE}\n\n{{usage-heading}} {{usage}}\n");
     let style = command.get_styles().get_header();
     for (heading, entries) in GROUPS {
         let _ = writeln!(text, "\n{style}{heading}:{style:#}");
@@ -61,11 +61,16 @@ impl Entry {
     }
 }
 
-const FIRST_CLUSTER: &str = "\
-A first cluster:
-  sudo attic-node install                 on the first machine
-  sudo attic-node invite --write main     there too, once for each other machine; prints a ticket
-  sudo attic-node install TICKET          on that machine";
+const RECIPE: &str = "\
+Set up an office:
+  # on the machine that stays on
+  sudo attic-node install --share-store --push main --build-once --copies all
+  sudo attic-node cache configure main --retention-period 30d
+  sudo attic-node invite --write main --uses 10
+  # on each laptop, with the ticket that invite has printed
+  sudo attic-node install TICKET --share-store --push main --build-once
+Members then learn which programs the others have, can read all that they
+build, and trust every Nix user among them to run code on their machines.";
 
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[Entry])] = &[

@@ -65,6 +65,11 @@ fn explain(ui: &Ui, request: &InviteRequest) {
     ui.note(
         "sudo attic-node install TICKET, or for a node in the foreground, attic-node join TICKET",
     );
+    if request.write.iter().any(|cache| cache == "main") {
+        ui.note(
+            "For a laptop in an office, add to install: --share-store --push main --build-once",
+        );
+    }
     ui.note("With the module for NixOS or nix-darwin: `mesh.ticket-file`, or sudo attic-node join TICKET");
 }
 

@@ -48,3 +48,8 @@ pub(crate) fn example(page: &str, heading: &str) -> String {
     let (_language, code) = block.split_once('\n').unwrap();
     code.to_owned()
 }
+
+/// The commands that set up an office.
+pub(crate) fn recipe() -> String {
+    example("tutorial.md", "2. Set the machines up")
+}

@@ -7,7 +7,7 @@ use clap::Command;
 use testnet::program;
 use testnet::sys::temp_dir;
 
-use crate::docs::{Page, repository};
+use crate::docs::{Page, recipe, repository};
 
 mod reference;
 
@@ -148,4 +148,33 @@ fn every_toml_block_is_a_valid_configuration() {
         }
     }
     assert!(checked > 10);
+}
+
+#[test]
+fn the_recipe_for_an_office_is_the_same_everywhere() {
+    let unwrapped = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let read = |file| unwrapped(&fs::read_to_string(repository(file)).unwrap());
+    let recipe = recipe();
+    let tutorial = read("docs/tutorial.md");
+    let trust = tutorial
+        .split("**")
+        .find(|text| text.starts_with("Members then"))
+        .unwrap();
+    let help = unwrapped(&attic_node_cli::command().render_help().to_string());
+    for text in [help, read("README.md")] {
+        assert!(
+            text.contains(&unwrapped(&recipe)) && text.contains(trust),
+            "{text}"
+        );
+    }
+
+    // The module takes the place of `install`.
+    let nixos = read("docs/guides/nixos.md");
+    assert!(nixos.contains(trust));
+    for command in recipe.lines().filter(|line| line.starts_with("sudo")) {
+        assert!(
+            command.contains("install") || nixos.contains(command),
+            "{command}"
+        );
+    }
 }

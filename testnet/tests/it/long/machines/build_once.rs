@@ -66,7 +66,7 @@ fn office<const N: usize>(
     machines
 }
 
-fn await_members(machine: &Machine, count: usize) {
+pub(super) fn await_members(machine: &Machine, count: usize) {
     until("the members to connect", || {
         machine
             .root("attic-node status")
@@ -98,7 +98,7 @@ fn start(machine: &Machine, expression: &str) -> Running {
 }
 
 /// Starts a build that `builder` holds, and then the same on `waiter`, until that says that it waits.
-fn start_waiting(builder: &Machine, waiter: &Machine, name: &str) -> (Running, Running) {
+pub(super) fn start_waiting(builder: &Machine, waiter: &Machine, name: &str) -> (Running, Running) {
     until("earlier claims to end", || {
         status(waiter).under_way.is_empty()
     });

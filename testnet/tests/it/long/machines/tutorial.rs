@@ -1,33 +1,86 @@
-//! The tutorial works as it is written.
+//! The tutorial's recipe for an office keeps its promises, as it is written.
 
-use super::{Lab, await_path, printed};
-use crate::docs::{Page, repository};
+use std::fs;
+
+use testnet::machine::Machine;
+use testnet::nix::{KeyPair, NixClient, random_path};
+use testnet::program::until;
+
+use super::build_once::{await_members, start_waiting};
+use super::{Lab, await_path, fetch, printed, shows};
+use crate::docs::{example, recipe, repository};
 
 #[test]
-fn the_second_machine_fetches_what_the_first_has_built() {
+fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
     let mut lab = Lab::new();
-    let machines = [lab.bare_machine(), lab.bare_machine()];
-    for machine in &machines {
-        machine.root_ok("cp /mnt/attic-node /usr/local/bin/");
+    let key = KeyPair::generate("public-1");
+    let [server, anna, ben] = ["server", "anna", "ben"].map(|name| machine(&mut lab, name, &key));
+    // These machines have no sudo.
+    let recipe = recipe().replace("sudo ", "");
+    let (on_server, on_laptop) = recipe.split_at(recipe.find("# on each laptop").unwrap());
+    let ticket = server.root_ok(on_server).into_lines().pop().unwrap();
+    for laptop in [&anna, &ben] {
+        laptop.root_ok(&on_laptop.replace("TICKET", &ticket));
     }
-    let page = Page::read(&repository("docs/tutorial.md"));
-    let mut ticket = String::new();
-    let mut output = String::new();
-    for block in page.blocks("sh") {
-        let machine = match block.lines().next() {
-            Some("# first machine") => &machines[0],
-            Some("# second machine") => &machines[1],
-            other => panic!("{other:?} names no machine"),
-        };
-        // These machines have no sudo.
-        let script = format!("sudo() {{ \"$@\"; }}\n{}", block.replace("TICKET", &ticket));
-        output = printed(machine.root(&script));
-        if block.contains("invite") {
-            ticket.clone_from(&output);
-        }
-        if block.contains("push") {
-            await_path(&machines[1], output.lines().next().unwrap());
-        }
+    for machine in [&server, &anna, &ben] {
+        await_members(machine, 2);
+        shows(
+            machine.root_ok("attic-node cache info main 2>&1"),
+            "30 days",
+        );
     }
-    assert!(output.ends_with("Hello from the cache"), "{output}");
+
+    fetch(&ben, &download(&lab, &anna, &key));
+
+    let (building, waiting) = start_waiting(&anna, &ben, "once");
+    anna.root_ok("rm /etc/hold");
+    building.wait().succeeds();
+    assert_eq!(printed(waiting.wait()), "anna");
+
+    let path = printed(anna.user(&example("tutorial.md", "3. Build")));
+    until("the server to keep the build", || {
+        printed(server.user("attic-node ls main")).contains("greeting")
+    });
+    anna.root_ok("systemctl stop attic-node");
+    await_path(&ben, &path);
+    let fetched = ben.user(&example("tutorial.md", "4. Fetch"));
+    shows(fetched.succeeds(), "Hello from the cache");
+
+    // On NixOS, `install` prints the module's options for its own.
+    let module = server.root(&format!("touch /etc/NIXOS\n{on_server}"));
+    let module = shows(module, "buildOnce");
+    let guide = fs::read_to_string(repository("docs/guides/nixos.md")).unwrap();
+    for option in module.lines().filter_map(|line| line.strip_prefix("  ")) {
+        assert!(guide.contains(option), "{option}");
+    }
+}
+
+/// `key` stands for that of cache.nixos.org. The deadline allows for a busy processor.
+fn machine(lab: &mut Lab, name: &str, key: &KeyPair) -> Machine {
+    let machine = lab.bare_machine();
+    let key = &key.public;
+    let config = format!(
+        "data-dir = \"/var/lib/attic-node\"\n[nix-store]\npublic-keys = [{key:?}]\n[mesh]\nname = {name:?}\ndeadline = \"20s\""
+    );
+    machine.root_ok(&format!(
+        "cp /mnt/attic-node /usr/local/bin/; echo {name} > /etc/who; \
+         mkdir /etc/attic-node; echo '{config}' > /etc/attic-node/config.toml; \
+         echo 'trusted-public-keys = {key}' >> /etc/nix/nix.conf"
+    ));
+    machine
+}
+
+/// Has `machine` download a path from a cache that the others do not ask.
+fn download(lab: &Lab, machine: &Machine, key: &KeyPair) -> String {
+    let path = random_path("office-package", 1000);
+    let upstream = format!(
+        "file://{}/upstream?compression=none&secret-key={}",
+        lab.files.path().display(),
+        key.secret_file()
+    );
+    NixClient::host().copy_to(&upstream, &[&path]).succeeds();
+    machine.root_ok(&format!(
+        "nix-store -r {path} --option substituters file:///mnt/upstream"
+    ));
+    path
 }
