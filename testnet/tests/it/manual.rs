@@ -161,7 +161,7 @@ fn the_recipe_for_an_office_is_the_same_everywhere() {
         .find(|text| text.starts_with("Members then"))
         .unwrap();
     let help = unwrapped(&attic_node_cli::command().render_help().to_string());
-    for text in [help, read("README.md")] {
+    for text in [help, read("README.md"), read("node/src/http/page/setup.js")] {
         assert!(
             text.contains(&unwrapped(&recipe)) && text.contains(trust),
             "{text}"

@@ -58,6 +58,19 @@ function byService(cache) {
     h("details", isHere ? {} : { open: "" }, h("summary", {}, "Other machines"), byHand(cache)));
 }
 
+const RECIPE = `# on the machine that stays on
+sudo attic-node install --share-store --push main --build-once --copies all
+sudo attic-node cache configure main --retention-period 30d
+sudo attic-node invite --write main --uses 10
+# on each laptop, with the ticket that invite has printed
+sudo attic-node install TICKET --share-store --push main --build-once`;
+
+const office = () => card("Set up an office",
+  prose("What one machine builds or downloads, the others get. A derivation is built once. " +
+    "Builds are there while their laptop is off, and expire after 30 days without use."),
+  snippet(RECIPE),
+  prose("Members then learn which programs the others have, can read all that they build, and trust every Nix user among them to run code on their machines."));
+
 /** @param {About} about */
 export function setup(about) {
   const named = decodeURIComponent(location.pathname.split("/").at(-1) ?? "");
@@ -72,5 +85,6 @@ export function setup(about) {
     card("Push your builds",
       prose("Ask the person who runs this node for a token. Then:"),
       snippet(`ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${location.origin}' push ${caches[0].name} ./result`)),
+    office(),
   ];
 }
