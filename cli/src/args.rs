@@ -579,10 +579,14 @@ pub(crate) enum PinVerb {
         #[arg(long, value_name = "N", default_value = "1",
               value_parser = clap::value_parser!(u32).range(1..))]
         keep: u32,
+        /// Let the cache's readers get the path from the URL `/CACHE/pins/NAME` of any member; give it
+        /// each time that the pin moves
+        #[arg(long)]
+        publish: bool,
         #[command(flatten)]
         json: JsonArgs,
     },
-    /// List the pins of a cache
+    /// List the pins of a cache; a token sees only the published ones
     List(CacheArgs),
     /// Remove a pin, with all its revisions
     Rm {

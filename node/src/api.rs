@@ -447,6 +447,9 @@ pub struct PinView {
     pub keep: u32,
     /// When it was set.
     pub created_at: u64,
+    /// See [`PinPut::publish`].
+    #[serde(default)]
+    pub published: bool,
 }
 
 /// Sets a pin: the path becomes its newest revision.
@@ -458,6 +461,10 @@ pub struct PinPut {
     /// How many revisions stay protected, at least 1.
     #[serde(default = "one")]
     pub keep: u32,
+    /// Lets the cache's readers get the path at `/{cache}/pins/{pin}`, until the pin is set again.
+    /// Older nodes refuse this field.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub publish: bool,
 }
 
 /// Usage of the node's store.

@@ -272,7 +272,7 @@ async fn read(server: &Arc<Server>, target: &str, head: &Parts) -> (Route, Respo
         Object::NarInfo(_) => Route::Narinfo,
         Object::Nar { .. } | Object::NarOf(_) => Route::Nar,
         Object::Listing(_) => Route::Listing,
-        Object::Blob(_) => Route::Blob,
+        Object::Blob(_) | Object::Pin(_) => Route::Blob,
     };
     let response = match object {
         Object::CacheInfo => object::cache_info(&cache, head),
@@ -281,6 +281,7 @@ async fn read(server: &Arc<Server>, target: &str, head: &Parts) -> (Route, Respo
         Object::NarOf(hash) => attic_nar::get_of_attic(server, cache, hash, head).await,
         Object::Listing(hash) => object::listing(server, cache, hash, head).await,
         Object::Blob(key) => object::blob(server, cache, key, head).await,
+        Object::Pin(name) => object::pin(server, cache, name, head).await,
     };
     (route, response)
 }

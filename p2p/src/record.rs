@@ -8,8 +8,10 @@
 //!
 //! [`Directory`]: crate::directory::Directory
 
+use std::ops::Not;
+
 use attic_store::{NarHash, StorePath, StorePathHash};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::membership::certificate::Certificate;
@@ -254,6 +256,13 @@ pub struct Pin {
     pub keep: u32,
     /// The creation time, used for display and to find the newest pins.
     pub created_at: UnixTime,
+    /// Whether the cache's readers may look it up. Encoded only if set; older versions do not read it.
+    #[serde(deserialize_with = "flag_if_any", skip_serializing_if = "Not::not")]
+    pub published: bool,
+}
+
+fn flag_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    Ok(bool::deserialize(deserializer).unwrap_or_default())
 }
 
 /// Removed paths.

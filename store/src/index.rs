@@ -696,7 +696,11 @@ impl Index {
         let rows = self.pins.scan_prefix(keys::cache(cache));
         let numbered = rows.map(|row| decode(&row?.1, "pin"));
         let mut pins: Vec<Numbered<Pin>> = numbered.collect::<Result<_>>()?;
-        pins.sort_by(|a, b| (&a.row.name, b.seq).cmp(&(&b.row.name, a.seq)));
+        // A cluster's pins arrive in any order.
+        pins.sort_by(|a, b| {
+            let newest_first = (b.row.created_at, b.seq).cmp(&(a.row.created_at, a.seq));
+            a.row.name.cmp(&b.row.name).then(newest_first)
+        });
         Ok(pins.into_iter().map(|numbered| numbered.row).collect())
     }
 

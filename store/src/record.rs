@@ -19,6 +19,8 @@
 //! The salt ([`PackSalt`]) is known only to the pack's writer. Bodies hold untrusted data; the salt
 //! prevents forging bytes that recovery of a torn pack would accept as a record.
 
+use std::ops::Not;
+
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -338,6 +340,13 @@ pub struct Pin {
     pub keep: u32,
     /// When it was set, in seconds since 1970.
     pub created_at: u64,
+    /// Whether the cache's readers may look it up. Encoded only if set; older versions do not read it.
+    #[serde(deserialize_with = "flag_if_any", skip_serializing_if = "Not::not")]
+    pub published: bool,
+}
+
+fn flag_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    Ok(bool::deserialize(deserializer).unwrap_or_default())
 }
 
 /// The file name a NAR was uploaded under, for `HEAD` before a narinfo refers to it.

@@ -57,6 +57,9 @@ pub(crate) struct TokenCreateArgs {
     /// Caches from which paths may be removed
     #[arg(long, value_name = "CACHE")]
     pub(crate) delete: Vec<CachePattern>,
+    /// Caches whose pins may be set and removed; this decides what is deployed from a published pin
+    #[arg(long, value_name = "CACHE")]
+    pub(crate) pin: Vec<CachePattern>,
     /// Caches that may be created
     #[arg(long, value_name = "CACHE")]
     pub(crate) create_cache: Vec<CachePattern>,
@@ -85,6 +88,7 @@ impl TokenCreateArgs {
         grant(&self.pull, |may| &mut may.pull);
         grant(&self.push, |may| &mut may.push);
         grant(&self.delete, |may| &mut may.delete);
+        grant(&self.pin, |may| &mut may.pin);
         grant(&self.create_cache, |may| &mut may.create);
         grant(&self.configure_cache, |may| &mut may.configure);
         grant(&self.configure_cache_retention, |may| {

@@ -16,18 +16,33 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
             name,
             path,
             keep,
+            publish,
             json,
         } => {
             let Some(path) = path.path else {
                 let message = format!("{} is only a hash part; name the path in full", path.text);
                 return Err(CliError::Usage(message));
             };
-            let target = PinPut { path, keep };
+            let pins = client.pins(&cache).await?;
+            let previous = pins.iter().find(|pin| pin.name == name.as_str());
+            let target = PinPut {
+                path,
+                keep,
+                publish,
+            };
             let pin = client.put_pin(&cache, name.as_str(), target).await?;
+            if !publish && previous.is_some_and(|pin| pin.published) {
+                ui.warn(
+                    "the pin is no longer published: to publish it, repeat this with --publish",
+                );
+            }
             if json.json {
                 return ui.json(&pin);
             }
             ui.note(format_args!("✅ Pinned {} as \"{}\"", pin.path, pin.name));
+            if pin.published {
+                ui.note(format_args!("Published at /{cache}/pins/{}", pin.name));
+            }
             Ok(())
         }
         PinVerb::List(args) => {

@@ -43,6 +43,11 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
         caches,
     };
     let created = context.client()?.create_token(&wanted).await?;
+    // A node drops the rights that it does not know.
+    if created.view.caches != wanted.caches {
+        let message = "the node is too old for --pin: upgrade it, then create the token again";
+        return Err(CliError::Incomplete(message.to_owned()));
+    }
     context.ui.report(args.json.json, &created, print)
 }
 
@@ -156,6 +161,7 @@ fn words(rights: Rights) -> String {
         (rights.pull, "pull"),
         (rights.push, "push"),
         (rights.delete, "delete"),
+        (rights.pin, "pin"),
         (rights.create, "create"),
         (rights.configure, "configure"),
         (rights.configure_retention, "configure retention"),

@@ -36,6 +36,9 @@ pub struct Rights {
     /// Destroy the cache.
     #[serde(rename = "cd", with = "flag", skip_serializing_if = "is_default")]
     pub destroy: bool,
+    /// Set and remove pins. attic has no such right.
+    #[serde(with = "flag", skip_serializing_if = "is_default")]
+    pub pin: bool,
 }
 
 impl Rights {
@@ -54,6 +57,7 @@ impl Rights {
             configure: granted,
             configure_retention: granted,
             destroy: granted,
+            pin: granted,
         }
     }
 
@@ -81,6 +85,7 @@ impl Rights {
             configure: with(self.configure, other.configure),
             configure_retention: with(self.configure_retention, other.configure_retention),
             destroy: with(self.destroy, other.destroy),
+            pin: with(self.pin, other.pin),
         }
     }
 }

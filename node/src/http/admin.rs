@@ -123,6 +123,8 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> boo
         ("GET", "paths" | "search") => rights.pull,
         ("GET", _) if what.starts_with("paths/") || what.starts_with("diagnosis/") => rights.pull,
         ("POST", "remove") => rights.delete,
+        ("GET", "pins") => rights.pin,
+        ("PUT" | "DELETE", _) if what.starts_with("pins/") => rights.pin,
         ("PATCH", "") => rights.configure || rights.configure_retention,
         ("DELETE", "") => rights.destroy,
         (_, _) => false,
@@ -312,9 +314,17 @@ async fn pushed_by(server: Shared, name: Path<String>, request: Request) -> Repl
     Ok(Json(reply.await?))
 }
 
-async fn pins(server: Shared, name: Path<String>) -> Reply<Vec<PinView>> {
+async fn pins(
+    server: Shared,
+    Extension(caller): Extension<Caller>,
+    name: Path<String>,
+) -> Reply<Vec<PinView>> {
     let cache = server.cache(&name)?;
-    let pins = try_blocking(move || Ok(server.local.store.pins(&cache.name)?)).await?;
+    let may_read = cache.settings.public || server.services.rights(&caller, &name).pull;
+    let mut pins = try_blocking(move || Ok(server.local.store.pins(&cache.name)?)).await?;
+    if caller != Caller::Admin {
+        pins.retain(|pin| may_read && pin.published);
+    }
     Ok(Json(pins.into_iter().map(pin_view).collect()))
 }
 

@@ -1,4 +1,4 @@
-//! Small objects of a cache: `nix-cache-info`, listings, logs, build traces, debug information.
+//! Small objects of a cache: `nix-cache-info`, listings, pins, logs, build traces, debug information.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use crate::http::nar::find;
 use crate::http::state::Server;
 use crate::http::target::{BlobKey, BlobKind};
 use crate::metrics::Origin;
+use crate::service::caches::pinning::published_path;
 
 /// `nix-cache-info`.
 pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
@@ -47,6 +48,23 @@ pub(crate) async fn listing(
         "application/json",
         head,
     )
+}
+
+/// `pins/<name>`: the store path of a published pin, as one line.
+pub(crate) async fn pin(
+    server: &Server,
+    cache: Arc<Cache>,
+    name: String,
+    head: &Parts,
+) -> Response<Body> {
+    let services = Arc::clone(&server.services);
+    let of = Arc::clone(&cache);
+    let read = move |_: &Store| published_path(&services, &of, &name);
+    let Ok(Some(path)) = server.read("object", read).await else {
+        return not_found();
+    };
+    let line = path.full(&cache.settings.store_dir) + "\n";
+    small(&cache, line.into(), "text/plain; charset=utf-8", head)
 }
 
 pub(crate) async fn blob(

@@ -7,6 +7,7 @@ use attic_store::{StorePath, StorePathHash};
 use data_encoding::HEXLOWER_PERMISSIVE;
 
 use crate::caches::nar_file::{NarFile, PATH_PARAMETER};
+use crate::service::caches::pinning::is_pin_name;
 
 /// A target below a cache.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,6 +36,8 @@ pub(crate) enum Object {
     Listing(StorePathHash),
     /// `log/…`, `realisations/…`, `build-trace-v2/…`, `debuginfo/…`
     Blob(BlobKey),
+    /// `pins/<name>`
+    Pin(String),
 }
 
 /// A small object that is stored as it was sent.
@@ -75,6 +78,11 @@ impl Object {
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
         if path == "nix-cache-info" {
             return Some(Object::CacheInfo);
+        }
+        // A pin's name may end like that of another object.
+        if let Some(name) = path.strip_prefix("pins/") {
+            let name = percent_decode(name)?;
+            return is_pin_name(&name).then_some(Object::Pin(name));
         }
         if let Some(hash) = path.strip_suffix(".narinfo") {
             return hash.parse().ok().map(Object::NarInfo);
@@ -212,6 +220,10 @@ mod tests {
                 Object::NarInfo(hash),
             ),
             (format!("/main/{HASH}.ls"), Object::Listing(hash)),
+            (
+                "/main/pins/g%2B+.ls?x".to_owned(),
+                Object::Pin("g++.ls".to_owned()),
+            ),
             (format!("/main/nar/{HASH}.nar"), Object::NarOf(hash)),
             (format!("/main/nar/{file}"), nar(&file, None)),
             (
@@ -286,7 +298,8 @@ mod tests {
             format!("/main/build-trace-v2/{DRV}/..doi"),
             format!("/main/build-trace-v2/{DRV}/out"),
             "/main/debuginfo/xyz".to_owned(),
-            "/main/pins/x".to_owned(),
+            "/main/pins/".to_owned(),
+            "/main/pins/x/y".to_owned(),
         ];
         for target in rows {
             assert_eq!(object(&target), None, "{target}");

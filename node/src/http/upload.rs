@@ -63,7 +63,7 @@ pub(crate) async fn put(
         Object::Nar { .. } => server.local.config.store.nar_size_max.saturating_mul(3) / 2,
         Object::Listing(_) => LISTING_LEN_MAX as u64,
         Object::Blob(key) => key.len_max() as u64,
-        Object::NarOf(_) => return Err(misnamed(name)),
+        Object::NarOf(_) | Object::Pin(_) => return Err(misnamed(name)),
         Object::CacheInfo => {
             let message = "nix-cache-info is made by the node; use `cache configure`";
             return Err(Failure::new(ErrorKind::MethodNotAllowed, message));
@@ -125,7 +125,9 @@ async fn take(
             let local = Arc::clone(&server.local);
             blocking(move || put_blob(&local, &cache, &key, &bytes)).await
         }
-        Object::Nar { .. } | Object::NarOf(_) | Object::CacheInfo => Err(no_such_object()),
+        Object::Nar { .. } | Object::NarOf(_) | Object::CacheInfo | Object::Pin(_) => {
+            Err(no_such_object())
+        }
     }
 }
 

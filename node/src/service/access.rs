@@ -142,6 +142,7 @@ fn of_issuer(issuer: NodeId, cluster: &Cluster, cache: CacheId) -> Rights {
         pull: cluster.view.may_read(issuer, cache),
         push: writes,
         delete: writes,
+        pin: writes,
         ..Rights::default()
     }
 }

@@ -82,6 +82,7 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
             path: StorePath::new(pinned, "file").unwrap(),
             keep: 1,
             created_at: 7,
+            published: false,
         };
         let shared = SharedCache::of(&cache).unwrap();
         cluster.owners.retention.pin(&shared, &pin).unwrap();

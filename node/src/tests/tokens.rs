@@ -20,7 +20,7 @@ use crate::tests::world::{numbered_hash, path_info, until};
 impl Member {
     /// A token for all caches, to do anything.
     async fn issue(&self, subject: &str) -> String {
-        let all = json!({"r": 1, "w": 1, "d": 1, "cc": 1, "cr": 1, "cq": 1, "cd": 1});
+        let all = json!({"r": 1, "w": 1, "d": 1, "cc": 1, "cr": 1, "cq": 1, "cd": 1, "pin": 1});
         let create = json!({"subject": subject, "validity_seconds": 600, "caches": {"*": all}});
         let created: Value = self.post("/tokens", create).await;
         created["token"].as_str().unwrap().to_owned()
@@ -70,6 +70,7 @@ async fn tokens_work_everywhere_within_issuer_rights_until_revoked() {
     let writes = Rights {
         push: true,
         delete: true,
+        pin: true,
         ..reads
     };
     until("the issuers are known", || {

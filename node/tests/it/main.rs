@@ -12,6 +12,7 @@ mod nar_urls;
 mod odd_upstreams;
 mod oidc;
 mod other_lines;
+mod pins;
 mod push;
 mod quota;
 mod read;

@@ -338,6 +338,7 @@ fn a_pin_counts_until_it_is_withdrawn_and_that_is_remembered() {
         path: CLUSTER.path(7).info.path,
         keep: 1,
         created_at: UnixTime(5),
+        published: false,
     };
     let dot = one.next_dot();
     one.append(&[Record::Pin(pin.clone())]);

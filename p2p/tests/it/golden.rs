@@ -359,6 +359,7 @@ fn golden_records() {
         path: test.path(1).info.path,
         keep: 3,
         created_at: NOW,
+        published: false,
     };
     let sealed = SealedRecord {
         cache,
@@ -400,7 +401,14 @@ fn golden_records() {
         ("hold", Record::Hold(tags.clone())),
         ("release", Record::Release(tags)),
         ("touch", Record::Touch(Touch { cache, hour, paths })),
-        ("pin", Record::Pin(pin)),
+        ("pin", Record::Pin(pin.clone())),
+        (
+            "pin-published",
+            Record::Pin(Pin {
+                published: true,
+                ..pin
+            }),
+        ),
         ("unpin", Record::Unpin(dots.clone())),
         ("del-expired", del_for(&dots, DelReason::Expired)),
         ("del-removed", del_for(&dots, DelReason::Removed)),

@@ -83,6 +83,7 @@ fn private_log(cluster: &Cluster) -> Writer {
         name: "app".into(),
         path: cluster.path(7).info.path,
         keep: 1,
+        published: true,
     };
     let records = [
         cluster.private_config(1),

@@ -143,6 +143,7 @@ mod tests {
             path: format!("{}-p", "0".repeat(32)).parse().expect("a path"),
             keep: 1,
             created_at: 0,
+            published: false,
         }
     }
 

@@ -295,13 +295,15 @@ impl Store {
     }
 
     /// Sets a pin and drops its older generations beyond `keep`.
-    pub fn pin(&self, pin: Pin) -> Result<()> {
+    pub fn pin(&self, mut pin: Pin) -> Result<()> {
         let _shared = self.inner.publishing.read();
-        let older = self.inner.index()?.pins(&pin.cache)?;
-        let older = older
-            .into_iter()
-            .filter(|old| old.name == pin.name && old.path != pin.path);
-        let surplus = older.skip((pin.keep.max(1) - 1) as usize);
+        let mut older = self.inner.index()?.pins(&pin.cache)?;
+        older.retain(|old| old.name == pin.name && old.path != pin.path);
+        // Make this the newest generation regardless of the clock.
+        if let Some(newest) = older.first() {
+            pin.created_at = pin.created_at.max(newest.created_at.saturating_add(1));
+        }
+        let surplus = older.into_iter().skip((pin.keep.max(1) - 1) as usize);
         let mut changes: Vec<Change> = surplus.map(unpin).collect();
         changes.insert(0, Change::Pin(pin));
         self.inner.commit(changes)

@@ -204,6 +204,7 @@ fn pin_of(name: &str, index: u8, keep: u32, created_at: u64) -> Pin {
         path: path(index),
         keep,
         created_at,
+        published: false,
     }
 }
 

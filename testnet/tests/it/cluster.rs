@@ -12,6 +12,7 @@ mod join;
 mod keys;
 mod names;
 mod partition;
+mod pins;
 mod revoke;
 mod slow_disk;
 mod start;

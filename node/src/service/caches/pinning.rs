@@ -1,8 +1,9 @@
-//! Sets and removes pins.
+//! Sets, removes and looks up pins.
 
 use std::sync::Arc;
 
 use attic_store::record::Pin;
+use attic_store::{StoreError, StorePath};
 
 use crate::api::failure::Failure;
 use crate::api::{ErrorKind, PinPut, PinView};
@@ -19,7 +20,11 @@ pub(crate) async fn pin(
     services: &Arc<Services>,
     cache: Arc<Cache>,
     pin: String,
-    PinPut { path, keep }: PinPut,
+    PinPut {
+        path,
+        keep,
+        publish,
+    }: PinPut,
 ) -> Result<PinView, Failure> {
     check_pin(&pin, keep)?;
     let pin = Pin {
@@ -28,6 +33,7 @@ pub(crate) async fn pin(
         path,
         keep,
         created_at: unix_now(),
+        published: publish,
     };
     let set = services.blocking(move |services| {
         let row = services.local.store.path(&cache.name, pin.path.hash())?;
@@ -80,19 +86,49 @@ pub(crate) async fn unpin(
     }
 }
 
+/// The path of a pin's newest revision, if that is published. Blocks.
+///
+/// An older revision never stands in, since that would roll a deployment back.
+pub(crate) fn published_path(
+    services: &Services,
+    cache: &Cache,
+    name: &str,
+) -> Result<Option<StorePath>, StoreError> {
+    // The store's copy lags behind the logs, and for long if the disk is full.
+    let cluster = services.cluster.get();
+    let pins = match cluster.and_then(|cluster| cluster.owners.retention.logged_pins(cache)) {
+        Some(pins) => pins,
+        None => services.local.store.pins(&cache.name)?,
+    };
+    // The hash makes all members choose the same of two concurrent revisions.
+    let newest = pins
+        .into_iter()
+        .filter(|pin| pin.name == name)
+        .max_by_key(|pin| (pin.created_at, *pin.path.hash()));
+    match newest {
+        Some(pin) if pin.published => Ok(Some(pin.path)),
+        _ => Ok(None),
+    }
+}
+
 pub(crate) fn pin_view(pin: Pin) -> PinView {
     PinView {
         name: pin.name,
         path: pin.path,
         keep: pin.keep,
         created_at: pin.created_at,
+        published: pin.published,
     }
 }
 
-fn check_pin(name: &str, keep: u32) -> Result<(), Failure> {
+pub(crate) fn is_pin_name(name: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"+-._".contains(&byte);
     let length = (1..=PIN_NAME_LEN_MAX).contains(&name.len());
-    if !length || name.starts_with('.') || !name.bytes().all(fits) {
+    length && !name.starts_with('.') && name.bytes().all(fits)
+}
+
+fn check_pin(name: &str, keep: u32) -> Result<(), Failure> {
+    if !is_pin_name(name) {
         let message = "a pin's name is 1 to 128 of 0-9A-Za-z+-._ and does not begin with a dot";
         return Err(Failure::bad_request(message));
     }

@@ -383,6 +383,7 @@ fn grants_only_writing(rights: &CacheRights, cache: &CacheName) -> bool {
         pull: true,
         push: true,
         delete: true,
+        pin: true,
         ..Rights::NONE
     };
     let mut given = rights.entries().iter().filter(|(_, given)| given.is_any());

@@ -73,6 +73,7 @@ fn a_record_that_cannot_be_repeated_keeps_the_log() {
         path: CLUSTER.path(7).info.path,
         keep: 1,
         created_at: day(0),
+        published: false,
     });
     let mut rival = CLUSTER.path(7);
     rival.info.nar_hash = NarHash::of(b"another build");

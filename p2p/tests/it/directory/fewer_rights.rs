@@ -26,6 +26,7 @@ fn the_work_of_a_member_that_returns_as_a_reader_outlasts_its_checkpoints() {
             path: CLUSTER.path(7).info.path,
             keep: 1,
             created_at: LEFT_AT,
+            published: false,
         }),
     ]);
     member.append(&[del(vec![removed]), Record::Left(Left { at: LEFT_AT })]);

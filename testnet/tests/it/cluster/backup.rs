@@ -66,7 +66,7 @@ fn refounding_carries_paths_and_pins_over_under_new_keys() {
     cluster[0].run_ok(&["cache", "create", "team", "--private"]);
     cluster[0].run_ok(&["cache", "create", "own", "--local"]);
     let path = spread(&cluster, 1, &[0], "carried-over", 1000);
-    cluster[1].run_ok(&["pin", "add", "main", "release", &path]);
+    cluster[1].run_ok(&["pin", "add", "main", "release", &path, "--publish"]);
     let old_cluster = cluster[0].view().cluster;
     let old_keys = key_names(&cluster[0]);
     cluster[1].stop();
@@ -96,6 +96,9 @@ fn refounding_carries_paths_and_pins_over_under_new_keys() {
     cluster[0]
         .run_ok(&["pin", "list", "main"])
         .prints("release");
+    until("the newcomer to have the pin", || {
+        cluster[newcomer].get("/main/pins/release").text().trim() == path
+    });
     cluster[newcomer].run(&["cache", "info", "own"]).fails();
 }
 

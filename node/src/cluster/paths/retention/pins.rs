@@ -18,7 +18,7 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
 use thiserror::Error;
 use tokio::runtime::Handle;
 
-use crate::caches::SharedCache;
+use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::Retention;
 use crate::cluster::replica::share_error::ShareError;
@@ -53,6 +53,8 @@ impl Retention {
         let _alone = self.lifetimes.lock();
         let mut pins = self.view.pins(id);
         pins.retain(|(_, pin)| pin.name == name);
+        // The newest goes last, so that no member takes an older one for the release meanwhile.
+        pins.sort_by_key(|(_, pin)| pin.created_at);
         let dots: Vec<Dot> = pins.iter().map(|(dot, _)| *dot).collect();
         self.withdraw(&dots).wait()?;
         self.follow_pins(id)?;
@@ -72,12 +74,21 @@ impl Retention {
         let Some(local) = self.local.caches.find_shared(&id) else {
             return Ok(());
         };
-        // The local pins may not be announced yet.
+        if let Some(pins) = self.logged_pins(&local) {
+            self.local.store.set_pins(&local.name, &pins)?;
+            self.forget_unused();
+        }
+        Ok(())
+    }
+
+    /// A cache's pins according to the logs. `None` while the logs may lack its local pins.
+    pub(crate) fn logged_pins(&self, local: &Cache) -> Option<Vec<record::Pin>> {
+        let id = local.settings.shared_as?;
         if local.settings.left.is_some()
             || self.announcer.are_pins_noted(id)
             || self.view.cache(id).is_none()
         {
-            return Ok(());
+            return None;
         }
         let mut pins = BTreeMap::new();
         for (_, pin) in self.view.pins(id) {
@@ -90,10 +101,7 @@ impl Retention {
                 *newest = pin;
             }
         }
-        let pins: Vec<record::Pin> = pins.into_values().collect();
-        self.local.store.set_pins(&local.name, &pins)?;
-        self.forget_unused();
-        Ok(())
+        Some(pins.into_values().collect())
     }
 
     pub(crate) fn follow_all_pins(&self) -> Result<(), StoreError> {
@@ -192,6 +200,7 @@ fn to_log(cache: CacheId, pin: &record::Pin) -> Pin {
         path: pin.path.clone(),
         keep: pin.keep,
         created_at: UnixTime(pin.created_at),
+        published: pin.published,
     }
 }
 
@@ -202,6 +211,7 @@ fn to_store(cache: &CacheName, pin: Pin) -> record::Pin {
         path: pin.path,
         keep: pin.keep,
         created_at: pin.created_at.0,
+        published: pin.published,
     }
 }
 

@@ -80,7 +80,7 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
         cluster[1].push_durably("ci", path);
     }
     until("node 2 to know of all", || cluster[2].view().paths == 7);
-    cluster[2].run_ok(&["pin", "add", "ci", "nightly", &nightly]);
+    cluster[2].run_ok(&["pin", "add", "ci", "nightly", &nightly, "--publish"]);
     // Node 3 is on host 4.
     cluster.network().partition(&[&[4]]);
     cluster[3].push(&[&late]).succeeds();
@@ -108,7 +108,7 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     cluster[3].push_durably("main", &late);
     // Both keepers, at once.
     in_parallel(0..2, |keeper| collect_all(&cluster[keeper]));
-    let mut live = vec![("main", tool_a), ("main", late), ("ci", nightly)];
+    let mut live = vec![("main", tool_a), ("main", late), ("ci", nightly.clone())];
     for node in 0..4 {
         until("expired paths to be gone", || are_expired(&cluster[node]));
         for (cache, path) in &live {
@@ -144,6 +144,9 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
         copy(&rebuilt, cache, path);
     }
     assert!(are_expired(&rebuilt));
+    until("the pin to be back", || {
+        rebuilt.get("/ci/pins/nightly").text().trim() == nightly
+    });
 
     // The rebuilt node and the bucket now hold only live data. `du` stores what was served.
     rebuilt.run_ok(&["du"]);
