@@ -89,6 +89,10 @@ pub enum Subject {
     /// Serving and pushing against the program `ATTIC_NODE_BENCH_AGAINST`, by the mean of many turns;
     /// not among `all`
     Versions,
+    /// Pushing and serving S and L1 (`ATTIC_NODE_BENCH_CORPUS`) beside the programs whose absolute paths
+    /// are in `ATTIC_NODE_BENCH_ATTICD`, `ATTIC_NODE_BENCH_ATTIC` and `ATTIC_NODE_BENCH_HARMONIA`; not
+    /// among `all`
+    Rivals,
 }
 
 /// One line of the results.
@@ -164,7 +168,7 @@ impl Row {
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 20] = [
+    let benchmarks: [(Subject, bool, Measure); 21] = [
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
@@ -185,6 +189,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::Sharing, false, cluster::sharing::sharing),
         (Subject::BuildOnce, false, build_once::build_once),
         (Subject::Versions, false, versions::versions),
+        (Subject::Rivals, false, closure::rivals::rivals),
     ];
     let mut rows = Vec::new();
     for (subject, in_all, measure) in benchmarks {

@@ -80,13 +80,23 @@ impl Link {
 
     /// The bytes of all packets on the link so far, in both directions.
     pub fn bytes(&self) -> u64 {
+        self.bytes_on(|interface| interface != "lo")
+    }
+
+    /// The bytes of all packets within the near host so far.
+    pub fn loopback_bytes(&self) -> u64 {
+        // Each is both sent and received.
+        self.bytes_on(|interface| interface == "lo") / 2
+    }
+
+    fn bytes_on(&self, is_counted: fn(&str) -> bool) -> u64 {
         let table = self
             .near()
             .enter(|| fs::read_to_string("/proc/thread-self/net/dev"));
         let mut bytes = 0;
         for line in table.expect("read the counters").lines() {
             if let Some((name, counters)) = line.split_once(':')
-                && name.trim() != "lo"
+                && is_counted(name.trim())
             {
                 let counters: Vec<u64> = counters.split_whitespace().flat_map(str::parse).collect();
                 bytes += counters[RECEIVED_BYTES] + counters[SENT_BYTES];

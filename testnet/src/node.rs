@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::thread;
@@ -17,7 +17,7 @@ use crate::netns::Place;
 use crate::program::{self, Daemon, Outcome, soon};
 use crate::proxy::FaultProxy;
 use crate::served::{self, Served};
-use crate::sys::{files_below, read_trimmed, temp_dir, write_private};
+use crate::sys::{disk_bytes_below, files_below, read_trimmed, temp_dir, write_private};
 use crate::upload::Upload;
 
 /// A configuration that listens for peers on a free port and discovers no other test's nodes.
@@ -410,9 +410,7 @@ impl TestNode {
 
     /// Bytes that its data directory takes on the disk, holes not counted.
     pub fn disk_bytes(&self) -> u64 {
-        let files = files_below(&self.data_dir);
-        let metas = files.iter().flat_map(fs::metadata);
-        metas.map(|meta| meta.blocks() * 512).sum()
+        disk_bytes_below(&self.data_dir)
     }
 
     fn log_file(&self) -> PathBuf {

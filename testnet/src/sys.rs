@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -71,6 +71,12 @@ pub(crate) fn entries_below(dir: &Path) -> Vec<PathBuf> {
 pub fn files_below(dir: &Path) -> Vec<PathBuf> {
     let entries = entries_below(dir).into_iter();
     entries.filter(|path| path.is_file()).collect()
+}
+
+/// The disk space that the files below `dir` take.
+pub(crate) fn disk_bytes_below(dir: &Path) -> u64 {
+    let metas = files_below(dir).into_iter().flat_map(fs::metadata);
+    metas.map(|meta| meta.blocks() * 512).sum()
 }
 
 pub(crate) fn env_flag(name: &str) -> bool {

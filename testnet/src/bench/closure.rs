@@ -16,6 +16,7 @@ mod fetch;
 pub(super) mod lines;
 pub(super) mod memory;
 mod origin;
+pub(super) mod rivals;
 pub(super) mod update;
 
 /// One row for each case that the environment selects.

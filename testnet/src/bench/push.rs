@@ -6,11 +6,6 @@ use crate::nix::NixClient;
 use crate::node::TestNode;
 use crate::proxy::FaultProxy;
 
-/// Bytes that attic stores for L1: 64 KiB chunks, zstd level 8.
-const ATTIC_STORED_MB: f64 = 669.0;
-/// CPU seconds that attic's server needs per GB of NAR.
-const ATTIC_CPU_PER_GB: f64 = 150.0;
-
 /// L1 into an empty node, and again.
 pub(super) fn push(repeat: u32) -> Vec<Row> {
     let closure = Closure::load("L1");
@@ -32,13 +27,10 @@ pub(super) fn push(repeat: u32) -> Vec<Row> {
         rounds.push([cpu, stored, wall, again, log.len() as f64, sent as f64]);
     }
     let [cpu, stored, wall, again, requests, sent] = medians(&rounds);
-    let attic = format!("attic (which takes about {ATTIC_CPU_PER_GB} CPU s per GB)");
     let row = |what, value, unit| Row::new(format!("push of L1, {what}"), value, unit);
     vec![
         row("CPU of client and server per GB of NAR", cpu, "s").at_most(12.0),
-        row("stored", stored, "MB")
-            .against(&attic, ATTIC_STORED_MB)
-            .at_most(1.15),
+        row("stored", stored, "MB"),
         row("NAR bytes per second", gigabytes * 1e3 / wall, "MB/s"),
         Row::new("push of L1 again, wall clock", again, "s").at_most(0.5),
         Row::new("push of L1 again, requests", requests, "").at_most(1.0),

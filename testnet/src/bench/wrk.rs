@@ -6,7 +6,7 @@ use std::process::Command;
 
 use tempfile::NamedTempFile;
 
-use crate::program;
+use crate::program::{self, Outcome};
 
 /// Asks for some targets over and over, on 16 connections.
 pub(super) struct Wrk {
@@ -28,15 +28,31 @@ impl Wrk {
 
     /// Requests per second. Panics at an answer with an error status.
     pub(super) fn rate(&self, address: SocketAddr, seconds: u32) -> f64 {
+        let outcome = self.run(address, seconds);
+        assert!(!outcome.stdout.contains("Non-2xx"), "{outcome}");
+        figure(&outcome, "Requests/sec:")
+    }
+
+    /// Requests per second. Panics unless all answers have an error status.
+    pub(super) fn miss_rate(&self, address: SocketAddr, seconds: u32) -> f64 {
+        let outcome = self.run(address, seconds);
+        let misses = figure(&outcome, "Non-2xx or 3xx responses:");
+        let outcome = outcome.prints(&format!(" {misses} requests in"));
+        figure(&outcome, "Requests/sec:")
+    }
+
+    fn run(&self, address: SocketAddr, seconds: u32) -> Outcome {
         let options = format!("--threads 1 --connections 16 --duration {seconds}s --script");
         let mut command = Command::new("wrk");
         command.args(options.split(' ')).arg(self.script.path());
-        let outcome = program::run(command.arg(format!("http://{address}"))).succeeds();
-        assert!(!outcome.stdout.contains("Non-2xx"), "{outcome}");
-        let line = outcome
-            .lines()
-            .find_map(|line| line.trim().strip_prefix("Requests/sec:"));
-        line.and_then(|figure| figure.trim().parse().ok())
-            .unwrap_or_else(|| panic!("{outcome}"))
+        program::run(command.arg(format!("http://{address}"))).succeeds()
     }
+}
+
+fn figure(outcome: &Outcome, label: &str) -> f64 {
+    let line = outcome
+        .lines()
+        .find_map(|line| line.trim().strip_prefix(label));
+    line.and_then(|figure| figure.trim().parse().ok())
+        .unwrap_or_else(|| panic!("{outcome}"))
 }
