@@ -44,6 +44,7 @@ pub mod genesis;
 pub mod hello;
 pub mod invite;
 pub mod newcomer;
+pub mod older;
 pub(crate) mod refusal;
 pub mod revocation;
 pub mod rights;

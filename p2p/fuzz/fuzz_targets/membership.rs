@@ -87,6 +87,7 @@ fn view() -> GateView {
         rights: Default::default(),
         departed: Default::default(),
         tickets: Default::default(),
+        older_programs: Default::default(),
     }
 }
 

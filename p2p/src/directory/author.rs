@@ -164,6 +164,8 @@ pub(crate) struct Derived {
     pub(crate) sealed_caches: BTreeSet<CacheId>,
     /// Whether the key for any sealed record is missing.
     pub(crate) has_unopened: bool,
+    /// Whether one of its removals names a record of a forgotten job.
+    pub(crate) names_dropped_log: bool,
     /// When the node left, unless it has published a certificate since.
     pub(crate) left: Option<UnixTime>,
     /// Boxed, since most authors have none.

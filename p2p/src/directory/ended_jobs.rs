@@ -84,6 +84,10 @@ self.is_temporary(job.node) && now > job.not_after.plus(MARGIN) && self.gone_sin
         if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
             return Ok(false);
         }
+        // Other checkpoints may name the job's for good, and older programs would wait for it.
+        if self.first_needed(job) > 1 {
+            return Ok(false);
+        }
         let (Some(heir), Some(number)) = (self.nodes.number(&heir), self.nodes.number(&job)) else {
             return Ok(false);
         };
@@ -95,7 +99,7 @@ self.is_temporary(job.node) && now > job.not_after.plus(MARGIN) && self.gone_sin
             repeats,
         };
         let mut has_all = true;
-        for seq in self.first_needed(job)..=self.seq(job) {
+        for seq in 1..=self.seq(job) {
             let segment = log
                 .segment(job, seq)?
                 .ok_or_else(|| LogError::damaged(job, seq))?;

@@ -445,6 +445,7 @@ impl Directory {
     fn fold_removals(&mut self, by: u32, reason: DelReason, dots: &[Dot], log: &dyn Log) {
         for dot in dots {
             if self.is_forgotten(dot.node) {
+                self.note_dropped_target(by);
                 continue;
             }
             let place = match Position::of(dot) {

@@ -21,14 +21,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use serde::de::DeserializeOwned;
 
 use crate::gate::{self, Gate, GateResponse};
 use crate::ids::NodeId;
 use crate::membership::address::Address;
 use crate::membership::certificate::{Certificate, DelegationUse, Holder, Issuer};
 use crate::membership::genesis::Genesis;
-use crate::membership::hello::{Admission, Credential, Hello, Join, Reply};
+use crate::membership::hello::{Admission, Credential, Hello, Join, Reply, is_marked, marked};
 use crate::membership::invite::InviteKey;
+use crate::membership::older::OlderPrograms;
 use crate::membership::refusal::Refusal;
 use crate::membership::revocation::{Revocation, Revocations, Subject};
 use crate::membership::rights::MemberRights;
@@ -62,6 +64,8 @@ pub struct GateView {
     pub departed: BTreeSet<NodeId>,
     /// The members whose certificate is from an open ticket, each with the key of that ticket.
     pub tickets: BTreeMap<NodeId, NodeId>,
+    /// Whether nodes that cannot drop logs are admitted.
+    pub older_programs: OlderPrograms,
 }
 
 impl GateView {
@@ -346,7 +350,21 @@ impl<S: GateState> MemberGate<S> {
         MemberGate { state }
     }
 
-    async fn admit(&self, remote: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
+    /// What applies to the sender of a message of type `T`.
+    fn rule_for<T: DeserializeOwned>(&self, message: &[u8]) -> OlderPrograms {
+        if is_marked::<T>(message) {
+            OlderPrograms::Admitted
+        } else {
+            self.state.view().older_programs
+        }
+    }
+
+    async fn admit(
+        &self,
+        remote: NodeId,
+        hello: &Hello,
+        rule: OlderPrograms,
+    ) -> Result<Admission, Refusal> {
         let view = self.state.view();
         let Membership::Member(certificate) = &view.membership else {
             return Err(Refusal::NotJoined);
@@ -364,6 +382,7 @@ impl<S: GateState> MemberGate<S> {
             Decision::Redeem(invite, key) => Some(self.state.redeem(invite, remote, key).await?),
         };
         if let Some(latest) = granted.as_ref().or(shown) {
+            rule.check(latest.value().role)?;
             self.state.met(latest.value());
         }
         let revocations = if hello.revocations_digest == view.revocations.digest() {
@@ -388,8 +407,9 @@ impl<S: GateState> MemberGate<S> {
         found.cloned()
     }
 
-    fn take(&self, remote: NodeId, reply: Reply) -> Result<(), Refusal> {
+    fn take(&self, remote: NodeId, reply: Reply, rule: OlderPrograms) -> Result<(), Refusal> {
         let accepted = check_reply(&self.state.view(), self.state.now(), remote, reply)?;
+        rule.check(accepted.certificate.value().role)?;
         self.state.met(accepted.certificate.value());
         if !accepted.revocations.is_empty() {
             self.state.add_revocations(accepted.revocations);
@@ -413,18 +433,19 @@ impl<S: GateState> Gate for MemberGate<S> {
             }
         };
         let revocations_digest = view.revocations.digest();
-        Hello {
+        let hello = Hello {
             credential,
             revocations_digest,
-        }
-        .encode()
+        };
+        marked(hello.encode())
     }
 
     fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
+        let rule = self.rule_for::<Hello>(hello);
         let hello = Hello::decode(hello);
         Box::pin(async move {
             let admitted = match &hello {
-                Ok(hello) => self.admit(remote, hello).await,
+                Ok(hello) => self.admit(remote, hello, rule).await,
                 Err(refusal) => Err(refusal.clone()),
             };
             let proof = match (&admitted, &hello) {
@@ -433,7 +454,7 @@ impl<S: GateState> Gate for MemberGate<S> {
             };
             let admit = admitted.is_ok();
             let reply = match (admitted, proof) {
-                (Ok(admission), _) => Reply::Admitted(Box::new(admission)).encode(),
+                (Ok(admission), _) => marked(Reply::Admitted(Box::new(admission)).encode()),
                 (Err(_), Some(revocation)) => Reply::encode_revoked(&revocation),
                 (Err(refusal), None) => Reply::Refused(refusal).encode(),
             };
@@ -447,7 +468,8 @@ impl<S: GateState> Gate for MemberGate<S> {
             Ok(Reply::Refused(_)) => RefusedBy::Listener,
             Ok(Reply::Admitted(_)) | Err(_) => RefusedBy::Us,
         };
-        let taken = decoded.and_then(|decoded| self.take(remote, decoded));
+        let rule = self.rule_for::<Reply>(reply);
+        let taken = decoded.and_then(|decoded| self.take(remote, decoded, rule));
         taken.map_err(|refusal| {
             // A valid revocation attached to a refusal counts, regardless of the sender.
             if let Some(revocation) = Reply::revocation_in(reply)

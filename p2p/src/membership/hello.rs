@@ -148,6 +148,18 @@ impl Reply {
     }
 }
 
+/// Adds to an encoded message that this program drops the logs of CI jobs. A node's abilities are in
+/// its log, which a newcomer has yet to write.
+pub(super) fn marked(mut message: Vec<u8>) -> Vec<u8> {
+    message.extend(FORGETS_JOBS);
+    message
+}
+
+/// Whether a message of type `T` is [`marked`].
+pub(super) fn is_marked<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool {
+    decode::<(T, [u8; FORGETS_JOBS.len()])>(bytes).is_ok_and(|(_, mark)| mark == FORGETS_JOBS)
+}
+
 fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     postcard::to_stdvec(&(VERSION, message)).expect("messages are plain data")
 }
@@ -165,6 +177,8 @@ fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, Refusal> {
     Ok(message)
 }
 
+const FORGETS_JOBS: [u8; 6] = *b"jobs/1";
+
 /// The longest admission that is ever written fits a message of the gate.
 const _: () = {
     const fn signed(body: usize) -> usize {
@@ -172,7 +186,7 @@ const _: () = {
     }
     let certificates = 2 * signed(Certificate::LEN_MAX);
     let revocations = Admission::REVOCATIONS_MAX * signed(Revocation::LEN_MAX);
-    let framing = 8;
+    let framing = 8 + FORGETS_JOBS.len();
     assert!(framing + certificates + revocations <= GATE_MESSAGE_LEN_MAX);
 };
 

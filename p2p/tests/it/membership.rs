@@ -15,6 +15,7 @@ use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::{Admission, Credential, Hello, Join, Refusal, Reply};
 use attic_p2p::membership::invite::{Invite, InviteKey, Invites, Terms};
 use attic_p2p::membership::newcomer::NewcomerGate;
+use attic_p2p::membership::older::OlderPrograms;
 use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
@@ -118,6 +119,7 @@ impl Handle {
             rights: Default::default(),
             departed: Default::default(),
             tickets: Default::default(),
+            older_programs: Default::default(),
         };
         Handle(Arc::new(Mutex::new(Node {
             now: NOW,
@@ -715,6 +717,43 @@ fn forged_revocations_end_the_connection_and_are_not_stored() {
     let dialer = Handle::member(NEWCOMER);
     assert!(!accepts(&dialer, None, vec![forged]));
     assert!(!dialer.knows(subject));
+}
+
+#[test]
+fn an_older_program_is_refused_only_if_it_cannot_follow_the_logs() {
+    for (rule, role, is_admitted) in [
+        (OlderPrograms::Admitted, Role::Keeper, true),
+        (OlderPrograms::NotAsKeepers, Role::Member, true),
+        (OlderPrograms::NotAsKeepers, Role::Keeper, false),
+        (OlderPrograms::Refused, Role::Member, false),
+    ] {
+        let member = Handle::member(MEMBER);
+        member.lock().view.older_programs = rule;
+        let certificate = by_cluster(
+            Holder {
+                role,
+                ..holder(NEWCOMER)
+            },
+            NOW,
+        );
+        let current = Handle::new(NEWCOMER, Membership::Member(certificate.clone()));
+        assert_eq!(meet(&current, &member), Ok(()));
+        assert_eq!(meet(&member, &current), Ok(()));
+
+        let hello = Hello {
+            credential: Credential::Member(certificate.clone()),
+            revocations_digest: [0; 32],
+        };
+        let response = answer(&member, node(NEWCOMER), &hello.encode());
+        assert_eq!(response.admit, is_admitted, "{rule:?}, {role:?}");
+        let reply = Reply::Admitted(Box::new(Admission {
+            certificate,
+            granted: None,
+            revocations: Vec::new(),
+        }));
+        let accepted = MemberGate::new(member).accept(node(NEWCOMER), &reply.encode());
+        assert_eq!(accepted.is_ok(), is_admitted, "{rule:?}, {role:?}");
+    }
 }
 
 #[test]

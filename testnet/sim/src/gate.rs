@@ -50,6 +50,7 @@ impl HostGate {
             rights: Default::default(),
             departed: Default::default(),
             tickets: Default::default(),
+            older_programs: Default::default(),
         };
         let data = Arc::new(GateData {
             now: AtomicU64::new(0),

@@ -34,6 +34,7 @@ impl Admission {
             rights: Default::default(),
             departed: Default::default(),
             tickets: Default::default(),
+            older_programs: Default::default(),
         };
         Admission(watch::Sender::new(Arc::new(view)))
     }

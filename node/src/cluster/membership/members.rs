@@ -15,6 +15,7 @@ use attic_p2p::membership::gate::{
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::invite::{Invite, InviteError, InviteKey, Invites, Terms};
+use attic_p2p::membership::older::OlderPrograms;
 use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
@@ -95,6 +96,7 @@ impl Members {
                 rights: BTreeMap::new(),
                 departed: BTreeSet::new(),
                 tickets: BTreeMap::new(),
+                older_programs: OlderPrograms::Admitted,
             })),
             clones: Arc::new(Clones::new(identity, files.clone())),
             files,
@@ -332,6 +334,7 @@ impl Members {
                 .filter(|node| directory.left_at(*node).is_some())
                 .chain(directory.forgotten())
                 .collect();
+            view.older_programs = directory.older_programs();
             view.tickets = directory
                 .members()
                 .filter(|member| !view.departed.contains(&member.node))

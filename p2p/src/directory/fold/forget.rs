@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::mem::take;
 
 use crate::directory::Directory;
-use crate::directory::changes::Folded;
+use crate::directory::changes::{Change, Folded};
 use crate::ids::NodeId;
 use crate::log::{Log, LogError};
+use crate::membership::older::OlderPrograms;
 use crate::record::{Frontier, Record, kind};
 use crate::segment::Segment;
 
@@ -23,6 +24,29 @@ impl Directory {
     /// All [forgotten](Self::is_forgotten) nodes, ascending.
     pub fn forgotten(&self) -> impl Iterator<Item = NodeId> {
         self.forgotten.nodes()
+    }
+
+    /// Whether a program that drops no logs can fold those that are left.
+    pub fn older_programs(&self) -> OlderPrograms {
+        if self.forgotten().next().is_none() {
+            OlderPrograms::Admitted
+        } else if self
+            .authors
+            .values()
+            .any(|author| author.derived.names_dropped_log)
+        {
+            OlderPrograms::Refused
+        } else {
+            OlderPrograms::NotAsKeepers
+        }
+    }
+
+    /// Notes that a removal by `remover` names a dropped log.
+    pub(super) fn note_dropped_target(&mut self, remover: u32) {
+        if let Some(derived) = self.derived(remover) {
+            derived.names_dropped_log = true;
+            self.changes.add(Change::Member(self.nodes.name(remover)));
+        }
     }
 
     /// Stops waiting for the logs that `segment` drops. It need not be verified. `None` if it names
@@ -121,11 +145,21 @@ impl Directory {
             self.authors.retain(|number, _| !numbers.contains(number));
         }
         if !numbers.is_empty() {
+            let removers: BTreeSet<u32> = self
+                .removals
+                .iter()
+                .filter(|row| numbers.contains(&row.author))
+                .map(|row| row.by)
+                .collect();
+            for remover in removers {
+                self.note_dropped_target(remover);
+            }
             self.removals.retain(|row| !numbers.contains(&row.author));
             self.durable.retain(|row| !numbers.contains(&row.author));
         }
         self.grants.retain(|(_, node, _)| !nodes.contains(node));
         for node in nodes {
+            self.changes.add(Change::Member(node));
             self.nodes.release(&node);
             log.forget(node)?;
         }

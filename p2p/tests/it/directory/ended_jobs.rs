@@ -6,6 +6,7 @@ use attic_p2p::log::Log;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
+use attic_p2p::membership::older::OlderPrograms;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{
     Attachment, DelReason, Left, PathOrigin, PathRecord, Pin, Record, Tombstones,
@@ -155,6 +156,26 @@ fn a_removal_that_missed_the_repeat_ends_it() {
     sleeper.append(&[tombstone(7), del(vec![first_of_job()])]);
     fold.take_all(sleeper.segments.iter());
     assert!(!fold.has(7));
+}
+
+#[test]
+fn older_programs_are_refused_once_a_removal_names_a_dropped_log() {
+    let removal = || del(vec![first_of_job()]);
+    let dropping = || forget(&CLUSTER.key);
+    for (records, expected) in [
+        (vec![removal()], OlderPrograms::Admitted),
+        (vec![dropping()], OlderPrograms::NotAsKeepers),
+        (vec![removal(), dropping()], OlderPrograms::Refused),
+        (vec![dropping(), removal()], OlderPrograms::Refused),
+    ] {
+        let mut admin = admin();
+        let mut fold = fold(&[&admin, &job(&[push(7)])]);
+        for record in records {
+            fold.append(&mut admin, record);
+        }
+        assert_eq!(fold.directory.older_programs(), expected);
+        assert_eq!(CLUSTER.load(&mut fold.log).older_programs(), expected);
+    }
 }
 
 #[test]
