@@ -38,6 +38,7 @@ use crate::support::{fetch_verified, narinfo_status};
 use crate::upstream;
 
 mod agreement;
+mod ended_jobs;
 
 /// Garage or, where it is not installed, moto.
 enum Server {

@@ -48,8 +48,8 @@ fn a_newcomer_gets_the_paths_of_a_forgotten_job_but_not_its_log() {
     admin.stop();
     fs::write(&clock, "+40d").unwrap();
     admin.start_again();
-    admin.run_ok(&["gc"]);
     until("the job's log to go", || {
+        admin.run_ok(&["gc"]);
         !admin.data_dir().join(&log).exists()
     });
     admin.crash_and_restart();
