@@ -5,9 +5,9 @@ use testnet_sim::jobs::{Size, run};
 #[test]
 fn a_year_of_jobs_costs_little_more_than_four_months() {
     // A log is first shortened at 1 MiB, which is much beside a few jobs.
-    let (members, daily_jobs, unshortened_bytes) = match std::env::var_os("ATTIC_NODE_TEST_LARGE") {
-        Some(_) => (10, 274, 0),
-        None => (3, 12, 1 << 20),
+    let (members, daily_jobs, unshortened_bytes) = match std::env::var("ATTIC_NODE_TEST_JOBS") {
+        Ok(jobs) => (10, jobs.parse().expect("a number of jobs"), 0),
+        Err(_) => (3, 12, 1 << 20),
     };
     let [early, late] = run(Size {
         members,
