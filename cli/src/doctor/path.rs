@@ -379,7 +379,7 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
                 }
                 // A build is offered through one cache only.
                 StoreOffer::LocalBuild if is_offered_by(member, diagnoses) => None,
-                offer => withheld(member, "On that machine", what, offer),
+                offer => withheld(member, &format!("On {member}"), what, offer),
             });
         }
         if !diagnosis.unreachable_holders.is_empty() {
