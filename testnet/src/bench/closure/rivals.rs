@@ -11,12 +11,15 @@ use super::origin::Origin;
 use crate::bench::wrk::Wrk;
 use crate::bench::{Row, cpu, median, progress, timed};
 use crate::link::Link;
+use crate::program::be_patient;
 use crate::sys::{disk_bytes_below, hash_part};
 
 mod server;
 
 /// One row for each corpus and figure, with the other sides as its details.
 pub(in crate::bench) fn rivals(repeat: u32) -> Vec<Row> {
+    // attic may take minutes for the large closure.
+    be_patient();
     let mut sides = Side::available();
     let corpora = env::var("ATTIC_NODE_BENCH_CORPUS").unwrap_or_else(|_| "S,L1".to_owned());
     let mut rows = Vec::new();

@@ -35,9 +35,9 @@ impl Side {
     pub(super) fn available() -> Vec<Side> {
         let mut sides = vec![Side::Node, Side::SharedStore];
         for (side, variables) in [
-            (Side::Attic, &[ATTICD, ATTIC][..]),
-            (Side::NodeWithAtticClient, &[ATTIC]),
-            (Side::Harmonia, &[HARMONIA]),
+            (Side::Attic, vec![ATTICD, ATTIC]),
+            (Side::NodeWithAtticClient, vec![ATTIC]),
+            (Side::Harmonia, vec![HARMONIA]),
         ] {
             match variables.iter().find(|name| env::var_os(name).is_none()) {
                 Some(name) => progress(&format!("{name} is not set, left out: {}", side.name())),
