@@ -201,7 +201,7 @@ sections! {
         /// Which copies this member takes for others. With "all" it is asked first, and keeps every
         /// path that it may read. With "some" it takes its share, and with "own" no new ones.
         copies: CopyPolicy = Text("some") => one(value::copy_policy);
-        /// Most bytes of log stored per node of the cluster, about 300 a path. Records beyond that
+        /// Most bytes of log stored per node of the cluster, 300 to 500 a path. Records beyond that
         /// are ignored until the log shrinks. Use the same value on all nodes.
         log_max: u64 = Text("1 GiB") => size(2 << 20, 1 << 40);
         /// Most bytes of NARs a second sent to other nodes, at least 64 KiB. Relayed connections of
