@@ -83,6 +83,8 @@ pub struct Replica<L> {
     unexamined_bytes: usize,
     /// The value of `unexamined_bytes` that triggers the next scan.
     examine_after: usize,
+    /// The length of this node's log after the last scan or checkpoint; 0 before the first.
+    examined_len: u64,
     wake: Option<Millis>,
     /// The output of the event being handled.
     actions: Vec<Action>,
@@ -287,6 +289,7 @@ impl<L: Log> Replica<L> {
             has_written: false,
             unexamined_bytes: 0,
             examine_after: EXAMINE_BYTES_MIN,
+            examined_len: 0,
             wake: None,
             actions: Vec::new(),
         })

@@ -1,5 +1,7 @@
 //! Compacts this node's log when most of it is obsolete.
 
+use std::ops::Range;
+
 use crate::log::{Log, LogError};
 use crate::replica::checkpoint_parts::Checkpoint;
 use crate::replica::{Action, EXAMINE_BYTES_MIN, Replica};
@@ -16,6 +18,7 @@ impl<L: Log> Replica<L> {
         let Some(part) = checkpoint.next_part() else {
             self.checkpoint = None;
             self.unexamined_bytes = 0;
+            self.examined_len = self.log.len_bytes(self.me);
             return None;
         };
         let body = match checkpoint.read_part(&self.log) {
@@ -34,12 +37,14 @@ impl<L: Log> Replica<L> {
     /// The next scan happens after the log grows by half or nears the limit, and from there after
     /// each eighth. This keeps scanning within a few times the cost of writing.
     fn compact(&mut self) {
-        if self.unexamined_bytes < self.examine_after {
+        let is_due_for_jobs = self.is_due_for_jobs();
+        if self.unexamined_bytes < self.examine_after && !is_due_for_jobs {
             return;
         }
         self.unexamined_bytes = 0;
         // A scan blocks while it reads the whole log, so a long one is spared that while it is mostly live.
         let len = self.log.len_bytes(self.me);
+        self.examined_len = len;
         if (ESTIMATED_FROM..self.near_end()).contains(&len)
             && self.directory.live_path_bytes(self.me) > len / 2
         {
@@ -57,6 +62,8 @@ impl<L: Log> Replica<L> {
         let all = live.log_bytes;
         let is_worth_it = if all as u64 >= self.near_end() {
             kept <= all / 8 * 7
+        } else if is_due_for_jobs {
+            kept <= all / 4 * 3
         } else {
             kept <= all / 2
         };
@@ -65,6 +72,16 @@ impl<L: Log> Replica<L> {
             self.examine_after = self.growth_to_examine(kept).max(self.examine_after);
             self.checkpoint = Checkpoint::new(live, &self.certificate);
         }
+    }
+
+    /// Every CI job downloads all logs. So once jobs are forgotten, a log is scanned after each
+    /// eighth, and shortened if that saves a quarter.
+    fn is_due_for_jobs(&self) -> bool {
+        if self.unexamined_bytes == 0 || self.directory.forgotten().next().is_none() {
+            return false;
+        }
+        let len = self.log.len_bytes(self.me);
+        SHORTENED_FOR_JOBS.contains(&len) && len >= self.examined_len / 8 * 9
     }
 
     /// The length from which a log is close to refusing ordinary records.
@@ -92,4 +109,6 @@ impl<L: Log> Replica<L> {
     }
 }
 
+/// A shorter log costs a job little, and the scan of a longer one blocks too long.
+const SHORTENED_FOR_JOBS: Range<u64> = (32 << 10)..(32 << 20);
 const ESTIMATED_FROM: u64 = 8 << 20;
