@@ -102,7 +102,7 @@ fn sighting(text: &[u8], source: IpAddr, ttl: Duration) -> Option<Sighting> {
         return None;
     }
     Some(Sighting {
-        node: node?,
+        node: node.filter(|node| node.peer_id().is_some())?,
         address,
         ttl,
     })
