@@ -42,6 +42,11 @@ impl RelaySearches {
         search.asked.insert(route.relay);
     }
 
+    /// Drops a search, which would go on if its node disconnects within [`OPEN_FOR`].
+    pub(crate) fn end(&mut self, node: &NodeId) {
+        self.0.remove(node);
+    }
+
     /// The circuit is open, or has failed.
     pub(crate) fn answered(&mut self, route: Route) {
         if let Some(search) = self.0.get_mut(&route.node) {
@@ -146,6 +151,15 @@ mod tests {
 
     fn node(number: u8) -> NodeId {
         NodeId::from_bytes([number; 32])
+    }
+
+    #[test]
+    fn a_search_that_was_ended_asks_no_relay() {
+        let now = Instant::now();
+        let mut searches = RelaySearches::default();
+        searches.start(node(1), now);
+        searches.end(&node(1));
+        assert_eq!(refuse_all(&mut searches, now, &[node(2)]), []);
     }
 
     /// Refuses every request that is due, and returns the relays that were asked.

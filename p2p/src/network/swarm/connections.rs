@@ -256,7 +256,11 @@ impl Task<'_> {
         let rerouting = self.peers.remove(&node).and_then(|peer| peer.rerouting);
         self.reservations.remove(&node);
         self.on_relay_lost(node);
-        self.state.dialer.peer_down(Instant::now(), node);
+        let now = Instant::now();
+        self.state.dialer.peer_down(now, node);
+        if !self.state.dialer.wants(now, &node) {
+            self.searches.end(&node);
+        }
         self.publish_status();
         self.state.outbox.send(NetworkEvent::PeerDown { node });
         for command in rerouting
