@@ -188,7 +188,9 @@ pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
     let mut connected = BTreeSet::new();
     loop {
         let mut peers = client.peers().await?;
-        peers.retain(|peer| !matches!(peer.state, PeerState::Left { .. }));
+        peers.retain(|peer| {
+            !matches!(peer.state, PeerState::Left { .. }) && peer.state != PeerState::not_dialed()
+        });
         for peer in peers.iter().filter(|peer| is_connected(peer)) {
             if connected.insert(peer.node) {
                 newest = Instant::now();

@@ -80,10 +80,15 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     let sessions = i64::try_from(server.services.sessions.len()).unwrap_or(i64::MAX);
     server.local.metrics.push.sessions.set(sessions);
     Stalls::find(&server.services).await.measure(metrics);
-    let away = brief(&server.services)
-        .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1));
-    server.local.metrics.members_away.set(away.unwrap_or(0));
     let cluster = server.services.cluster.get();
+    let away = cluster
+        .as_ref()
+        .and_then(|cluster| cluster.context.standing_away())
+        .or_else(|| {
+            brief(&server.services)
+                .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1))
+        });
+    server.local.metrics.members_away.set(away.unwrap_or(0));
     let values = cluster.map_or([0; CLUSTER_METRICS.len()], |cluster| cluster.metrics());
     server.local.metrics.cluster.set(values);
     server

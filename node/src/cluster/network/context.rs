@@ -48,6 +48,15 @@ impl ClusterContext {
         self.network.status().peer(node).is_some()
     }
 
+    /// The number of standing members that do not answer; `None` in a full mesh.
+    pub(crate) fn standing_away(&self) -> Option<u64> {
+        let standing = self.network.status().standing.clone()?;
+        let away = standing
+            .iter()
+            .filter(|node| **node != self.me && !self.answers(node));
+        Some(away.count() as u64)
+    }
+
     /// How far away a connected member is.
     pub(crate) fn tier(&self, node: &NodeId) -> Option<Tier> {
         let status = self.network.status();

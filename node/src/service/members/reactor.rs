@@ -52,6 +52,11 @@ async fn handle_queue(
                         .await,
                 );
             }
+            RuntimeEvent::PeerDown(node)
+                if cluster.context.network.status().is_on_demand(&node) =>
+            {
+                tracing::debug!(%node, "disconnected");
+            }
             RuntimeEvent::PeerDown(node) => {
                 tracing::info!(%node, "a member disconnected");
             }

@@ -21,7 +21,7 @@ fn join_and_push(cluster: &Cluster) -> Vec<String> {
             let peers = cluster.peers(node);
             peers.iter().filter(|peer| peer.name.is_some()).count() == cluster.size() - 1
         });
-        let path = random_path("large", 20_000);
+        let path = random_path(&format!("large-{node}"), 20_000);
         cluster[node].push(&[&path]).succeeds();
         paths.push(path);
     }
@@ -55,6 +55,9 @@ fn a_holder_is_dialed_when_it_is_needed_and_let_go_afterwards() {
     }
     let paths = join_and_push(&cluster);
     let (node, holder) = apart(&cluster);
+    until("no member to count as away", || {
+        cluster[node].metric("attic_node_members_away") == Some(0.0)
+    });
     let status = cluster[node].run_ok(&["status"]);
     assert!(!status.stdout.contains("dialed only"), "{status}");
     assert_eq!(narinfo_status(&cluster[node], &paths[holder]), 200);
