@@ -276,7 +276,8 @@ impl Client {
     pub(crate) async fn pushed_by(&self, name: &CacheName, subject: &str) -> Result<PushedByReply> {
         let path = format!("caches/{name}/pushed-by");
         let subject = subject.to_owned();
-        self.post(&path, &PushedByRequest { subject }).await?.json()
+        let call = Call::post(&path, &PushedByRequest { subject });
+        self.call(call.without_timeout()).await?.json()
     }
 
     pub(crate) async fn note_attic_nars(&self, name: &CacheName, nars: &AtticNars) -> Result<()> {

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::{CacheName, PathInfo, StoreError, StorePathHash};
-use futures::future::join_all;
-use tokio::time::timeout;
+use futures::future::{join, join_all};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 
 use crate::api::PushedByReply;
 use crate::api::failure::Failure;
@@ -87,9 +89,10 @@ pub(crate) async fn find(
             .collect();
         readers
             .retain(|node| *node != cluster.context.me && cluster.view.may_read(*node, shared.id));
+        let dials = Semaphore::new(DIALS_MAX);
         let asked = readers
             .iter()
-            .map(|reader| pushed_to(&cluster, *reader, shared.id, &subject));
+            .map(|reader| pushed_to(&cluster, &dials, *reader, shared.id, &subject));
         let pushed = join_all(asked).await;
         replies.extend(readers.into_iter().zip(pushed));
     }
@@ -113,10 +116,16 @@ pub(crate) async fn find(
 /// Fetches all pages from one node. `None` on failure.
 async fn pushed_to(
     cluster: &Cluster,
+    dials: &Semaphore,
     node: NodeId,
     cache: CacheId,
     subject: &str,
 ) -> Option<Pushed> {
+    let network = &cluster.context.network;
+    if network.dials_on_demand() && !cluster.context.answers(&node) {
+        let _turn = dials.acquire().await.ok()?;
+        join(network.reach(&[node]), sleep(DIAL_PAUSE)).await;
+    }
     let mut pushed = Pushed::default();
     let mut after = None;
     for _ in 0..PAGES_MAX {
@@ -125,12 +134,7 @@ async fn pushed_to(
             subject: subject.to_owned(),
             after,
         });
-        let answer = cluster
-            .context
-            .network
-            .request(node, question.encode())
-            .await
-            .ok()?;
+        let answer = network.request(node, question.encode()).await.ok()?;
         let page = match Reply::decode(&answer)? {
             Reply::PushedBy(page) => page,
             Reply::PushedRecently(page) => {
@@ -195,6 +199,11 @@ pub(crate) async fn answer_pushed_by(
     })
 }
 
+/// Members awaited at a time. A dial to one that is off outlasts the wait, so more would fill the
+/// dialer, and members that are on would count as silent.
+const DIALS_MAX: usize = 4;
+/// Least time for each dial, so that connections open no faster than the dialer closes them.
+const DIAL_PAUSE: Duration = Duration::from_millis(100);
 /// Paths in one answer.
 const PAGE_LEN: usize = 32 << 10;
 /// Maximum pages per node: more paths than its files can hold at 80 or more bytes per line.

@@ -72,6 +72,22 @@ fn a_holder_is_dialed_when_it_is_needed_and_let_go_afterwards() {
 }
 
 #[test]
+fn quarantine_by_subject_asks_members_that_are_not_connected() {
+    let mut cluster =
+        Cluster::with_config(0, &format!("{ONE_COPY}mdns = false\n")).with_few_peers();
+    for _ in 0..8 {
+        cluster.add();
+    }
+    join_and_push(&cluster);
+    let (node, _) = apart(&cluster);
+    // A peer may let this node go just as it is asked.
+    until("all members to answer", || {
+        let asked = cluster[node].run(&["quarantine", "main", "--by", "ci"]);
+        asked.status.success()
+    });
+}
+
+#[test]
 fn a_holder_behind_a_router_is_reached_through_a_hub() {
     let mut cluster = Cluster::in_sites(ONE_COPY).with_few_peers();
     cluster.add_at(Site::Public);
