@@ -109,7 +109,10 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if args.build_once == Some(true) {
         build_once::confirm(changes)?;
     }
-    may_push.inspect_err(|_| ui.note("Nix uses the cache, but its builds are not pushed."))?;
+    may_push.inspect_err(|_| match &wanted.pusher {
+        Some(cache) => ui.note(format_args!("Builds are still pushed to \"{cache}\".")),
+        None => ui.note("Nix uses the cache, but its builds are not pushed."),
+    })?;
     shared.inspect_err(|_| ui.note("Nix uses the cache, but its store is not shared."))?;
     if wanted.needs_daemon == Some(true) {
         allowed_users::confirm()?;

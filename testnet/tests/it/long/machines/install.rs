@@ -153,6 +153,10 @@ fn exclusions_stay_until_install_gets_the_same_option_again() {
     machine
         .root_ok("attic-node install --push main")
         .prints("--exclude=*-image --size-max=1000000");
+    machine
+        .root("attic-node install --push missing")
+        .exits_with(1)
+        .prints("still pushed to \"main\"");
     build(&machine, "disk-image");
     await_path(&machine, &build(&machine, "small.iso"));
     let list = "attic-node queue list --queue /var/lib/attic-node/queue";
