@@ -210,11 +210,12 @@ impl CliError {
 
 fn client_hint(error: &ClientError) -> Option<String> {
     let hint: &str = match error {
-        ClientError::Unreachable(_, cause) => match cause.to_string() {
+        ClientError::Unreachable(endpoint, cause) => match cause.to_string() {
             cause if cause.contains("certificate") => CERTIFICATE_HINT,
             cause if cause.contains("tunnel") => {
                 "the proxy in HTTPS_PROXY refused: check its login, or add the host to NO_PROXY"
             }
+            _ if !endpoint.is_loopback() => REMOTE_HINT,
             _ => &format!("{START_HINT}; or an installed one with: sudo attic-node install"),
         },
         ClientError::NotRunning(dir) if dir.starts_with("/var/lib") => {
@@ -269,7 +270,7 @@ fn refusal_hint(error: &ClientError) -> Option<&'static str> {
         Some(ErrorKind::CapReached) => CAP_HINT,
         Some(ErrorKind::QuotaReached) => QUOTA_HINT,
         _ if error.is_token_insufficient() => {
-            "on the node's machine, leave out ATTIC_NODE_TOKEN and --token-file, and use sudo for the service"
+            "`attic-node token create --help` lists a token's rights; or on the node's machine, leave out ATTIC_NODE_TOKEN and --token-file, and use sudo for the service"
         }
         _ if error.status() == Some(507) => SPACE_HINT,
         _ => return None,
@@ -322,6 +323,7 @@ const CERTIFICATE_HINT: &str =
     "use the host name of the certificate; name a private certificate authority with --ca-file";
 const SERVICE_HINT: &str = "this is the directory of the service, which `sudo attic-node install` starts; \
     for a node of your own, create an empty ~/.config/attic-node/config.toml";
+const REMOTE_HINT: &str = "check the address, and that the node runs; by default it serves only its own machine: see docs/guides/https.md";
 const START_HINT: &str = "start a node with: attic-node up";
 const MANAGED_HINT: &str = "this file is made from a configuration: change that; `attic-node use CACHE --print` and --nixos \
                             print the lines for it";
@@ -364,6 +366,13 @@ mod tests {
     use attic_node_core::api::ErrorBody;
 
     use super::*;
+
+    #[test]
+    fn remote_node_is_not_to_be_started_here() {
+        let endpoint = "https://cache.example.org".parse().unwrap();
+        let error = ClientError::Unreachable(endpoint, "refused".into());
+        assert_eq!(client_hint(&error).as_deref(), Some(REMOTE_HINT));
+    }
 
     /// Regression: a client without permission to change a cache got the token hint, and a revoked
     /// node the ticket hint.
