@@ -61,8 +61,13 @@ impl Layers {
             let before = text.bytes().take(span.start);
             line(1 + before.filter(|byte| *byte == b'\n').count())
         };
-        let table = DeTable::parse(&text)
-            .map_err(|error| locate(error.span().unwrap_or_default()).error(error.message()))?;
+        let table = DeTable::parse(&text).map_err(|error| {
+            let message = match error.message() {
+                "duplicate key" => "duplicate key or [section]: merge it with the earlier one",
+                message => message,
+            };
+            locate(error.span().unwrap_or_default()).error(message)
+        })?;
         self.read_table("", table.get_ref(), &locate);
         Ok(())
     }

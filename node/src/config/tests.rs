@@ -112,6 +112,12 @@ fn an_invalid_log_level_is_refused() {
 }
 
 #[test]
+fn repeated_section_is_refused_with_a_remedy() {
+    let error = message("[mesh]\ncopies = 'all'\n[mesh]\n", &[]);
+    assert!(error.contains("[section]: merge it"), "{error}");
+}
+
+#[test]
 fn later_layers_win() {
     let file = "[http]\nlisten = '127.0.0.1:1'\nconnections-max = 7\n";
     let env = [
