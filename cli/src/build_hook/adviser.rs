@@ -258,6 +258,7 @@ impl Adviser {
                 url_in_use(&self.settings, self.client.endpoint(), &cache.name).is_some()
                     && self.settings.has_key(&cache.public_key)
             };
+            let filter = push_filter();
             self.command = Some(NixCommand {
                 id: self.id,
                 caches: caches
@@ -266,7 +267,8 @@ impl Adviser {
                     .map(|cache| cache.name)
                     .collect(),
                 pushes_to: pushed_cache(&self.settings),
-                push_exclude: push_filter().exclude,
+                push_exclude: filter.exclude,
+                push_size_max: filter.size_max,
             });
         }
         self.command.clone()

@@ -30,6 +30,8 @@ pub struct NixCommand {
     /// The names that are not pushed.
     #[serde(default)]
     pub push_exclude: Vec<NamePattern>,
+    /// Larger NARs are not pushed.
+    pub push_size_max: Option<u64>,
 }
 
 /// Nix is ready to build a derivation.

@@ -32,6 +32,7 @@ struct OwnBuild {
     cache: Arc<Cache>,
     /// Whether its outputs are pushed to the cache, instead of offered from the Nix store.
     is_pushed: bool,
+    push_size_max: u64,
     /// The hook's last word on it, when it had run for `time`.
     renewed: Instant,
     time: Duration,
@@ -87,6 +88,7 @@ impl OwnBuilds {
             outputs: outputs.to_vec(),
             renewed: Instant::now(),
             has_ended: false,
+            push_size_max: command.push_size_max.unwrap_or(u64::MAX),
             cache,
             is_pushed,
             time,
@@ -185,8 +187,12 @@ impl OwnBuilds {
         };
         let is_built = own.outputs.iter().all(is_offered);
         let may_run = !own.has_ended && quiet < RENEWED_WITHIN;
+        let can_be_pushed = |path: &StorePath| {
+            let size = local.nix_store.nar_size(path);
+            size.is_some_and(|size| size <= own.push_size_max)
+        };
         let may_be_pushed =
-            || own.is_pushed && quiet < PUSHED_WITHIN && local.nix_store.is_valid(&own.outputs[0]);
+            || own.is_pushed && quiet < PUSHED_WITHIN && own.outputs.iter().all(can_be_pushed);
         if is_built {
             self.builds.lock().remove(&build);
             self.exchange

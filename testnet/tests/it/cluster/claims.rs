@@ -1,10 +1,14 @@
 //! Who may claim a build, and who learns of it.
 
 use attic_node_core::api::builds::{BuildAdvice, BuildRequest, NixCommand};
+use attic_store::StorePath;
 use testnet::cluster::Cluster;
 use testnet::http::Request;
+use testnet::nix::random_path;
 use testnet::node::TestNode;
 use testnet::program::until;
+
+use crate::support::chroot_store_with;
 
 /// Asks as the hook of a Nix that pushes to `cache` and uses it.
 pub(crate) fn ask(node: &TestNode, cache: &str, would_start: bool) -> BuildAdvice {
@@ -13,13 +17,22 @@ pub(crate) fn ask(node: &TestNode, cache: &str, would_start: bool) -> BuildAdvic
 }
 
 fn request(cache: &str, would_start: bool) -> Request {
+    request_for(
+        &format!("{}-editor-9.2", "1".repeat(32)),
+        cache,
+        would_start,
+    )
+}
+
+fn request_for(output: &str, cache: &str, would_start: bool) -> Request {
     let command = NixCommand {
         id: 1,
         caches: vec![cache.parse().unwrap()],
         pushes_to: cache.parse().ok(),
         push_exclude: Vec::new(),
+        push_size_max: Some(SIZE_MAX as u64),
     };
-    let outputs = vec![format!("{}-editor-9.2", "1".repeat(32)).parse().unwrap()];
+    let outputs = vec![output.trim_start_matches("/nix/store/").parse().unwrap()];
     Request::json(
         "POST",
         "/_node/v1/builds/advice",
@@ -66,3 +79,22 @@ fn only_a_writer_claims_and_only_readers_learn_of_it() {
     ask(&nodes[0], "main", true);
     assert_eq!(builds(0), []);
 }
+
+#[test]
+fn a_claim_does_not_await_the_push_of_a_result_that_is_too_large() {
+    let small = random_path("claimed-small", SIZE_MAX / 2);
+    let large = random_path("claimed-large", SIZE_MAX);
+    let store = chroot_store_with(&[&small, &large]);
+    let config = format!("[nix-store]\nroot = {:?}\n", store.physical("/"));
+    let nodes = Cluster::with_config(2, &config).join_all();
+    for path in [&small, &large] {
+        nodes[0].send_as_admin(request_for(path, "main", true));
+    }
+    until("only the earlier claim to be left", || {
+        let builds = nodes[0].status().builds.under_way;
+        let is_small = |path: &StorePath| small.ends_with(&path.to_string());
+        builds.len() == 1 && builds[0].path.as_ref().is_some_and(is_small)
+    });
+}
+
+const SIZE_MAX: usize = 4096;
