@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
@@ -59,6 +60,7 @@ pub(crate) struct NixStores {
     upstreams: Arc<dyn Source>,
     bases: Arc<PieceBases>,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
+    late_pieces: Arc<AtomicUsize>,
     /// Paths that a member has just built, and that its filter may still lack.
     expected: Mutex<Recent<StorePathHash, NodeId>>,
     /// The members asked for each narinfo that was served. A large cluster may disconnect them before
@@ -113,6 +115,7 @@ impl NixStores {
             tasks,
             upstreams,
             members: Mutex::default(),
+            late_pieces: Arc::default(),
             offered_by: Mutex::new(recent(OFFERED_FOR, OFFERED_MAX)),
             expected: Mutex::new(recent(EXPECTED_FOR, EXPECTED_MAX)),
         }
@@ -292,7 +295,12 @@ impl NixStores {
 
     fn member(&self, node: NodeId) -> Arc<MemberStore> {
         let new = || {
-            let link = StoreLink::new(node, self.context.clone(), self.exchange.clone());
+            let link = StoreLink::new(
+                node,
+                self.context.clone(),
+                self.exchange.clone(),
+                Arc::clone(&self.late_pieces),
+            );
             Arc::new(MemberStore::new(link))
         };
         Arc::clone(self.members.lock().entry(node).or_insert_with(new))

@@ -1,6 +1,9 @@
 //! Requests to one member's Nix store, and how long they wait for it.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
@@ -8,7 +11,7 @@ use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::record::Abilities;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
@@ -25,6 +28,8 @@ pub(super) struct StoreLink {
     context: ClusterContext,
     exchange: Exchange,
     requests: Mutex<Requests>,
+    /// The pieces, of all members, that have been on their way for [`LATE_AFTER`].
+    late_pieces: Arc<AtomicUsize>,
 }
 
 #[derive(Default)]
@@ -35,13 +40,19 @@ struct Requests {
 }
 
 impl StoreLink {
-    pub(super) fn new(node: NodeId, context: ClusterContext, exchange: Exchange) -> StoreLink {
+    pub(super) fn new(
+        node: NodeId,
+        context: ClusterContext,
+        exchange: Exchange,
+        late_pieces: Arc<AtomicUsize>,
+    ) -> StoreLink {
         StoreLink {
             node,
             window: Arc::default(),
             context,
             exchange,
             requests: Mutex::default(),
+            late_pieces,
         }
     }
 
@@ -67,14 +78,16 @@ impl StoreLink {
         deadline.max(PATIENCE_MIN + 4 * self.round_trip())
     }
 
-    /// Whether look-ups have stopped waiting for it. Pieces fill the line, and cause pauses that the
-    /// last ping does not show.
+    /// Whether look-ups have stopped waiting for it. Pieces fill the line, those of other members
+    /// too, and cause pauses that the last ping does not show.
     pub(super) fn is_silent(&self) -> bool {
-        if self.window.is_empty() {
-            self.is_stalled(self.patience())
-        } else {
-            self.is_asleep()
-        }
+        self.is_stalled(self.patience()) && (!self.may_line_be_full() || self.is_asleep())
+    }
+
+    fn may_line_be_full(&self) -> bool {
+        !self.window.is_empty()
+            || self.late_pieces.load(Relaxed) > 0
+            || self.exchange.links().is_congested()
     }
 
     /// Whether downloads have stopped waiting for it.
@@ -139,7 +152,7 @@ impl StoreLink {
         permit: Permit,
     ) -> Option<StoreReply> {
         let asked_at = Instant::now().into_std();
-        let reply = self.request(query).await?;
+        let reply = self.request_counting_late(query).await?;
         if let StoreReply::Bytes(bytes) | StoreReply::Delta(bytes) = &reply {
             let answer = Answer {
                 len: bytes.len() as u64,
@@ -151,6 +164,17 @@ impl StoreLink {
             permit.answered(answer.len, self.round_trip());
         }
         Some(reply)
+    }
+
+    async fn request_counting_late(&self, query: StoreQuery) -> Option<StoreReply> {
+        let mut request = pin!(self.request(query));
+        if let Ok(reply) = timeout(LATE_AFTER, &mut request).await {
+            return reply;
+        }
+        self.late_pieces.fetch_add(1, Relaxed);
+        let reply = request.await;
+        self.late_pieces.fetch_sub(1, Relaxed);
+        reply
     }
 
     async fn request(&self, query: StoreQuery) -> Option<StoreReply> {
@@ -175,6 +199,8 @@ impl StoreLink {
 }
 
 const PATIENCE_MIN: Duration = Duration::from_millis(750);
+/// Shows a full line before a look-up gives up. A link counts as congested only after a second or two.
+const LATE_AFTER: Duration = Duration::from_millis(400);
 /// A longer round trip is that of a full queue.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
 /// About half of the time after which an older member cuts an answer off.

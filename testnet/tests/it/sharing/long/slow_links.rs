@@ -13,6 +13,16 @@ const SLOW: Option<u64> = Some(62_500);
 
 #[test]
 fn a_slow_line_brings_each_piece_once_and_narinfos_meanwhile() {
+    look_up_during_download(&[0, 1]);
+}
+
+#[test]
+fn a_member_is_awaited_while_another_fills_the_line() {
+    look_up_during_download(&[1]);
+}
+
+/// Node 2 asks node 0 for a narinfo while it downloads from `senders`.
+fn look_up_during_download(senders: &[usize]) {
     let mut sharing = SharingCluster::apart(&[""; 3]);
     // The line's queue holds only one offloaded packet of 64 KiB, so one sender would shut out the other.
     for owner in 0..2 {
@@ -21,8 +31,9 @@ fn a_slow_line_brings_each_piece_once_and_narinfos_meanwhile() {
     }
     sharing.nodes = sharing.nodes.join_all();
     let small = sharing.install(&[0], "small", b"x");
-    let path = sharing.install(&[0, 1], "tool", &noise(1200 << 10));
+    let path = sharing.install(senders, "tool", &noise(1200 << 10));
     sharing.await_offer(2, 2, &path);
+    sharing.await_offer(2, 2, &small);
     sharing.nodes.network().limit(2, SLOW);
     let nar = thread::scope(|scope| {
         let download = scope.spawn(|| sharing.nodes[2].read_whole(&path));
