@@ -1,8 +1,10 @@
 //! Stores behind links on which one piece takes over five seconds.
 
 use std::thread;
+use std::time::Duration;
 
 use testnet::program::{self, until};
+use testnet::proxy::FaultProxy;
 use testnet::sharing::SharingCluster;
 use testnet::static_cache::StaticCache;
 
@@ -67,7 +69,11 @@ fn a_slow_store_is_left_for_an_upstream() {
     let url = format!("file://{}?compression=none", upstream.directory().display());
     sharing.stores[0].copy_to(&url, &[&path]).succeeds();
     let keys = format!("public-keys = [{:?}]", sharing.key.public);
-    let address = upstream.address();
+    // A near upstream could answer before the store, which would then send nothing.
+    let far = sharing.nodes[1]
+        .place()
+        .enter(|| FaultProxy::delaying(upstream.address(), Duration::from_secs(1)));
+    let address = far.address();
     sharing.nodes[1].stop();
     sharing.nodes[1].configure(&format!(
         "{LONG_DEADLINE}[nix-store]\n{keys}\n[[upstream]]\nurl = \"http://{address}\"\n{keys}"
