@@ -37,11 +37,19 @@ impl Directory {
             })
             .map(|presence| presence.at)
             .min();
-        let mut jobs: Vec<_> = self.members().filter(|job| {
-self.is_temporary(job.node) && now > job.not_after.plus(MARGIN) && self.gone_since(job.node, now).is_some()
-&& (self.left_at(job.node).is_some() || all_heard_at > Some(job.not_after))
-// A keeper's journal counts by its certificate.
-&& job.role != Role::Keeper && self.rights(job.node).is_none() }).collect();
+        let mut jobs: Vec<_> = self
+            .members()
+            .filter(|job| {
+                let has_ended = self.is_temporary(job.node)
+                    && now > job.not_after.plus(MARGIN)
+                    && self.gone_since(job.node, now).is_some();
+                let is_complete =
+                    self.left_at(job.node).is_some() || all_heard_at > Some(job.not_after);
+                // A keeper's journal counts by its certificate.
+                let may_be_keeper = job.role == Role::Keeper || self.rights(job.node).is_some();
+                has_ended && is_complete && !may_be_keeper
+            })
+            .collect();
         if !jobs.is_empty()
             && let Some(older) = self.older_node(now)
         {
