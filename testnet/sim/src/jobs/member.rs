@@ -18,6 +18,8 @@ use crate::credentials::Credentials;
 pub(super) struct Member {
     pub(super) id: NodeId,
     pub(super) replica: Replica<MemoryLog>,
+    /// The last own segment that was passed on.
+    sent: u64,
 }
 
 impl Member {
@@ -34,7 +36,11 @@ impl Member {
         };
         let mut replica = Replica::new(setup).expect("the log is in memory");
         replica.start_first_log();
-        Member { id, replica }
+        Member {
+            id,
+            replica,
+            sent: 0,
+        }
     }
 
     pub(super) fn directory(&self) -> &Directory {
@@ -49,14 +55,15 @@ impl Member {
             .sum()
     }
 
-    /// Returns the new segments, with those of a checkpoint.
+    /// Returns all segments since the last call. A received record can cause a checkpoint too.
     pub(super) fn write(&mut self, now: Millis, records: Vec<Record>) -> Vec<Bytes> {
-        let next = self.directory().seq(self.id) + 1;
+        let next = self.sent + 1;
         // Time stands still within a day, or the daily verification would be most of the work.
         self.handle(Millis(now.0 - 1000), Event::Local(records));
         self.handle(now, Event::Tick);
         assert_eq!(self.replica.backlog().outbox_bytes, 0);
-        (next..=self.directory().seq(self.id))
+        self.sent = self.directory().seq(self.id);
+        (next..=self.sent)
             .filter_map(|seq| {
                 self.replica
                     .log()
