@@ -392,18 +392,19 @@ fn sources(
         paths: Arc::clone(&paths),
         deadline: local.config.cluster.deadline,
     });
-    let nix_stores = NixStores::new(
+    let nix_stores = NixStores::start(
         local.clone(),
         context.clone(),
         exchange.clone(),
         tasks.clone(),
         resolver.upstreams.clone(),
+        finder.sync.clone(),
     );
     let finder = Arc::clone(finder);
     let sources = ClusterSources {
         peers: Arc::new(PeerSource { finder, paths }),
         bucket: bucket.map(Arc::new),
-        nix_stores: Arc::new(nix_stores),
+        nix_stores,
         far_members: FarMembers {
             context: context.clone(),
             exchange: exchange.clone(),

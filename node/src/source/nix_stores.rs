@@ -22,13 +22,15 @@ use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_request::{is_removed, store_audience};
+use crate::cluster::requests::startup_sync::StartupSync;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::download::remote::{RemoteNar, Transfer};
@@ -60,6 +62,8 @@ pub(crate) struct NixStores {
     upstreams: Arc<dyn Source>,
     bases: Arc<PieceBases>,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
+    /// Ends when the members have been asked for their offers.
+    sync: StartupSync,
     late_pieces: Arc<AtomicUsize>,
     /// Paths that a member has just built, and that its filter may still lack.
     expected: Mutex<Recent<StorePathHash, NodeId>>,
@@ -70,7 +74,8 @@ pub(crate) struct NixStores {
 
 impl Source for NixStores {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
-        Box::pin(self.find(cache, hash, None, SearchScope::Likely))
+        let look = move || self.find(cache, hash, None, SearchScope::Likely);
+        Box::pin(self.sync.look_up(look))
     }
 
     /// As a last resort all members are asked: just after a start, no filter has arrived yet.
@@ -100,14 +105,16 @@ impl Source for NixStores {
 }
 
 impl NixStores {
-    pub(crate) fn new(
+    pub(crate) fn start(
         local: Arc<Local>,
         context: ClusterContext,
         exchange: Exchange,
         tasks: ClusterTasks,
         upstreams: Arc<dyn Source>,
-    ) -> NixStores {
-        NixStores {
+        peer_sync: StartupSync,
+    ) -> Arc<NixStores> {
+        let (end, has_synced) = watch::channel(false);
+        let stores = Arc::new(NixStores {
             bases: Arc::new(PieceBases::new(context.clone(), exchange.clone())),
             local,
             context,
@@ -115,10 +122,38 @@ impl NixStores {
             tasks,
             upstreams,
             members: Mutex::default(),
+            sync: StartupSync(has_synced),
             late_pieces: Arc::default(),
             offered_by: Mutex::new(recent(OFFERED_FOR, OFFERED_MAX)),
             expected: Mutex::new(recent(EXPECTED_FOR, EXPECTED_MAX)),
+        });
+        stores.tasks.spawn(Arc::clone(&stores).sync(peer_sync, end));
+        stores
+    }
+
+    async fn sync(self: Arc<Self>, peer_sync: StartupSync, end: watch::Sender<bool>) {
+        peer_sync.end().await;
+        let deadline = self.local.config.cluster.deadline.max(SYNC_DEADLINE_MIN);
+        let _ = timeout(deadline, self.fetch_offers()).await;
+        end.send_replace(true);
+    }
+
+    /// Asks all connected members, which take up to a second to announce their offers to a new peer.
+    /// Cancel safe.
+    pub(crate) async fn fetch_offers(&self) {
+        if !self.local.config.nix_store.take {
+            return;
         }
+        let fetch = |node| async move {
+            let member = self.member(node);
+            let refreshed = member.refreshed.notified();
+            self.offer_changed(node);
+            tokio::select! {
+                () = refreshed => {}
+                () = member.link.fallen_silent() => {}
+            }
+        };
+        join_all(self.context.connected().into_iter().map(fetch)).await;
     }
 
     /// Forgets members that are gone, and finds out when a sleeping one is back.
@@ -386,6 +421,8 @@ const VERIFIED_FIRST_MAX: u64 = 64 << 20;
 const MEMBERS_MAX: usize = 4;
 /// A member checks a large path before it sends it. Nix gives up after five minutes.
 const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
+/// An offer takes two round trips or more.
+const SYNC_DEADLINE_MIN: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(2);
 const OFFERED_FOR: Duration = Duration::from_secs(3600);
 const OFFERED_MAX: usize = 16_384;

@@ -21,6 +21,11 @@ impl StartupSync {
         *self.0.borrow()
     }
 
+    pub(crate) async fn end(&self) {
+        // Fails when the node has left the cluster.
+        let _ = self.0.clone().wait_for(|is_over| *is_over).await;
+    }
+
     /// Looks something up. After a miss during the sync, waits for its end and looks again.
     pub(crate) async fn look_up<T, F: Future<Output = Option<T>>>(
         &self,
@@ -31,8 +36,7 @@ impl StartupSync {
         if found.is_some() || was_over {
             return found;
         }
-        // Fails when the node has left the cluster.
-        let _ = self.0.clone().wait_for(|is_over| *is_over).await;
+        self.end().await;
         look().await
     }
 }

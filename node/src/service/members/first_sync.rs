@@ -30,6 +30,7 @@ pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     let _ = timeout(KEYS_WAIT_MAX, poll(&cluster, has_rest)).await;
     introduce(&cluster).await;
     let _ = timeout(MEETING_MAX, meet_members(&cluster.context)).await;
+    let _ = timeout(MEETING_MAX, cluster.sources.nix_stores.fetch_offers()).await;
     loop {
         // `leave` must not meet caches that are half adopted.
         let membership = services.membership.lock().await;

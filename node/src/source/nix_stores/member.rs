@@ -7,6 +7,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::nix_store::archive::PIECE_LEN;
@@ -18,6 +19,8 @@ use crate::source::nix_stores::lookups::Lookups;
 pub(super) struct MemberStore {
     pub(super) link: Arc<StoreLink>,
     pub(super) lookups: Arc<Lookups>,
+    /// A [`MemberStore::refresh`] has ended, with or without success.
+    pub(super) refreshed: Notify,
     state: Mutex<State>,
 }
 
@@ -59,6 +62,7 @@ impl MemberStore {
         MemberStore {
             lookups: Lookups::new(Arc::clone(&link)),
             link,
+            refreshed: Notify::new(),
             state: Mutex::default(),
         }
     }
@@ -108,6 +112,7 @@ impl MemberStore {
             }
             state.is_refreshing = std::mem::take(&mut state.is_stale);
             if !state.is_refreshing {
+                self.refreshed.notify_waiters();
                 return;
             }
         }

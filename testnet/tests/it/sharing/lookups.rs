@@ -9,6 +9,21 @@ use testnet::sharing::SharingCluster;
 use super::LONG_DEADLINE;
 
 #[test]
+fn the_first_lookup_after_a_join_or_restart_finds_a_members_store() {
+    let mut sharing = SharingCluster::apart(&[LONG_DEADLINE; 2]);
+    let path = sharing.install(&[0], "tool", b"x");
+    let ticket = sharing.nodes.invite(0, &[]);
+    sharing.await_status(0, |status| status.offer.paths == 1);
+
+    sharing.nodes.join(1, &ticket).succeeds();
+    assert!(sharing.look_up(1, "main", &path).is_some());
+
+    sharing.nodes[1].stop();
+    sharing.nodes[1].start_again();
+    assert!(sharing.look_up(1, "main", &path).is_some());
+}
+
+#[test]
 fn each_of_many_concurrent_lookups_gets_its_own_path_until_that_is_collected() {
     let sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
     let store = &sharing.stores[0];
