@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::{PeerInfo, is_circuit};
+use attic_p2p::network::{PeerInfo, Status, is_circuit};
 use attic_store::Backoff;
 use tokio::time::{sleep, timeout};
 
@@ -45,22 +45,36 @@ pub(crate) async fn exchange_peers(context: ClusterContext) {
 }
 
 /// Waits until this node has tried all ways to the members that its oldest peer is connected to.
+///
+/// CI jobs are not awaited: they hand their paths to other members, and often start together.
 pub(crate) async fn meet_members(context: &ClusterContext) {
-    if let Some(peer) = context.network.peers().iter().min_by_key(|peer| peer.since) {
-        ask(context, peer, &mut Received::default()).await;
-        context.network.until(|status| !status.is_seeking).await;
-    }
+    let Some(peer) = context
+        .network
+        .peers()
+        .into_iter()
+        .min_by_key(|peer| peer.since)
+    else {
+        return;
+    };
+    let mut sought = ask(context, &peer, &mut Received::default()).await;
+    sought.retain(|node| !context.view.is_temporary(*node));
+    let has_met = move |status: &Status| {
+        !status.is_seeking || sought.iter().all(|node| status.peer(node).is_some())
+    };
+    context.network.until(has_met).await;
 }
 
-async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received) {
+/// Returns the missing members that `peer` is connected to, which are now sought.
+async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received) -> Vec<NodeId> {
     let all = context.clone();
     let missing = blocking(move || missing(&all)).await;
     if missing.is_empty() {
-        return context.sightings.lock().clear();
+        context.sightings.lock().clear();
+        return Vec::new();
     }
     // A node of an earlier version does not answer.
     let Some(Reply::Peers(listed)) = Query::Peers.send(&context.network, peer.node).await else {
-        return;
+        return Vec::new();
     };
     let seen: Vec<NodeId> = listed
         .iter()
@@ -73,8 +87,9 @@ async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received)
             .network
             .suggest(received.take(peer, &listed, &missing))
             .await;
-        context.network.seek(seen).await;
+        context.network.seek(seen.clone()).await;
     }
+    seen
 }
 
 /// The members that this node is not connected to and should be, or could not dial on demand.
