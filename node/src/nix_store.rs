@@ -289,12 +289,12 @@ impl NixStore {
     }
 
     pub(crate) fn is_valid(&self, path: &StorePath) -> bool {
-        self.nar_size(path).is_some()
+        matches!(self.catalog.find(path.hash()), Ok(Some(_)))
     }
 
     /// `None` unless the path is valid. Blocks.
-    pub(crate) fn nar_size(&self, path: &StorePath) -> Option<u64> {
-        Some(self.catalog.find(path.hash()).ok()??.nar_size)
+    pub(crate) fn info(&self, path: &StorePath) -> Option<PathInfo> {
+        self.catalog.find(path.hash()).ok()??.parse()
     }
 
     pub(crate) fn status(&self, caches: &Caches) -> OfferStatus {

@@ -5,7 +5,7 @@
 //! POST builds/report    HookReport    -> [Offer]       the awaited builds that have finished
 //! ```
 
-use attic_store::{CacheName, StorePath};
+use attic_store::{CacheName, PathInfo, StorePath};
 use serde::{Deserialize, Serialize};
 
 use crate::api::name_pattern::NamePattern;
@@ -32,6 +32,23 @@ pub struct NixCommand {
     pub push_exclude: Vec<NamePattern>,
     /// Larger NARs are not pushed.
     pub push_size_max: Option<u64>,
+}
+
+impl NixCommand {
+    pub(crate) fn filters_pushes(&self) -> bool {
+        !self.push_exclude.is_empty() || self.push_size_max.is_some()
+    }
+
+    pub(crate) fn excludes_name(&self, path: &StorePath) -> bool {
+        self.push_exclude
+            .iter()
+            .any(|pattern| pattern.matches(path))
+    }
+
+    pub(crate) fn excludes(&self, info: &PathInfo) -> bool {
+        self.excludes_name(&info.path)
+            || self.push_size_max.is_some_and(|most| info.nar_size > most)
+    }
 }
 
 /// Nix is ready to build a derivation.

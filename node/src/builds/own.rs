@@ -1,6 +1,6 @@
 //! The builds that this machine has claimed, from their start until their outputs are on offer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -32,7 +32,7 @@ struct OwnBuild {
     cache: Arc<Cache>,
     /// Whether its outputs are pushed to the cache, instead of offered from the Nix store.
     is_pushed: bool,
-    push_size_max: u64,
+    command: NixCommand,
     /// The hook's last word on it, when it had run for `time`.
     renewed: Instant,
     time: Duration,
@@ -72,8 +72,7 @@ impl OwnBuilds {
         }
         let shared = store.builds_cache(caches);
         let is_pushed = shared.is_none();
-        let mut patterns = command.push_exclude.iter();
-        if is_pushed && patterns.any(|pattern| outputs.iter().any(|path| pattern.matches(path))) {
+        if is_pushed && outputs.iter().any(|path| command.excludes_name(path)) {
             return None;
         }
         let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
@@ -88,7 +87,7 @@ impl OwnBuilds {
             outputs: outputs.to_vec(),
             renewed: Instant::now(),
             has_ended: false,
-            push_size_max: command.push_size_max.unwrap_or(u64::MAX),
+            command: command.clone(),
             cache,
             is_pushed,
             time,
@@ -177,7 +176,7 @@ impl OwnBuilds {
         let quiet = own.renewed.elapsed();
         let is_offered = |path: &StorePath| {
             if own.is_pushed {
-                matches!(local.store.path(&own.cache.name, path.hash()), Ok(Some(_)))
+                self.is_cached(own, path)
             } else {
                 local
                     .nix_store
@@ -187,12 +186,7 @@ impl OwnBuilds {
         };
         let is_built = own.outputs.iter().all(is_offered);
         let may_run = !own.has_ended && quiet < RENEWED_WITHIN;
-        let can_be_pushed = |path: &StorePath| {
-            let size = local.nix_store.nar_size(path);
-            size.is_some_and(|size| size <= own.push_size_max)
-        };
-        let may_be_pushed =
-            || own.is_pushed && quiet < PUSHED_WITHIN && own.outputs.iter().all(can_be_pushed);
+        let may_be_pushed = || own.is_pushed && quiet < PUSHED_WITHIN && self.can_be_pushed(own);
         if is_built {
             self.builds.lock().remove(&build);
             self.exchange
@@ -200,6 +194,37 @@ impl OwnBuilds {
         } else if !may_run && !may_be_pushed() && self.is_unchanged(build, own) {
             self.release(build);
         }
+    }
+
+    /// Whether the outputs are valid, and the filter of the push lets all through that they need. Blocks.
+    fn can_be_pushed(&self, own: &OwnBuild) -> bool {
+        let mut seen = BTreeSet::new();
+        let mut todo = own.outputs.clone();
+        while let Some(path) = todo.pop() {
+            if !seen.insert(path.clone()) || self.is_cached(own, &path) {
+                continue;
+            }
+            let Some(info) = self.local.nix_store.info(&path) else {
+                return false;
+            };
+            // A signed reference probably comes from a cache, and is not pushed.
+            let is_fetched = !info.signatures.is_empty() && !own.outputs.contains(&path);
+            if is_fetched || !own.command.filters_pushes() {
+                continue;
+            }
+            if own.command.excludes(&info) {
+                return false;
+            }
+            todo.extend(info.references);
+        }
+        true
+    }
+
+    fn is_cached(&self, own: &OwnBuild, path: &StorePath) -> bool {
+        matches!(
+            self.local.store.path(&own.cache.name, path.hash()),
+            Ok(Some(_))
+        )
     }
 
     /// Nix may have started the build again meanwhile.

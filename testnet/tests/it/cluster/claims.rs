@@ -4,7 +4,7 @@ use attic_node_core::api::builds::{BuildAdvice, BuildRequest, NixCommand};
 use attic_store::StorePath;
 use testnet::cluster::Cluster;
 use testnet::http::Request;
-use testnet::nix::random_path;
+use testnet::nix::{built_path, random_path};
 use testnet::node::TestNode;
 use testnet::program::until;
 
@@ -81,16 +81,18 @@ fn only_a_writer_claims_and_only_readers_learn_of_it() {
 }
 
 #[test]
-fn a_claim_does_not_await_the_push_of_a_result_that_is_too_large() {
+fn a_claim_does_not_await_the_push_of_a_result_that_is_or_needs_too_large_a_path() {
     let small = random_path("claimed-small", SIZE_MAX / 2);
     let large = random_path("claimed-large", SIZE_MAX);
-    let store = chroot_store_with(&[&small, &large]);
+    let script = format!("echo ${{builtins.storePath {large}}} > $out");
+    let referrer = built_path("claimed-referrer", &script);
+    let store = chroot_store_with(&[&small, &referrer]);
     let config = format!("[nix-store]\nroot = {:?}\n", store.physical("/"));
     let nodes = Cluster::with_config(2, &config).join_all();
-    for path in [&small, &large] {
+    for path in [&small, &large, &referrer] {
         nodes[0].send_as_admin(request_for(path, "main", true));
     }
-    until("only the earlier claim to be left", || {
+    until("only the first claim to be left", || {
         let builds = nodes[0].status().builds.under_way;
         let is_small = |path: &StorePath| small.ends_with(&path.to_string());
         builds.len() == 1 && builds[0].path.as_ref().is_some_and(is_small)
