@@ -58,7 +58,9 @@ impl PathFilter {
             .exclude
             .iter()
             .map(|pattern| format!("{EXCLUDE}{pattern}"));
-        let size_max = self.size_max.map(|size| format!("{SIZE_MAX}{size}"));
+        let size_max = self
+            .size_max
+            .map(|size| format!("{SIZE_MAX}{}", exact_size(size)));
         patterns.chain(size_max).collect()
     }
 
@@ -76,6 +78,16 @@ impl PathFilter {
     }
 }
 
+/// In the largest unit that needs no rounding.
+fn exact_size(len: u64) -> String {
+    for (unit, factor) in UNITS {
+        if len.is_multiple_of(factor) {
+            return format!("{}{unit}", len / factor);
+        }
+    }
+    len.to_string()
+}
+
 fn size_max(text: &str) -> Result<u64, String> {
     match size(text) {
         Ok(0) => Err("no path is that small; leave the option out for no limit".to_owned()),
@@ -84,5 +96,11 @@ fn size_max(text: &str) -> Result<u64, String> {
     }
 }
 
+const UNITS: [(&str, u64); 4] = [
+    ("GiB", 1 << 30),
+    ("GB", 1_000_000_000),
+    ("MiB", 1 << 20),
+    ("MB", 1_000_000),
+];
 const EXCLUDE: &str = "--exclude=";
 const SIZE_MAX: &str = "--size-max=";

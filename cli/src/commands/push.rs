@@ -64,6 +64,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     };
     let planned = plan.as_ref().map_or(&[][..], Plan::paths);
     let excluded = plan.as_ref().map_or(&[][..], |plan| &plan.excluded[..]);
+    let excluded_count = excluded.len() as u64;
     let tally = Tally::of(planned);
     let left_out = left_out(planned);
     announce(ui, &args, client.endpoint(), tally)?;
@@ -122,6 +123,9 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         }
         None => Vec::new(),
     };
+    if excluded_count > 0 && !args.json {
+        ui.note(format_args!("Excluded {}", count(excluded_count, "path")));
+    }
     let concluded = conclude(ui, &args, tally, &failed, &unusable, observer.summary());
     if let Some(left_out) = &left_out {
         ui.hint(left_out);

@@ -17,9 +17,11 @@ use crate::doctor::nix::put_in_force;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
 use crate::machine::caches::substituter;
+use crate::machine::unit::push_filter;
 use crate::nix::derivation::allows_substitutes;
 use crate::nix::effect::Settings;
 use crate::nix::program::{nix_command, output_within, stdout_of};
+use crate::nix::{Extent, LocalPath, LocalStore};
 
 /// The node as Nix sees it, and as this user may question it.
 pub(crate) struct Search<'a> {
@@ -66,7 +68,10 @@ impl Search<'_> {
                     );
                     return Ok((Some(place), problems));
                 }
-                problems.extend(self.why_missing(path, diagnoses).await);
+                match self.excluded_from_push(path).await? {
+                    Some(problem) => problems.push(problem),
+                    None => problems.extend(self.why_missing(path, diagnoses).await),
+                }
                 return Ok((None, problems));
             }
         };
@@ -166,6 +171,33 @@ impl Search<'_> {
             "its derivation has `allowSubstitutes = false`",
             "That is usual for scripts and systems. From Nix 2.19 on, `always-allow-substitutes = true` in nix.conf overrules it.",
         ))
+    }
+
+    /// Whether the filter of `install --push` keeps a path of this machine out of the cache.
+    async fn excluded_from_push(&self, path: &StorePath) -> Result<Option<Problem>> {
+        let filter = push_filter();
+        if filter.is_empty() || !is_here(path) {
+            return Ok(None);
+        }
+        let closure =
+            LocalStore::system().query(&BTreeSet::from([path.clone()]), Extent::Closure)?;
+        for LocalPath { info, .. } in &closure.paths {
+            let Some(reason) = filter.reason(info) else {
+                continue;
+            };
+            let why = if info.path == *path {
+                format!("it {reason}")
+            } else if info.signatures.is_empty() && self.find(&info.path).await?.is_err() {
+                format!("it needs {}, which {reason}", info.path.name())
+            } else {
+                // A reference that some cache has leaves no gap.
+                continue;
+            };
+            let title = format!("This machine has {}, but does not push it", path.name());
+            let remedy = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";
+            return Ok(Some(Error.of(title, why, remedy)));
+        }
+        Ok(None)
     }
 
     async fn why_missing(&self, path: &StorePath, diagnoses: Vec<Diagnosis>) -> Vec<Problem> {

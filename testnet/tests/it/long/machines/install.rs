@@ -152,16 +152,20 @@ fn exclusions_stay_until_install_gets_the_same_option_again() {
     machine.root_ok("attic-node install --push main --exclude '*-image'");
     machine
         .root_ok("attic-node install --push main")
-        .prints("--exclude=*-image --size-max=1000000");
+        .prints("--exclude=*-image --size-max=1MB");
     machine
         .root("attic-node install --push missing")
         .exits_with(1)
         .prints("still pushed to \"main\"");
-    build(&machine, "disk-image");
+    let image = build(&machine, "disk-image");
     await_path(&machine, &build(&machine, "small.iso"));
     let list = "attic-node queue list --queue /var/lib/attic-node/queue";
     until("an empty queue", || printed(machine.root(list)).is_empty());
     assert!(!printed(machine.root("attic-node ls main")).contains("disk-image"));
+    machine
+        .root(&format!("attic-node doctor {image}"))
+        .exits_with(1)
+        .prints("does not push it: it matches --exclude '*-image'");
 }
 
 #[test]
