@@ -312,7 +312,7 @@ fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let remedy = if upstream.refuses_node {
         "Check its URL, and the credentials in its `netrc-file`, `token-file` or key files."
     } else {
-        "Check the node's network; `attic-node status` shows the cause to its owner. The node keeps trying."
+        "Check the node's network and its log. The node keeps trying."
     };
     let detail = format!("{}: {cause}", upstream.url);
     Some(Warning.of("An upstream cache fails", detail, remedy))
