@@ -92,7 +92,7 @@ pub(crate) enum Origin {
     Reported,
 }
 
-/// Whom to dial.
+/// The node or address to dial.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     /// This node, at any of its addresses.
@@ -114,7 +114,7 @@ impl Target {
 /// An attempt to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
-    /// Whom to dial.
+    /// The node or address to dial.
     pub target: Target,
     /// Its addresses, without a trailing `/p2p`. Never empty.
     pub(crate) addresses: Vec<Multiaddr>,

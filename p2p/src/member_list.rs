@@ -24,7 +24,7 @@ pub struct MemberList {
 pub struct Member {
     /// Whether it is about to vanish, like a CI job's node.
     pub is_temporary: bool,
-    /// Those of its [`Contact`](crate::record::Contact).
+    /// The addresses in its [`Contact`](crate::record::Contact).
     pub addresses: Vec<Multiaddr>,
     /// Whether it relays between sites.
     pub hub: Option<Hub>,

@@ -49,7 +49,7 @@ impl NodeCaches {
         ))
     }
 
-    /// Those that the caller of `about` may see.
+    /// The caches that the caller of `about` may see.
     pub(crate) fn of(endpoint: &Endpoint, about: &About) -> NodeCaches {
         let views = about.caches.iter().map(|cache| &cache.view);
         NodeCaches::new(endpoint, views, about.admin)

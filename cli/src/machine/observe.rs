@@ -22,7 +22,7 @@ use crate::nix_conf::NixConf;
 pub(super) struct Observed {
     pub(super) scope: Scope,
     pub(super) facts: Facts,
-    /// Those of our files that exist.
+    /// The contents of our files, where they exist.
     files: BTreeMap<PathBuf, Vec<u8>>,
 }
 

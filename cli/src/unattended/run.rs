@@ -134,7 +134,7 @@ impl Run {
         self.seen.read().is_ok_and(|seen| seen.len() > 0)
     }
 
-    /// Those of `built` that were never queued.
+    /// The `built` paths that were never queued.
     pub(crate) fn unseen(&self, mut built: Built) -> Result<Batch> {
         if !built.is_empty() {
             let seen = self.seen.read()?;

@@ -83,7 +83,7 @@ impl Catalog {
         Ok(self.find_all(&[*hash])?.pop())
     }
 
-    /// Those of the paths that are valid. Opening the database costs more than a query.
+    /// The given paths that are valid. Opening the database costs more than a query.
     pub(super) fn find_all(&self, hashes: &[StorePathHash]) -> io::Result<Vec<Details>> {
         let from_daemon = |daemon: &mut Daemon| {
             hashes

@@ -16,7 +16,7 @@ pub(super) fn page(database: &Connection, after: i64) -> Result<Vec<(i64, Entry)
         .collect()
 }
 
-/// Those of the paths that are valid.
+/// The given paths that are valid.
 pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Vec<Details>> {
     // A range uses the index of `path`; "." follows "-".
     let query = format!(

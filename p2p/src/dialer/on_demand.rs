@@ -73,7 +73,7 @@ impl Dialer {
             .then(|| Arc::clone(&self.selection.standing))
     }
 
-    /// Those of the `dialed` peers to disconnect; to be called every second. Only the end that has
+    /// The `dialed` peers to disconnect; to be called every second. Only the end that has
     /// dialed closes a connection. If the other end wants it, that dials the next one.
     pub fn surplus(
         &mut self,

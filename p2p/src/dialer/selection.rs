@@ -180,7 +180,7 @@ impl Selection {
         due
     }
 
-    /// Those of the `dialed` peers to disconnect. Beyond a bound, some do not linger: idle ones
+    /// The `dialed` peers to disconnect. Beyond a bound, some do not linger: idle ones
     /// first, and of these the least recently needed.
     pub(super) fn surplus(
         &mut self,

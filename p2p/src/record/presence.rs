@@ -94,7 +94,7 @@ impl Abilities {
 /// Which copies a member takes for others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyPolicy {
-    /// Those that it is asked for.
+    /// The copies that it is asked for.
     #[default]
     Some,
     /// Every path that it may read.

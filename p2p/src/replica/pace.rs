@@ -56,7 +56,7 @@ impl Pace {
         self.window = (self.window / 2).clamp(WINDOW_FIRST / 2, WINDOW_FIRST);
     }
 
-    /// Those of `buckets` whose tips to ask for in one request.
+    /// The `buckets` whose tips to ask for in one request.
     pub(super) fn some_of(&self, buckets: u64) -> u64 {
         (0..BUCKETS)
             .map(|number| buckets & 1 << number)

@@ -74,7 +74,7 @@ pub(super) enum Step {
     Tips {
         /// The buckets that were asked for.
         buckets: u64,
-        /// Those to ask for afterwards.
+        /// The buckets to ask for afterwards.
         later: u64,
     },
     Pull {
@@ -290,9 +290,9 @@ pub struct Lag {
 /// How far the fetching of logs has come, in segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SyncProgress {
-    /// Those fetched since the start.
+    /// Fetched since the start.
     pub fetched: u64,
-    /// Those still to be asked for; `None` while nothing is being fetched.
+    /// Still to be asked for; `None` while nothing is being fetched.
     pub left: Option<u64>,
 }
 

@@ -202,7 +202,7 @@ async fn dial(network: &Network, address: Address) -> (Address, Result<NodeId, D
         if !matches!(outcome, Err(DialError::TurnedAway(_))) || Instant::now() >= deadline {
             return (address, outcome);
         }
-        // Those that were turned away together must not come back together.
+        // Nodes that were turned away together must not come back together.
         let [jitter] = random();
         sleep(
             BACKOFF

@@ -34,7 +34,7 @@ pub(crate) enum StoreQuery {
     },
     /// Whether a path is offered, and why not.
     Explain { cache: CacheId, hash: StorePathHash },
-    /// Those of the paths that are offered, and some of their closure: see [`encode_paths`]. Only
+    /// The given paths that are offered, and some of their closure: see [`encode_paths`]. Only
     /// for a member with that ability.
     Paths {
         cache: CacheId,

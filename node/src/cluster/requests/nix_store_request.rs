@@ -51,7 +51,7 @@ pub(crate) fn offered_to(
     local.nix_store.all_offered(&local.caches, &cache, &hashes)
 }
 
-/// Those of `members` with which this node may talk about a path in a Nix store: the readers of the
+/// The `members` with which this node may talk about a path in a Nix store: the readers of the
 /// cache, and of each private one that has the path. Blocks.
 pub(crate) fn store_audience(
     context: &ClusterContext,

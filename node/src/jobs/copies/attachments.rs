@@ -344,7 +344,7 @@ impl Writes for AttachmentCopier {
 #[derive(Default)]
 struct Offer {
     by_cache: BTreeMap<CacheId, Vec<(Build, String)>>,
-    /// Those without a record, which nobody could take.
+    /// Attachments without a record, which nobody could take.
     untaken: Vec<Untaken>,
 }
 

@@ -129,7 +129,7 @@ fn named_builds(
         .collect()
 }
 
-/// Those of the paths that members can fetch from this machine's Nix store.
+/// The given paths that members can fetch from this machine's Nix store.
 fn offered(services: &Services, cache: &Cache, hashes: &[StorePathHash]) -> Vec<PathInfo> {
     let Some((shared, cluster)) = services.shared(cache) else {
         return Vec::new();

@@ -118,7 +118,7 @@ fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
     paths.iter().map(|path| path.hash).collect()
 }
 
-/// Those of the `absent` paths that somebody has removed. That includes a bad build whose path was
+/// The `absent` paths that somebody has removed. That includes a bad build whose path was
 /// pushed again with other contents.
 fn removed(
     services: &Services,

@@ -16,7 +16,7 @@ pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -
     cache.settings.public && (has_private || *caller != Caller::Admin)
 }
 
-/// Those of `paths` that come from a private cache and are not public yet, in order. Blocks.
+/// The `paths` that come from a private cache and are not public yet, in order. Blocks.
 pub(crate) fn private_paths(
     services: &Services,
     caller: &Caller,

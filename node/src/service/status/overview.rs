@@ -265,7 +265,7 @@ fn renamed(services: &Services) -> Vec<RenamedCache> {
     renamed.collect()
 }
 
-/// Those of [`renamed`] whose name a local cache has.
+/// The [`renamed`] caches whose name a local cache has.
 fn shadowed(services: &Services) -> Vec<RenamedCache> {
     let mut caches = renamed(services);
     caches.retain(|cache| {
