@@ -274,11 +274,12 @@ impl Plan {
             excluded.push((path.info.clone(), reason.clone()));
             false
         };
-        let reasons = exclude::find(whole.iter(), filter);
+        let in_cluster = reply.in_cluster.into_iter().collect();
+        let reasons = exclude::find(whole.iter(), filter, &in_cluster);
         selected.paths.retain(|path| keeps(path, &reasons));
         let mut plan = Plan::make(client, cache, selected, options).await?;
         // A path that was cached a moment ago may be missing now.
-        let reasons = exclude::find(whole.iter().chain(&plan.paths), filter);
+        let reasons = exclude::find(whole.iter().chain(&plan.paths), filter, &in_cluster);
         plan.paths.retain(|planned| keeps(&planned.path, &reasons));
         plan.excluded = excluded;
         Ok(plan)

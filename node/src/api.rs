@@ -755,6 +755,9 @@ pub struct PushSession {
     /// Missing paths that were once removed or quarantined. An import leaves them out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<StorePathHash>,
+    /// Missing paths that another member or the bucket has. Only in a dry run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub in_cluster: Vec<StorePathHash>,
     /// Cached paths with too many references to announce to the cluster. Only this node serves
     /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

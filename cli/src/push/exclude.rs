@@ -1,8 +1,8 @@
 //! Decides which paths a [`PathFilter`] keeps out of a push. Does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use attic_store::StorePath;
+use attic_store::{StorePath, StorePathHash};
 
 use crate::path_filter::PathFilter;
 use crate::push::plan::{Planned, Verdict};
@@ -11,9 +11,11 @@ use crate::push::plan::{Planned, Verdict};
 ///
 /// A path that the cache or an upstream has is not sent anyway and leaves no gap, so it does not count
 /// as a match. Otherwise one large compiler from cache.nixos.org would keep most builds out.
+/// A match that is elsewhere `in_cluster` is not sent, and leaves no gap either.
 pub(super) fn find<'a>(
     closure: impl Iterator<Item = &'a Planned>,
     filter: &PathFilter,
+    in_cluster: &BTreeSet<StorePathHash>,
 ) -> BTreeMap<StorePath, String> {
     let mut excluded = BTreeMap::new();
     let mut referrers = BTreeMap::<&StorePath, Vec<&Planned>>::new();
@@ -28,11 +30,13 @@ pub(super) fn find<'a>(
             && let Some(reason) = filter.reason(info)
         {
             excluded.insert(info.path.clone(), format!("it {reason}"));
-            todo.push((
-                &info.path,
-                format!("it needs {}, which {reason}", info.path),
-            ));
-            continue;
+            if !in_cluster.contains(info.path.hash()) {
+                todo.push((
+                    &info.path,
+                    format!("it needs {}, which {reason}", info.path),
+                ));
+                continue;
+            }
         }
         for reference in &info.references {
             referrers.entry(reference).or_default().push(planned);

@@ -71,11 +71,14 @@ pub(crate) fn plan(
     }
     let mut unannounced = hashes(&paths.present);
     unannounced.retain(|hash| is_unannounceable(services, cache, hash));
+    let mut in_cluster = hashes(&paths.absent);
+    in_cluster.retain(|hash| plan.dry_run && is_in_cluster(services, cache, hash));
     let view = cache.view();
     Ok(PushSession {
         session: granted,
         missing: hashes(&paths.absent),
         removed: removed(services, cache, &paths.absent)?,
+        in_cluster,
         untold: unannounced,
         skip_signed_by: view.skip_signed_by,
         upstream_key_names: view.upstream_key_names,
@@ -150,6 +153,17 @@ fn removed(
         }
     }
     Ok(removed)
+}
+
+fn is_in_cluster(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
+    let Some((shared, cluster)) = services.shared(cache) else {
+        return false;
+    };
+    let view = &cluster.view;
+    services.announced(cache, hash).is_some_and(|info| {
+        let mut holders = view.holders(&info.nar_hash).into_iter();
+        holders.any(|node| node != view.me) || view.is_durable(shared.id, *hash)
+    })
 }
 
 /// Whether a path of a shared cache cannot be announced.

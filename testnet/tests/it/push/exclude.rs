@@ -1,8 +1,9 @@
 //! `--exclude` and `--size-max` keep paths and their referrers out of the cache.
 
+use testnet::cluster::Cluster;
 use testnet::nix::{KeyPair, NixClient};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, Outcome, until};
 use testnet::seed::Seed;
 use testnet::sys::{base_name, unix_time};
 
@@ -61,6 +62,22 @@ fn a_referrer_is_excluded_without_its_closure_too_until_the_cache_has_the_path()
     push(&store, &node, 1, &[]);
     push(&store, &node, 3, &options);
     assert_eq!(statuses(&store, &node), [200; 4]);
+}
+
+#[test]
+fn a_path_that_another_member_has_is_not_sent_and_keeps_no_referrer_out() {
+    let nodes = Cluster::joined_with_config(2, "[mesh]\nreplicas = 1\n");
+    nodes.wait_writable(1, "main");
+    let store = chain();
+    push(&store, &nodes[0], 1, &[]);
+    until("the holder to be known", || {
+        let plan = push(&store, &nodes[1], 3, &["--size-max=1MiB", "--dry-run"]);
+        !plan.stdout.contains("it needs")
+    });
+    let events = json_lines(&push(&store, &nodes[1], 3, &["--size-max=1MiB"]));
+    let excluded = events.iter().filter(|event| event["status"] == "excluded");
+    assert_eq!(excluded.count(), 1);
+    assert_eq!(narinfo_status(&nodes[1], &store.paths[3].path()), 200);
 }
 
 #[test]
