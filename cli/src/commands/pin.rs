@@ -50,7 +50,11 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
             if args.json {
                 return ui.json(&pins);
             }
-            let rows = pins.into_iter().map(|pin| {
+            let is_screen = ui.data_screen().is_some();
+            let rows = pins.into_iter().map(|mut pin| {
+                if is_screen && pin.published {
+                    pin.name += " (published)";
+                }
                 let keep = pin.keep.to_string();
                 let created = date(pin.created_at);
                 [pin.name, keep, created, pin.path.to_string()]

@@ -5,7 +5,7 @@ import { announce, card, dangerous, field, form, h, live, prose, select, snippet
 import { date } from "./words.js";
 
 /** @type {Record<string, string>} */
-const RIGHTS = { r: "pull", w: "push", d: "delete", cc: "create", cr: "configure", cq: "set retention", cd: "destroy" };
+const RIGHTS = { r: "pull", w: "push", d: "delete", cc: "create", cr: "configure", cq: "set retention", cd: "destroy", pin: "pin" };
 const CHOICES = [{ r: 1 }, { r: 1, w: 1 }, { r: 1, w: 1, d: 1 }];
 
 /** @param {Rights} rights */

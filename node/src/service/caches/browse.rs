@@ -179,7 +179,8 @@ pub(crate) fn report(
             .map(|node| cluster.name_of(node))
     });
     let pins = store.pins(&cache.name)?.into_iter();
-    let pins = pins.filter(|pin| pin.path == root.path);
+    let pins =
+        pins.filter(|pin| pin.path == root.path && (pin.published || *caller == Caller::Admin));
     let sizes = closure.iter().map(|path| path.nar_size);
     Ok(PathReport {
         closure_paths: closure.len(),

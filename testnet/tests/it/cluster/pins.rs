@@ -1,8 +1,11 @@
 //! Releases by pin.
 
 use testnet::cluster::Cluster;
+use testnet::http::Request;
 use testnet::nix::random_path;
+use testnet::node::TestNode;
 use testnet::program::until;
+use testnet::sys::hash_part;
 
 use crate::cluster::{all_answer, realise};
 
@@ -28,4 +31,21 @@ fn a_member_follows_the_pin_that_a_token_moves_and_removes() {
     realise(&cluster, 1, &[&old]);
     ci.run_ok(&["pin", "rm", "main", "app"]);
     until("the pin to be gone", || answer().status == 404);
+}
+
+#[test]
+fn the_report_of_a_path_names_only_published_pins_to_a_reader() {
+    let node = TestNode::start();
+    let path = random_path("release-pinned-twice", 1000);
+    node.run_ok(&["push", "main", &path]);
+    node.run_ok(&["pin", "add", "main", "app", &path, "--publish"]);
+    node.run_ok(&["pin", "add", "main", "hidden", &path]);
+    let report = || Request::get(&format!("/_node/v1/caches/main/paths/{}", hash_part(&path)));
+    let token = node.issue_token("reader", &["--pull", "main"]);
+    assert!(
+        node.send(report().token(&token))
+            .text()
+            .contains(r#""pins":["app"]"#)
+    );
+    assert!(node.send_as_admin(report()).text().contains("hidden"));
 }
