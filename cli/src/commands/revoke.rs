@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::format::count;
 use crate::input::members::{find, name_of, peers_in_cluster, short_id};
-use crate::show::cluster::advise_rotation;
+use crate::show::cluster::{advise_rotation, name_or_id};
 use crate::ui::inline;
 
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
@@ -31,15 +31,10 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
             "open_tickets": reply.open_tickets,
         }));
     }
-    ui.note(match name {
-        Some(name) if ui.message_screen().is_some() => {
-            format!("✅ Revoked {name}; no node of the cluster talks to it any more")
-        }
-        _ => format!(
-            "✅ Revoked {node}; no node of the cluster talks to {} any more",
-            name.unwrap_or("it")
-        ),
-    });
+    let member = name_or_id(ui, node, name);
+    ui.note(format_args!(
+        "✅ Revoked {member}; no node of the cluster talks to it any more"
+    ));
     if reply.tickets_withdrawn > 0 {
         ui.note(format_args!(
             "{} that admitted this node and could admit others: withdrawn",

@@ -13,7 +13,7 @@ use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::input::cache_paths::all_found;
 use crate::input::members::name_of;
-use crate::show::cluster::member_id_first;
+use crate::show::cluster::name_or_id;
 
 pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
     let removal = Removal {
@@ -65,7 +65,7 @@ async fn name_members(context: &Context, label: &str, nodes: &[NodeId]) -> Resul
     // Not every token may see the names.
     let members = context.client()?.members().await.unwrap_or_default();
     for &node in nodes {
-        let member = member_id_first(&context.ui, node, name_of(&members, node));
+        let member = name_or_id(&context.ui, node, name_of(&members, node));
         context.ui.note(format_args!("{label}: {member}"));
     }
     Ok(())

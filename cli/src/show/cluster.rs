@@ -69,12 +69,9 @@ pub(crate) fn member(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
     }
 }
 
-/// Like [`member`], at the end of a line in which a script finds the id by its position.
-pub(crate) fn member_id_first(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
-    match name {
-        Some(name) if ui.message_screen().is_none() => format!("{node} ({name})"),
-        name => member(ui, node, name),
-    }
+/// Like [`member`], for a line from which scripts read the id.
+pub(crate) fn name_or_id(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
+    member(ui, node, name.filter(|_| ui.message_screen().is_some()))
 }
 
 /// `3 of 3 members connected`. This node counts, as on the web page.

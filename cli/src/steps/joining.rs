@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::input::members::name_of;
-use crate::show::cluster::{member, member_id_first};
+use crate::show::cluster::{member, name_or_id};
 use crate::ui::Ui;
 
 pub(crate) enum Joined {
@@ -146,7 +146,7 @@ pub(crate) async fn show_admitted(ui: &Ui, client: &Client, reply: &JoinReply) {
     // The join has succeeded, even if the name cannot be had.
     let peers = client.peers().await.unwrap_or_default();
     let node = reply.admitted_by;
-    let by = member_id_first(ui, node, name_of(&peers, node));
+    let by = name_or_id(ui, node, name_of(&peers, node));
     ui.note(format_args!(
         "✅ Joined cluster \"{}\", admitted by {by}",
         reply.name
