@@ -64,6 +64,15 @@ impl PathFilter {
         patterns.chain(size_max).collect()
     }
 
+    /// The options to append to a command in a hint, each after a space.
+    pub(crate) fn for_shell(&self) -> String {
+        let mut options = String::new();
+        for word in self.to_words() {
+            options += &format!(" '{word}'");
+        }
+        options
+    }
+
     /// Finds the words of [`PathFilter::to_words`] among others.
     pub(crate) fn from_words<'a>(words: impl Iterator<Item = &'a str>) -> PathFilter {
         let mut filter = PathFilter::default();

@@ -25,6 +25,7 @@ use crate::machine::conf::{Scope, SystemConf, sudo_user};
 use crate::machine::hook::{self, Hook};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::setup::{Service, Setup};
+use crate::machine::unit::push_filter;
 use crate::machine::{Machine, allowed_users, offline, service};
 use crate::nix::NixError;
 use crate::nix::effect::Settings;
@@ -62,6 +63,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     // The service comes first, since only the node and its cluster know the keys.
     let scope = Scope::System(file.clone());
     let machine = Machine::lock(changes, scope.clone())?;
+    let earlier_filter = machine.setup().push_filter;
     let was_enabled = machine.is_service_enabled();
     let is_offline = offline::is_offline(&file, machine.setup().is_offline);
     let client = start_service(&service, machine, args, is_offline).await?;
@@ -96,7 +98,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     }
     let applied = machine.apply(&wanted, Restart::AfterBuilds);
     if args.no_push {
-        pushing::warn_of_leftovers(changes);
+        pushing::warn_of_leftovers(changes, &earlier_filter);
     }
     if changes.dry_run {
         applied?;
@@ -146,9 +148,11 @@ async fn start_service(
     wanted.has_upstream = is_offline;
     wanted.copies.clone_from(&args.copies);
     wanted.service = Some(Service::Running);
+    // A stopped pusher starts with the node, and sends its queue.
     if args.no_push && !dry_run {
-        // A stopped pusher would otherwise start with the node, and send its queue.
         wanted.pusher = None;
+    } else if args.push == wanted.pusher && !dry_run {
+        wanted.push_filter = args.filter.or(&wanted.push_filter);
     }
     machine.apply(&wanted, Restart::Never)?;
     let client = service.client()?;
@@ -266,8 +270,9 @@ fn note_left_behind(ui: &Ui) {
             "the service no longer reads its former queue, which has {paths}"
         ));
         ui.hint(format_args!(
-            "run `sudo attic-node queue flush CACHE --queue {}`",
-            old.queue().display()
+            "run `sudo attic-node queue flush CACHE --queue {}{}`",
+            old.queue().display(),
+            push_filter().for_shell()
         ));
     }
 }

@@ -7,10 +7,13 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::args::flags::SendArgs;
 use crate::args::unattended::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, date, span};
+use crate::machine::service;
+use crate::machine::unit::push_filter;
 use crate::queue::Queue;
 use crate::queue::backlog::Entry;
 use crate::sending::{BatchPusher, observer};
@@ -32,7 +35,8 @@ pub(super) async fn run(context: &Context, verb: QueueVerb) -> Result<()> {
 async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let queue = open(context, &args.queue)?;
     let observer = observer(&context.ui, args.json, false);
-    let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer)?;
+    let send = send_args(&queue, &args.send);
+    let mut pusher = BatchPusher::new(context, &args.cache, &send, observer)?;
     let checked = pusher.check_cache_or_warn().await;
     if let Err(error) = start_over(&queue, checked.as_ref().err().map(|error| chain(error))).await {
         context.ui.warn(chain(&error));
@@ -44,6 +48,17 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
         args.cache
     ));
     push_forever(context, &queue, &mut pusher, async || {}).await
+}
+
+/// The hook queues all builds, so the service's queue needs the filter of `install --push`.
+fn send_args(queue: &Queue, given: &SendArgs) -> SendArgs {
+    let mut args = given.clone();
+    if let Ok(dir) = service::queue().canonicalize()
+        && queue.dir().canonicalize().is_ok_and(|other| other == dir)
+    {
+        args.filter = given.filter.or(&push_filter());
+    }
+    args
 }
 
 /// Makes all paths due, as a worker is restarted after a repair. One that cannot start leaves its
@@ -68,7 +83,8 @@ async fn start_over(queue: &Queue, refusal: Option<String>) -> Result<()> {
 async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let queue = open(context, &args.run.queue)?;
     let observer = observer(&context.ui, args.run.json, true);
-    let mut pusher = BatchPusher::new(context, &args.run.cache, &args.run.send, observer)?;
+    let send = send_args(&queue, &args.run.send);
+    let mut pusher = BatchPusher::new(context, &args.run.cache, &send, observer)?;
     let ui = &context.ui;
     let patience = Patience {
         waits: args.wait,

@@ -10,6 +10,7 @@ use crate::machine::changes::Changes;
 use crate::machine::conf::Scope;
 use crate::machine::service::{DATA_DIR, data_dir};
 use crate::machine::setup::Service;
+use crate::machine::unit::push_filter;
 use crate::machine::{Machine, token};
 use crate::show::cluster::show_left;
 use crate::steps::pushing;
@@ -26,6 +27,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         let question = format!("Delete {DATA_DIR}, with all paths and keys of this node?");
         ui.confirm(args.confirm, question)?;
     }
+    let filter = push_filter();
     // Nix stops asking the node before the node stops answering.
     match clear_nix(&service, changes, scope.clone()).await {
         Err(CliError::LeftToOwner(rest)) => {
@@ -35,7 +37,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         }
         cleared => cleared?,
     }
-    pushing::warn_of_leftovers(changes);
+    pushing::warn_of_leftovers(changes, &filter);
     if args.keep_node {
         return Ok(());
     }

@@ -7,6 +7,7 @@ use crate::machine::changes::Changes;
 use crate::machine::unit::pushed_cache;
 use crate::machine::{hook, service};
 use crate::nix::effect::Settings;
+use crate::path_filter::PathFilter;
 use crate::queue::Queue;
 
 /// The cache to which the service pushes this machine's builds.
@@ -14,13 +15,14 @@ pub(crate) fn cache() -> Option<CacheName> {
     pushed_cache(&Settings::of_system().ok()?)
 }
 
-pub(crate) fn warn_of_leftovers(changes: Changes) {
+pub(crate) fn warn_of_leftovers(changes: Changes, filter: &PathFilter) {
     if let Ok(queue) = Queue::new(service::queue()).read()
         && queue.len() > 0
     {
         changes.ui.warn(format_args!(
-            "{} built here, but not pushed yet; `install --push CACHE` resumes",
-            count(queue.len() as u64, "path")
+            "{} built here, but not pushed yet; `install --push CACHE{}` resumes",
+            count(queue.len() as u64, "path"),
+            filter.for_shell()
         ));
         changes.ui.hint(format_args!(
             "to forget the queue, delete {}",

@@ -33,18 +33,14 @@ pub(super) fn set_up(observed: &Observed, present: &Setup, wanted: &Setup) -> Ve
         steps.extend(units.set_data_drop_in(unit::data_drop_in(data)));
     }
     let has_new_input = !steps.is_empty();
-    // Before the node starts, as that would start the pusher too.
+    // The pusher is stopped or changed first, since it starts with the node.
     if present.pusher.is_some() && wanted.pusher.is_none() {
         steps.extend(units.stop(&PUSHER));
     }
-    if is_updated {
-        let start = wanted.service == Some(Service::Running);
-        steps.extend(units.set_up_node(start, has_new_input));
-    }
     let has_new_filter = wanted.push_filter != present.push_filter;
-    if let Some(cache) = &wanted.pusher
-        && (is_updated || wanted.pusher != present.pusher || has_new_filter)
-    {
+    let is_pusher_due = is_updated || wanted.pusher != present.pusher || has_new_filter;
+    let mut is_changed = has_new_input;
+    if is_pusher_due && let Some(cache) = &wanted.pusher {
         let text = unit::pusher_text(manager, program(facts), cache, &wanted.push_filter, data);
         let written = units.write(&PUSHER, text);
         if has_new_filter && written.is_empty() {
@@ -54,13 +50,17 @@ pub(super) fn set_up(observed: &Observed, present: &Setup, wanted: &Setup) -> Ve
                 wanted.push_filter.to_words().join(" ")
             )));
         }
-        let is_changed = has_new_input || !written.is_empty();
+        is_changed |= !written.is_empty();
         steps.extend(written);
-        if wanted.service != Some(Service::Updated) {
-            steps.extend(units.start(&PUSHER, is_changed));
-            if let Some(parent) = &data.foreign_parent {
-                steps.push(Step::LeaveToOwner(format!("builds cannot be queued below {}, which belongs to another user: give it to root or move the data, and run this command again", parent.display())));
-            }
+    }
+    if is_updated {
+        let start = wanted.service == Some(Service::Running);
+        steps.extend(units.set_up_node(start, has_new_input));
+    }
+    if is_pusher_due && wanted.pusher.is_some() && wanted.service != Some(Service::Updated) {
+        steps.extend(units.start(&PUSHER, is_changed));
+        if let Some(parent) = &data.foreign_parent {
+            steps.push(Step::LeaveToOwner(format!("builds cannot be queued below {}, which belongs to another user: give it to root or move the data, and run this command again", parent.display())));
         }
     }
     steps

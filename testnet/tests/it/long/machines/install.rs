@@ -169,6 +169,27 @@ fn exclusions_stay_until_install_gets_the_same_option_again() {
 }
 
 #[test]
+fn a_filter_holds_for_paths_that_were_queued_while_the_pusher_was_stopped() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install --push main; systemctl stop attic-node attic-node-push");
+    build(&machine, "first-image");
+    machine.root_ok("attic-node install --push main --exclude '*-image'");
+
+    machine.root_ok("systemctl stop attic-node-push");
+    build(&machine, "second-image");
+    machine
+        .root_ok("runuser -u attic-node attic-node queue flush main")
+        .prints("second-image: it matches");
+    assert!(!printed(machine.root("attic-node ls main")).contains("-image"));
+
+    build(&machine, "third-image");
+    machine
+        .root_ok("attic-node install --no-push")
+        .prints("--push CACHE '--exclude=*-image'");
+}
+
+#[test]
 fn on_a_terminal_the_questions_come_first_and_once_and_a_summary_last() {
     let mut lab = Lab::new();
     let [first, reader] = [lab.machine(), lab.machine()];
