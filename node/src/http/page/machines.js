@@ -111,6 +111,19 @@ function members(program) {
   return card("Members", list, advice);
 }
 
+/** @param {string} program */
+async function tickets(program) {
+  const isAdministrator = (await call("GET peers?all=true")).some((peer) => peer.is_self && peer.admin);
+  const known = isAdministrator ? await call("GET cluster/tickets") : [];
+  const rows = known.filter(({ withdrawn }) => !withdrawn).map(({ id, uses_left, role, read, write, expires }) => ({
+    Ticket: h("code", {}, id),
+    Admits: uses_left === undefined ? "any number" : `${uses_left} more`,
+    Grants: withDetails(role, `reading ${caches(read)}`, `writing ${caches(write)}`),
+    Expires: date(expires),
+  }));
+  return rows.length > 0 ? [table(rows, ""), prose(`These are the valid tickets that this node knows. \`${program} ticket revoke ID\` withdraws one.`)] : [];
+}
+
 /** @param {About} about */
 function invitation(about) {
   const names = about.caches.map(({ name }) => name);
@@ -128,7 +141,8 @@ function invitation(about) {
       prose("Run this on the new machine within 7 days, in a network from which it reaches this one. It works once; treat it like a password."),
       snippet(`sudo attic-node install ${ticket}`));
   };
-  return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite), result);
+  return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite), result,
+    live(3, () => tickets(asAdmin(about))));
 }
 
 /** @param {About} about */

@@ -111,6 +111,7 @@ interface Answers {
   "PATCH peers/*/rights": RightsReply;
   "POST peers/*/revoke": { caches?: string[]; keys_to_rotate?: string[]; open_tickets?: string[]; was_admin?: boolean };
   "POST cluster/invites": { ticket: string };
+  "GET cluster/tickets": { id: string; uses_left?: number; role: string; read: string[]; write: string[]; expires: number; withdrawn: boolean }[];
   "GET tokens": Token[];
   "POST tokens": { token: string };
   "POST tokens/revoke": null;

@@ -99,6 +99,7 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
 
     press(["Machines", "Make a ticket"]);
     browser.shows("sudo attic-node install attic1");
+    browser.shows("1 more");
     let ticket = browser.value("document.querySelector('pre').textContent");
     nodes.join(1, ticket.as_str().unwrap()).succeeds();
     browser.shows("connected");
