@@ -288,6 +288,12 @@ impl Run {
             let reason = entry.reason.as_deref().unwrap_or_default();
             ui.note(format_args!("excluded: {path}: {reason}"));
         }
+        if excluded.len() > 0 {
+            ui.note(format_args!(
+                "Excluded {}",
+                count(excluded.len() as u64, "path")
+            ));
+        }
         Ok(excluded.entries().keys().cloned().collect())
     }
 

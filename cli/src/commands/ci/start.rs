@@ -46,7 +46,8 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
             ui.note("This job has neither a ticket nor an endpoint, so it runs without the cache.");
             return Ok(());
         }
-        _ => return Err(CliError::Usage(NO_DESTINATION.to_owned())),
+        (None, None) => return Err(CliError::Usage(NO_DESTINATION.to_owned())),
+        (Some(_), Some(_)) => return Err(CliError::Usage(TWO_DESTINATIONS.to_owned())),
     };
     dir.create()?;
     let user = sudo_user().unwrap_or_default();
@@ -177,6 +178,9 @@ async fn set_up(
         substituter,
         (!cache.public).then_some(&client),
     )?;
+    if !job.has_node() && given.global_args().ca_file.is_some() {
+        ui.hint("Nix does not read --ca-file: it needs that certificate among the system's, or in its daemon's NIX_SSL_CERT_FILE");
+    }
     if let Some(why_not) = why_not {
         ui.note(format_args!(
             "Nix uses \"{}\", and this job pushes nothing: {why_not}",
@@ -247,4 +251,5 @@ async fn inherit(ui: &Ui, job: &Job) -> Result<()> {
 /// In seconds. An older job no longer keeps others from the machine.
 const JOB_AGE_MAX: u64 = 24 * 60 * 60;
 const NO_DESTINATION: &str = "set either ATTIC_NODE_TICKET, to a ticket from `attic-node invite --write CACHE --open`, or --endpoint, to the URL of a node";
+const TWO_DESTINATIONS: &str = "this job has both a ticket and an endpoint: set either ATTIC_NODE_TICKET or ATTIC_NODE_ENDPOINT (--endpoint) for `ci start`";
 const BUSY: &str = "a job has started on this machine, and has not ended with `attic-node ci finish`: for jobs that run at once, use `attic-node exec`";
