@@ -23,7 +23,7 @@ use crate::api::token::TokenId;
 use crate::sys::random::random;
 
 /// The text of a token: a bearer secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct TokenText(String);
 

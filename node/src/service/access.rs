@@ -54,7 +54,7 @@ impl Services {
                     && let Some(id) = shared
                     && let Some(cluster) = cluster
                 {
-                    claimed.and(of_issuer(issuer, &cluster, id))
+                    claimed.and(member_rights(issuer, &cluster, id))
                 } else {
                     Rights::default()
                 }
@@ -132,14 +132,14 @@ fn is_member(node: NodeId, cluster: &Cluster) -> bool {
     !is_over && !cluster.view.is_excluded(node) && cluster.view.left_at(node).is_none()
 }
 
-/// The rights another member can delegate on a shared cache.
-fn of_issuer(issuer: NodeId, cluster: &Cluster, cache: CacheId) -> Rights {
-    if !is_member(issuer, cluster) {
+/// The rights that a member has on a shared cache, and can delegate.
+pub(super) fn member_rights(node: NodeId, cluster: &Cluster, cache: CacheId) -> Rights {
+    if !is_member(node, cluster) {
         return Rights::default();
     }
-    let writes = cluster.view.may_write(issuer, cache);
+    let writes = cluster.view.may_write(node, cache);
     Rights {
-        pull: cluster.view.may_read(issuer, cache),
+        pull: cluster.view.may_read(node, cache),
         push: writes,
         delete: writes,
         pin: writes,

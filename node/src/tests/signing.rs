@@ -15,11 +15,13 @@ use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::caches::SharedCache;
 use crate::caches::publish::Arrival;
+use crate::cluster::network::query::{SignReply, SignRequest};
 use crate::cluster::requests::countersign::with_newest_signature;
 use crate::jobs::keys::resign::{Scan, sign_page};
 use crate::service::Services;
 use crate::service::caches::manage::{destroy_cache, replace_key};
-use crate::service::push::signing::Publishing;
+use crate::service::push::sign_for_peer::sign_for;
+use crate::service::push::signing::{Publishing, WRONG_TOKEN};
 use crate::tests::long_paths::references;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
@@ -79,6 +81,27 @@ async fn a_peer_signs_a_path_that_is_too_long_for_a_request() {
         let info = member.row("main", &hash).unwrap().info;
         assert_eq!((info.references.len(), info.signatures.len()), (1_500, 1));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_gets_no_signature_without_a_token() {
+    let (signer, reader, _) = cluster().await;
+    let main = signer.services.local.caches.find("main").unwrap();
+    let cache = main.settings.shared_as.unwrap();
+    let from = reader.cluster().context.me;
+    let cluster = signer.cluster();
+    until("the reader is known", || cluster.view.may_read(from, cache)).await;
+    let request = SignRequest {
+        cache,
+        token: "".into(),
+        path: "".into(),
+        replaces: false,
+    };
+    let mut reply = SignReply::Working;
+    while reply == SignReply::Working {
+        reply = sign_for(&cluster, &signer.services, from, request.clone()).await;
+    }
+    assert_eq!(reply, SignReply::Refused(WRONG_TOKEN.to_owned()));
 }
 
 /// Regression: this was reported as a missing push permission.

@@ -336,7 +336,7 @@ pub(crate) struct PushedBy {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SignRequest {
     pub(crate) cache: CacheId,
-    /// The pushing client's token.
+    /// The pushing client's token. Empty if the requester itself may write the cache.
     pub(crate) token: TokenText,
     /// The path record as a message or, if that is too long for a request, its 32-byte BLAKE3 hash.
     /// The NAR can be pulled from the requester.

@@ -21,13 +21,14 @@ use crate::caches::publish::Arrival;
 use crate::cluster::network::query::{Pull, Query, Reply, SignReply, SignRequest};
 use crate::cluster::requests::pull::NarPull;
 use crate::service::Services;
+use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
-use crate::service::push::signing::{AT_ONCE, TOO_LONG};
+use crate::service::push::signing::{AT_ONCE, TOO_LONG, WRONG_TOKEN};
 use crate::sys::decode::{Decoder, Encoding};
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::spawn;
 
-/// Signs and publishes a peer's path, if the forwarded token allows it on this node.
+/// Signs and publishes a peer's path, if the forwarded token or else the peer's own right allows it.
 pub(crate) async fn sign_for(
     cluster: &Arc<Cluster>,
     services: &Arc<Services>,
@@ -91,9 +92,13 @@ fn sign(
         // Another signer may know the token's key.
         return Err(SignReply::NotHere);
     }
-    let is_token = matches!(caller, Caller::Token(_));
-    if !is_token || !services.rights(&caller, cache.name.as_str()).push {
-        return Err(refused("the node with the key does not take the token"));
+    let may_push = if request.token.as_bytes().is_empty() {
+        member_rights(from, cluster, id).push
+    } else {
+        matches!(caller, Caller::Token(_)) && services.rights(&caller, cache.name.as_str()).push
+    };
+    if !may_push {
+        return Err(refused(WRONG_TOKEN));
     }
     let info = path_of(cluster, from, request)?;
     let hash = *info.path.hash();

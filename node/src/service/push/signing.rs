@@ -7,6 +7,9 @@
 //! requester must have every byte: knowing the hash of a NAR on the signer is not enough. The key
 //! never moves.
 //!
+//! A member that may write gets the key only from an owner of the cache, which may be off. Until then
+//! it has the pushes of its admin signed in the same way, by its own right and without a token.
+//!
 //! Tokens are secrets. A token is sent only to its issuer and to nodes that gain no rights from it.
 //!
 //! The signer always replies promptly. The requester polls until the work is done or times out.
@@ -38,6 +41,7 @@ use crate::caches::signatures::is_signed;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::query::{Query, Reply, SignReply, SignRequest};
 use crate::service::Services;
+use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
@@ -66,7 +70,7 @@ impl Publishing {
 impl Services {
     /// Publishes the caller's paths like
     /// [`Publisher::publish`](crate::caches::publish::Publisher::publish). Without the cache's key, defers
-    /// to signers that trust the caller's token. Blocks, but never on another node.
+    /// to other members. Blocks, but never on another node.
     pub(crate) fn publish(
         self: &Arc<Services>,
         caller: &Caller,
@@ -84,8 +88,8 @@ impl Services {
         for info in &infos {
             self.recent_pushes.note(cache, *info.path.hash());
         }
-        match (caller, self.shared(cache)) {
-            (Caller::Token(token), Some((shared, cluster))) if cache.secret.is_none() => {
+        match self.shared(cache) {
+            Some((shared, cluster)) if needs_signer(caller, &shared, &cluster, &infos) => {
                 let store = &self.local.store;
                 let lease = self.local.store.lease();
                 store.hold(&lease, infos.iter().map(|info| info.nar_hash));
@@ -95,7 +99,10 @@ impl Services {
                 let signing = RemoteSigning {
                     cluster,
                     cache: shared,
-                    token: token.clone(),
+                    token: match caller {
+                        Caller::Token(token) => Some(token.clone()),
+                        _ => None,
+                    },
                     replaces: arrival == Arrival::Pushed,
                     lease,
                     time_max: TIME_MIN + Duration::from_secs(nar_bytes / RATE_MIN),
@@ -107,11 +114,31 @@ impl Services {
     }
 }
 
+fn needs_signer(
+    caller: &Caller,
+    cache: &SharedCache,
+    cluster: &Cluster,
+    infos: &[PathInfo],
+) -> bool {
+    if cache.secret.is_some() {
+        return false;
+    }
+    match caller {
+        Caller::Token(_) => true,
+        Caller::Admin => {
+            member_rights(cluster.context.me, cluster, cache.id).push
+                && infos.iter().any(|info| !is_signed(cache, info))
+        }
+        Caller::Anonymous | Caller::Invalid(_) => false,
+    }
+}
+
 /// One caller's request for remote signing.
 pub(crate) struct RemoteSigning {
     cluster: Arc<Cluster>,
     cache: SharedCache,
-    token: Box<Token>,
+    /// `None` if this node asks by its own right.
+    token: Option<Box<Token>>,
     replaces: bool,
     /// Protects the NARs from collection.
     lease: Lease,
@@ -183,6 +210,7 @@ impl RemoteSigning {
         }
         let (request, _long_path) = self.request(info).await?;
         let (signers, is_one_away) = self.signers().await?;
+        let issuer = self.token.as_ref().map(|token| token.issuer);
         let mut outage = None;
         let mut refusal = None;
         for signer in signers {
@@ -195,8 +223,10 @@ impl RemoteSigning {
                     Some(signed) => return self.store(signed).await,
                     None => outage = outage.or(Some(self.unanswered())),
                 },
+                // An older member signs only for a token.
+                Some(SignReply::Refused(why)) if issuer.is_none() && why == WRONG_TOKEN => {}
                 // A refusal by the token's issuer is final.
-                Some(SignReply::Refused(why)) if self.token.issuer == Issuer::Node(signer) => {
+                Some(SignReply::Refused(why)) if issuer == Some(Issuer::Node(signer)) => {
                     return Err(PublishError::NotSigned(why));
                 }
                 Some(SignReply::Refused(why)) => refusal = refusal.or(Some(why)),
@@ -231,7 +261,11 @@ impl RemoteSigning {
         let encode = |path| {
             let request = SignRequest {
                 cache: self.cache.id,
-                token: self.token.text.clone(),
+                token: self
+                    .token
+                    .as_ref()
+                    .map(|token| token.text.clone())
+                    .unwrap_or_default(),
                 path,
                 replaces: self.replaces,
             };
@@ -259,7 +293,10 @@ impl RemoteSigning {
             rank(cache.as_bytes(), writers)
         };
         let writers = blocking(find).await;
-        let shown = shown_to(&self.token, &self.cache.name, writers);
+        let shown = match &self.token {
+            Some(token) => shown_to(token, &self.cache.name, writers),
+            None => writers,
+        };
         if shown.is_empty() {
             return Err(self.no_key());
         }
@@ -333,7 +370,11 @@ impl RemoteSigning {
 
     /// An explanation to append if the token's scope restricts the choice of signers.
     fn hint(&self) -> &'static str {
-        if grants_only_writing(&self.token.caches, &self.cache.name) {
+        if self
+            .token
+            .as_ref()
+            .is_none_or(|token| grants_only_writing(&token.caches, &self.cache.name))
+        {
             ""
         } else {
             "; a token that grants more rights is shown only to the node that issued it"
@@ -423,6 +464,8 @@ const TIME_MIN: Duration = Duration::from_secs(300);
 const SIGNERS_MAX: usize = 3;
 /// Paths that are asked for at a time.
 pub(crate) const AT_ONCE: usize = 4;
+/// Requesters know this text from older signers, so it must stay.
+pub(crate) const WRONG_TOKEN: &str = "the node with the key does not take the token";
 pub(crate) const TOO_LONG: &str = "it has too many references";
 
 #[cfg(test)]

@@ -58,6 +58,23 @@ fn a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
     fetch_verified(&nix, &paths.each_ref().map(String::as_str));
 }
 
+#[test]
+fn a_writer_that_joins_while_the_owner_is_off_has_another_writer_sign() {
+    let mut cluster = Cluster::new(3);
+    cluster.admit(1, &["--write", "main"]);
+    cluster.wait_connected(&[0, 1]);
+    cluster.wait_writable(1, "main");
+    let ticket = cluster.invite(0, &["--write", "main", "--open"]);
+    cluster[0].stop();
+    cluster.join(2, &ticket).succeeds();
+
+    let path = path("signing-without-owner");
+    cluster[2].push(&[&path]).succeeds();
+    assert!(cluster[2].view().caches.iter().all(|cache| !cache.writable));
+    cluster[2].run_ok(&["leave", "--no-confirm"]);
+    fetch_verified(&cluster.nix(1, "main"), &[&path]);
+}
+
 /// The key holder checks the token itself. Full access to the other node is not enough to get a
 /// signature.
 #[test]
