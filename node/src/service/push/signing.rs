@@ -304,8 +304,9 @@ impl RemoteSigning {
         let connected = self.cluster.context.connected();
         let (mut signers, away): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|node| connected.contains(node));
-        // A signer downloads the NAR.
-        signers.sort_by_cached_key(|node| self.cluster.view.is_paused(*node));
+        // CI jobs may still wait for the key themselves. A signer downloads the NAR.
+        let view = &self.cluster.view;
+        signers.sort_by_cached_key(|node| (view.is_temporary(*node), view.is_paused(*node)));
         signers.truncate(SIGNERS_MAX);
         Ok((signers, !away.is_empty()))
     }
