@@ -263,11 +263,11 @@ fn dials_to_a_dead_node_back_off() {
     let failed = || cluster[0].metric("attic_node_mesh_dials_failed");
     let before = failed().expect("a number");
     let start = Instant::now();
-    eventually("six attempts to fail", NOTICED_MAX, || {
-        (failed() >= Some(before + 6.0)).then_some(())
+    eventually("eight attempts to fail", NOTICED_MAX, || {
+        (failed() >= Some(before + 8.0)).then_some(())
     });
     let took = start.elapsed();
-    assert!(took > SIX_ATTEMPTS_MIN, "six attempts in {took:?}");
+    assert!(took > EIGHT_ATTEMPTS_MIN, "eight attempts in {took:?}");
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1]);
 }
@@ -290,8 +290,8 @@ fn the_addresses_of_former_members_are_forgotten() {
     until("both addresses to be dropped", || remembered() == 0);
 }
 
-/// Minimum sum of the backoff delays (1 to 16 seconds), excluding the first.
-const SIX_ATTEMPTS_MIN: Duration = Duration::from_secs(14);
+/// The seven pauses between them have 1, 2, 4 and then 6 seconds, and jitter can halve each.
+const EIGHT_ATTEMPTS_MIN: Duration = Duration::from_secs(14);
 /// Two pings that are not answered, 20 seconds apart, and a try or two to connect.
 const NOTICED_MAX: Duration = Duration::from_secs(180);
 /// A few names of protocols and an error.
