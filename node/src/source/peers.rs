@@ -78,7 +78,14 @@ impl Source for PeerSource {
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
             let id = query.cache.settings.shared_as?;
-            let record = self.finder.nar(id, query.nar, query.path).await?;
+            let record = match self.finder.nar(id, query.nar, query.path).await {
+                // The reply that gave the narinfo may be forgotten before gossip brings the record.
+                None if scope == SearchScope::LastResort => {
+                    let found = self.finder.path(id, query.path?).await;
+                    found.filter(|record| record.info.nar_hash == query.nar)?
+                }
+                known => known?,
+            };
             if self.finder.context.network.dials_on_demand() {
                 self.reach_holder(&query.cache, slice::from_ref(&record))
                     .await;
