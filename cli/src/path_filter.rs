@@ -7,6 +7,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 
 use crate::format::bytes;
+use crate::shell::quote;
 
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PathFilter {
@@ -68,7 +69,7 @@ impl PathFilter {
     pub(crate) fn for_shell(&self) -> String {
         let mut options = String::new();
         for word in self.to_words() {
-            options += &format!(" '{word}'");
+            options += &format!(" {}", quote(&word));
         }
         options
     }

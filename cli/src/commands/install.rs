@@ -63,9 +63,9 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     // The service comes first, since only the node and its cluster know the keys.
     let scope = Scope::System(file.clone());
     let machine = Machine::lock(changes, scope.clone())?;
-    let earlier_filter = machine.setup().push_filter;
+    let earlier = machine.setup();
     let was_enabled = machine.is_service_enabled();
-    let is_offline = offline::is_offline(&file, machine.setup().is_offline);
+    let is_offline = offline::is_offline(&file, earlier.is_offline);
     let client = start_service(&service, machine, args, is_offline).await?;
     let has_joined = join_with(changes, &client, ticket).await?;
     let may_push = match &args.push {
@@ -98,7 +98,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     }
     let applied = machine.apply(&wanted, Restart::AfterBuilds);
     if args.no_push {
-        pushing::warn_of_leftovers(changes, &earlier_filter);
+        pushing::warn_of_leftovers(changes, &earlier.push_filter);
     }
     if changes.dry_run {
         applied?;

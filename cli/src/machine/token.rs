@@ -263,7 +263,7 @@ pub(super) async fn revoke_dropped(
 struct Used(Vec<String>);
 
 impl Used {
-    /// What Nix will use once `wanted` has replaced `present`.
+    /// The URLs that Nix will use once `wanted` has replaced `present`.
     fn after(present: &Setup, wanted: &Setup) -> Used {
         let is_only_ours = |url: &str| {
             let mut blocks = present.caches.iter();

@@ -71,7 +71,11 @@ pub(crate) fn member(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
 
 /// Like [`member`], for a line from which scripts read the id.
 pub(crate) fn name_or_id(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
-    member(ui, node, name.filter(|_| ui.message_screen().is_some()))
+    if ui.message_screen().is_some() {
+        member(ui, node, name)
+    } else {
+        node.to_string()
+    }
 }
 
 /// `3 of 3 members connected`. This node counts, as on the web page.
