@@ -132,7 +132,7 @@ impl NixStores {
     }
 
     async fn sync(self: Arc<Self>, peer_sync: StartupSync, end: watch::Sender<bool>) {
-        peer_sync.end().await;
+        peer_sync.wait().await;
         let deadline = self.local.config.cluster.deadline.max(SYNC_DEADLINE_MIN);
         let _ = timeout(deadline, self.fetch_offers()).await;
         end.send_replace(true);

@@ -21,7 +21,7 @@ impl StartupSync {
         *self.0.borrow()
     }
 
-    pub(crate) async fn end(&self) {
+    pub(crate) async fn wait(&self) {
         // Fails when the node has left the cluster.
         let _ = self.0.clone().wait_for(|is_over| *is_over).await;
     }
@@ -36,7 +36,7 @@ impl StartupSync {
         if found.is_some() || was_over {
             return found;
         }
-        self.end().await;
+        self.wait().await;
         look().await
     }
 }

@@ -71,8 +71,11 @@ pub(crate) fn plan(
     }
     let mut unannounced = hashes(&paths.present);
     unannounced.retain(|hash| is_unannounceable(services, cache, hash));
-    let mut in_cluster = hashes(&paths.absent);
-    in_cluster.retain(|hash| plan.dry_run && is_in_cluster(services, cache, hash));
+    let mut in_cluster = Vec::new();
+    if plan.dry_run {
+        in_cluster = hashes(&paths.absent);
+        in_cluster.retain(|hash| is_in_cluster(services, cache, hash));
+    }
     let view = cache.view();
     Ok(PushSession {
         session: granted,
