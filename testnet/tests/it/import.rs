@@ -9,7 +9,7 @@ use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::moto::Moto;
 use testnet::nix::{KeyPair, NixClient, dump, random_path};
-use testnet::node::TestNode;
+use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, Outcome};
 use testnet::static_cache::StaticCache;
 use testnet::sys::base_name;
@@ -287,7 +287,7 @@ fn a_private_cache_is_not_imported_into_a_public_one() {
     let (attic, path) = attic_with_main(false);
     let used = TestNode::start();
     used.run_ok(&["push", "main", &random_path("migrated-trial", 1000)]);
-    let shared = TestNode::start();
+    let shared = TestNode::with_config(ISOLATED);
     shared.run_ok(&["invite"]);
     for node in [&used, &shared] {
         for args in [&["--dry-run"][..], &[]] {
@@ -351,7 +351,7 @@ fn a_repeated_import_leaves_removed_paths_out_with_and_without_a_cluster() {
         attic.add_path(cache, path, "none", usize::MAX);
     }
     for has_cluster in [false, true] {
-        let mut node = TestNode::start();
+        let mut node = TestNode::with_config(ISOLATED);
         if has_cluster {
             node.run_ok(&["invite"]);
         }

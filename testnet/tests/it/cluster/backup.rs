@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::process::Command;
 
 use testnet::cluster::Cluster;
-use testnet::node::TestNode;
+use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{run, until};
 use testnet::sys::temp_dir;
 
@@ -104,7 +104,7 @@ fn refounding_carries_paths_and_pins_over_under_new_keys() {
 
 #[test]
 fn a_backup_is_written_over_no_pipe_and_into_no_readable_file() {
-    let node = TestNode::founding("");
+    let node = TestNode::founding(ISOLATED);
     let dir = temp_dir();
     let pipe = dir.path().join("pipe");
     run(Command::new("mkfifo").arg(&pipe)).succeeds();

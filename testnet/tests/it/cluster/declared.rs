@@ -2,7 +2,7 @@
 
 use testnet::cluster::Cluster;
 use testnet::nix::KeyPair;
-use testnet::node::TestNode;
+use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::sys::{temp_dir, write_private};
 
@@ -70,7 +70,7 @@ fn tables_make_and_change_caches_and_destroy_none() {
 fn a_retired_key_does_not_return_from_its_file() {
     let key = KeyPair::generate("team-1");
     let file = key.secret_file();
-    let table = format!("[[cache]]\nname = \"team\"\nkey-file = {file:?}\n");
+    let table = format!("{ISOLATED}[[cache]]\nname = \"team\"\nkey-file = {file:?}\n");
     for is_in_cluster in [false, true] {
         let mut node = TestNode::with_config(&table);
         if is_in_cluster {
