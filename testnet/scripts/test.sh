@@ -50,9 +50,11 @@ end_phase preparing
 
 # A smaller part of the workspace has other features, and every dependency would be compiled again.
 # The simulator adds none: import-rule.sh checks that.
-nextest=(cargo nextest run --workspace --no-default-features --profile "$profile")
-[ "$scope" = long ] || nextest+=(--exclude testnet-sim)
-"${nextest[@]}" --no-run "${args[@]}"
+crates=(--workspace --no-default-features)
+[ "$scope" = long ] || crates+=(--exclude testnet-sim)
+export RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/testnet/scripts/rustc-for-tests.sh}
+# `nextest run --no-run` refuses the options that concern a run, such as --no-fail-fast.
+cargo test "${crates[@]}" --tests --no-run
 end_phase compiling
 [ "$only_compile" = false ] || exit 0
 
@@ -87,7 +89,8 @@ while IFS=$'\t' read -r tests tool && [ -n "$tool" ]; do
 done <<<"$missing"
 
 status=0
-testnet/scripts/with-temp-dir.sh "${nextest[@]}" --filterset "$filter" "${args[@]}" || status=$?
+testnet/scripts/with-temp-dir.sh cargo nextest run "${crates[@]}" --profile "$profile" --filterset "$filter" "${args[@]}" ||
+  status=$?
 echo "Times: $times, testing $SECONDS s."
 if [ -n "$left_out" ]; then
   echo "SKIPPED: the tests that need $left_out"

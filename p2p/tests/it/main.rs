@@ -6,11 +6,7 @@ mod cluster;
 mod commits;
 mod directory;
 mod golden;
-mod handover;
 mod keeping;
-mod long {
-    mod collector;
-}
 mod long_paths;
 mod membership;
 mod network;
