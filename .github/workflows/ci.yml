@@ -27,6 +27,22 @@ jobs:
           path: nixpkgs-lib
       - run: ATTIC_NODE_TEST_NIXPKGS="$PWD/nixpkgs-lib" attic-node/.ci/run
 
+  long:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --shm-size 8g
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          path: attic-node
+      - uses: actions/checkout@v4
+        with:
+          repository: nix-community/nixpkgs.lib
+          path: nixpkgs-lib
+      - run: ATTIC_NODE_TEST_NIXPKGS="$PWD/nixpkgs-lib" attic-node/testnet/scripts/long-tests.sh
+
   deep:
     if: github.ref_type != 'tag'
     runs-on: ubuntu-latest
@@ -41,7 +57,7 @@ jobs:
         run: |
           # An unknown base, as after a forced push, counts as a change.
           if git diff --quiet "$BASE" HEAD -- 'p2p/src/collector*' 'p2p/src/handover*' 'p2p/src/journal*' \
-            'p2p/tests/it/long/collector*' 'p2p/tests/it/handover*' testnet/scripts/deep-tests.sh; then
+            p2p/tests/models testnet/scripts/deep-tests.sh; then
             echo "The collector and the handover are unchanged."
           else
             testnet/scripts/deep-tests.sh
@@ -79,7 +95,7 @@ jobs:
 
   release:
     if: github.ref_type == 'tag'
-    needs: test
+    needs: [test, long]
     runs-on: ubuntu-latest
     permissions:
       contents: write
