@@ -429,7 +429,7 @@ pub(crate) struct CacheConfigureArgs {
     pub(crate) json: JsonArgs,
 }
 
-/// Cache settings. Omitted settings are left unchanged.
+/// Cache settings. Omitted settings are left unchanged. Each is the cluster's unless it says otherwise.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct CacheSettings {
     /// Allow anyone who can reach the node to read
@@ -441,18 +441,22 @@ pub(crate) struct CacheSettings {
     /// Order in which Nix asks its caches, lower first
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub(crate) priority: Option<i32>,
-    /// Do not push paths that carry a valid signature of this key, `name:base64` (repeatable)
+    /// In pushes to this node, skip paths that carry a valid signature of this key, `name:base64`
+    /// (repeatable)
     ///
-    /// An empty argument empties the list.
+    /// An empty argument empties the list. Each node of a cluster has its own list.
     #[arg(long, value_name = "KEY", alias = "upstream-cache-key", value_parser = key_or_empty)]
     pub(crate) skip_signed_by: Vec<OptionalKey>,
-    /// Push all paths regardless of their signatures [possible values: true, false]
+    /// In pushes to this node, skip no path for its signatures [possible values: true, false]
+    ///
+    /// Each node of a cluster has its own setting.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
           require_equals = true, hide_possible_values = true)]
     pub(crate) cache_everything: Option<bool>,
-    /// Accept only paths that carry a valid signature of this key (repeatable)
+    /// On all members, accept only pushes that carry a valid signature of this key (repeatable)
     ///
-    /// An empty argument empties the list.
+    /// An empty argument empties the list. It holds for shared builds too, but not for paths that the
+    /// cache has already, or that come from an upstream.
     #[arg(long, value_name = "KEY", value_parser = key_or_empty)]
     pub(crate) require_signed_by: Vec<OptionalKey>,
     /// Store directory of the cache's paths

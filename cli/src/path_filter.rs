@@ -1,8 +1,10 @@
-//! `--exclude` and `--size-max`, which all commands that push have in common.
+//! `--exclude` and `--size-max`, which all commands that push have in common. What they leave out is
+//! decided by [`PathFilter`].
 
 use attic_node_core::api::name_pattern::NamePattern;
+use attic_node_core::api::path_filter::{Exclusion, Match, PathFilter};
 use attic_node_core::config::size;
-use attic_store::PathInfo;
+use attic_store::StorePath;
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +12,7 @@ use crate::format::bytes;
 use crate::shell::quote;
 
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PathFilter {
+pub(crate) struct FilterArgs {
     /// Do not push paths of this name, nor those that refer to them; the name has no hash, and `*`
     /// stands for any characters (repeatable)
     #[arg(long, value_name = "PATTERN")]
@@ -20,34 +22,26 @@ pub(crate) struct PathFilter {
     pub(crate) size_max: Option<u64>,
 }
 
-impl PathFilter {
+impl FilterArgs {
     pub(crate) fn is_empty(&self) -> bool {
         self.exclude.is_empty() && self.size_max.is_none()
     }
 
-    /// Why the filter matches this path, as a sentence without its subject.
-    pub(crate) fn reason(&self, info: &PathInfo) -> Option<String> {
-        if let Some(pattern) = self
-            .exclude
-            .iter()
-            .find(|pattern| pattern.matches(&info.path))
-        {
-            return Some(format!("matches --exclude '{pattern}'"));
+    pub(crate) fn to_filter(&self) -> PathFilter {
+        PathFilter {
+            exclude: self.exclude.clone(),
+            size_max: self.size_max,
         }
-        if info.nar_size > self.size_max? {
-            return Some(format!("exceeds --size-max with {}", bytes(info.nar_size)));
-        }
-        None
     }
 
     /// Takes each option that was not given from `earlier`.
-    pub(crate) fn or(&self, earlier: &PathFilter) -> PathFilter {
+    pub(crate) fn or(&self, earlier: &FilterArgs) -> FilterArgs {
         let exclude = if self.exclude.is_empty() {
             &earlier.exclude
         } else {
             &self.exclude
         };
-        PathFilter {
+        FilterArgs {
             exclude: exclude.clone(),
             size_max: self.size_max.or(earlier.size_max),
         }
@@ -74,9 +68,9 @@ impl PathFilter {
         options
     }
 
-    /// Finds the words of [`PathFilter::to_words`] among others.
-    pub(crate) fn from_words<'a>(words: impl Iterator<Item = &'a str>) -> PathFilter {
-        let mut filter = PathFilter::default();
+    /// Finds the words of [`FilterArgs::to_words`] among others.
+    pub(crate) fn from_words<'a>(words: impl Iterator<Item = &'a str>) -> FilterArgs {
+        let mut filter = FilterArgs::default();
         for word in words {
             if let Some(pattern) = word.strip_prefix(EXCLUDE) {
                 filter.exclude.extend(pattern.parse::<NamePattern>().ok());
@@ -85,6 +79,18 @@ impl PathFilter {
             }
         }
         filter
+    }
+}
+
+/// Why a path is left out, in terms of the options. `name` writes the path that it needs.
+pub(crate) fn explain(exclusion: &Exclusion, name: impl Fn(&StorePath) -> String) -> String {
+    let cause = match &exclusion.cause {
+        Match::Name(pattern) => format!("matches --exclude '{pattern}'"),
+        Match::Size(size) => format!("exceeds --size-max with {}", bytes(*size)),
+    };
+    match &exclusion.needs {
+        Some(needed) => format!("it needs {}, which {cause}", name(needed)),
+        None => format!("it {cause}"),
     }
 }
 

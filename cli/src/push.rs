@@ -9,7 +9,6 @@
 //! | part | does |
 //! |---|---|
 //! | `plan` | which paths, and why not the others (pure) |
-//! | `exclude` | which paths `--exclude` and `--size-max` leave out (pure) |
 //! | `private` | which paths would become public, and which are held back for that |
 //! | `batch` | which paths together, and in which order (pure) |
 //! | `measure` | compressed size of paths that may exceed the size cap |
@@ -28,6 +27,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::available_parallelism;
 
+use attic_node_core::api::path_filter::{Exclusion, PathFilter};
 use attic_node_core::api::{PlanPath, PushPlan, PushSession};
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
@@ -43,12 +43,12 @@ use crate::format::bytes;
 use crate::import::NarSource;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, LocalPath, realisations};
-use crate::path_filter::PathFilter;
+use crate::path_filter::explain;
 use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
 use crate::push::meter::Meter;
 use crate::push::objects::Source;
-use crate::push::plan::{Planned, Verdict, decide};
+use crate::push::plan::{Planned, Secrecy, Verdict, decide};
 use crate::push::private::PrivatePaths;
 use crate::push::session::{Session, Sessions, request_session};
 use crate::push::state::PushState;
@@ -61,7 +61,6 @@ mod batch;
 mod debug_info;
 mod encode;
 mod event;
-mod exclude;
 mod measure;
 mod meter;
 mod objects;
@@ -162,6 +161,8 @@ pub struct Plan {
     pub(crate) excluded: Vec<(PathInfo, String)>,
     /// The paths of private caches that this push makes public.
     pub(crate) disclosed: BTreeSet<StorePath>,
+    /// The paths to send of which nobody can tell whether they are private.
+    pub(crate) unknown: BTreeSet<StorePath>,
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
     /// path, and no logs or debug information are sent.
     pub(crate) nars: Option<Arc<dyn NarSource>>,
@@ -222,6 +223,7 @@ impl Plan {
             removed,
             excluded: Vec::new(),
             disclosed: BTreeSet::new(),
+            unknown: BTreeSet::new(),
             nars: None,
             lacking: BTreeSet::new(),
         };
@@ -252,7 +254,7 @@ impl Plan {
         if whole
             .paths
             .iter()
-            .all(|path| filter.reason(&path.info).is_none())
+            .all(|path| filter.find_match(&path.info).is_none())
         {
             return Plan::make(client, cache, selected, options).await;
         }
@@ -267,19 +269,20 @@ impl Plan {
         }
         let whole = decide(whole, &reply, options.ignore_upstream);
         let mut excluded = Vec::new();
-        let mut keeps = |path: &LocalPath, reasons: &BTreeMap<StorePath, String>| {
+        let mut keeps = |path: &LocalPath, reasons: &BTreeMap<StorePath, Exclusion>| {
             let Some(reason) = reasons.get(&path.info.path) else {
                 return true;
             };
-            excluded.push((path.info.clone(), reason.clone()));
+            excluded.push((path.info.clone(), explain(reason, StorePath::to_string)));
             false
         };
         let in_cluster = reply.in_cluster.into_iter().collect();
-        let reasons = exclude::find(whole.iter(), filter, &in_cluster);
+        let reasons = filter.left_out(whole.iter().map(|planned| planned.placed(&in_cluster)));
         selected.paths.retain(|path| keeps(path, &reasons));
         let mut plan = Plan::make(client, cache, selected, options).await?;
         // A path that was cached a moment ago may be missing now.
-        let reasons = exclude::find(whole.iter().chain(&plan.paths), filter, &in_cluster);
+        let all = whole.iter().chain(&plan.paths);
+        let reasons = filter.left_out(all.map(|planned| planned.placed(&in_cluster)));
         plan.paths.retain(|planned| keeps(&planned.path, &reasons));
         plan.excluded = excluded;
         Ok(plan)
@@ -291,12 +294,18 @@ impl Plan {
         }
         let paths = self.to_send().map(|path| &path.info).collect();
         let found = private::find(&self.client, &self.cache, paths).await?;
+        self.unknown = found.unknown;
         if policy == PrivatePaths::Report {
-            self.disclosed = found;
-        } else if !found.is_empty() {
-            private::hold_back(&mut self.paths, &found);
+            self.disclosed = found.private;
+        } else {
+            private::hold_back(&mut self.paths, &found.private, Secrecy::Private);
         }
         Ok(())
+    }
+
+    /// Holds back the [unknown](Plan::unknown) paths and their referrers.
+    pub(crate) fn hold_back_unknown(&mut self) {
+        private::hold_back(&mut self.paths, &self.unknown, Secrecy::Unknown);
     }
 
     /// The paths that the push will send.

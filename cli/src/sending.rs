@@ -16,9 +16,10 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, chain, count};
 use crate::nix::build_log::BuildLogs;
+use crate::nix::built::Mark;
 use crate::nix::{Closure, Extent, LocalStore};
-use crate::path_filter::PathFilter;
-use crate::push::plan::{Planned, Verdict};
+use crate::path_filter::FilterArgs;
+use crate::push::plan::{Planned, Secrecy, Verdict};
 use crate::push::private::PrivatePaths;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::queue::Queue;
@@ -75,7 +76,8 @@ impl SendArgs {
         } else {
             selected.clone()
         };
-        Ok(Plan::make_filtered(client, cache, selected, whole, &self.filter, options).await?)
+        let filter = self.filter.to_filter();
+        Ok(Plan::make_filtered(client, cache, selected, whole, &filter, options).await?)
     }
 }
 
@@ -198,6 +200,9 @@ pub(crate) struct BatchPusher<'a> {
     pub(crate) claims: Option<Claims>,
     /// Collects the excluded paths, for a command that names them at its end.
     pub(crate) excluded: Option<Queue>,
+    /// The start of a CI job. What the job makes from then on is pushed even if no member can tell
+    /// whether it is private: it comes from no cache, and from no earlier job.
+    pub(crate) job_start: Option<Mark>,
     /// Size limit of the next batch.
     pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
@@ -238,6 +243,7 @@ impl<'a> BatchPusher<'a> {
             observer,
             claims: None,
             excluded: None,
+            job_start: None,
             batch_max: BATCH_MAX,
             failures: 0,
             last_warning: None,
@@ -356,7 +362,15 @@ impl<'a> BatchPusher<'a> {
                 excluded: 0,
             });
         }
-        let plan = self.plan(closure, false).await?;
+        let mut plan = self.plan(closure, false).await?;
+        if let Some(start) = self.job_start
+            && !plan.unknown.is_empty()
+        {
+            let store = self.store.clone();
+            let own = spawn_blocking(move || store.made_since(start)).await??;
+            plan.unknown.retain(|path| !own.contains(path));
+        }
+        plan.hold_back_unknown();
         if let Some(left_out) = left_out(plan.paths())
             && !self.hinted_left_out
         {
@@ -408,7 +422,7 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Takes the paths out of `batch` that the filter of another command excludes, and names them.
-    pub(crate) async fn apply_filter(&self, filter: PathFilter, batch: &mut Batch) -> Result<()> {
+    pub(crate) async fn apply_filter(&self, filter: FilterArgs, batch: &mut Batch) -> Result<()> {
         if filter.is_empty() || filter == self.args.filter {
             return Ok(());
         }
@@ -429,12 +443,12 @@ impl<'a> BatchPusher<'a> {
         Ok(plan.abandon().await?)
     }
 
-    /// Reports and returns the paths that are private or need a private one, with reasons.
+    /// Reports and returns the paths that are held back as private, with reasons.
     fn report_held_back(&self, plan: &Plan) -> Vec<(StorePath, String)> {
         let cache = self.cache;
         let mut failed = Vec::new();
         for Planned { path, verdict } in plan.paths() {
-            let Verdict::HeldBack { private } = verdict else {
+            let Verdict::HeldBack { private, secrecy } = verdict else {
                 continue;
             };
             let path = &path.info.path;
@@ -443,11 +457,20 @@ impl<'a> BatchPusher<'a> {
             } else {
                 format!("it needs {private}, which")
             };
-            let reason = format!(
-                "{subject} comes from a private cache, and \"{cache}\" is public; push to a private \
-                 cache instead, or publish it with `attic-node push {cache} {}`",
+            let publish = format!(
+                "publish it with `attic-node push {cache} {}`",
                 path.full(&self.store.store_dir)
             );
+            let reason = match secrecy {
+                Secrecy::Private => format!(
+                    "{subject} comes from a private cache, and \"{cache}\" is public; push to a \
+                     private cache instead, or {publish}"
+                ),
+                Secrecy::Unknown => format!(
+                    "{subject} may come from a private cache, and no member that can tell is on; it \
+                     waits for an administrator, or for a member that reads the private caches"
+                ),
+            };
             self.observer.event(&Event::Failed(path, &reason));
             failed.push((path.clone(), reason));
         }

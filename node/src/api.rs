@@ -26,7 +26,7 @@
 //! POST   verify   VerifyRequest       -> VerifyReply
 //!
 //! POST   push                      PushPlan -> PushSession
-//! POST   push/private              PrivateQuery -> [StorePathHash]
+//! POST   push/private              PrivateQuery -> PrivateReply
 //! POST   push/{session}/missing?path=<name>  n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
 //! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
 //! PUT    push/{session}/list/{hash}?from=<n>  m × 32 bytes -> 204  ids n..n+m of a path to commit
@@ -66,6 +66,7 @@ mod error_kind;
 pub(crate) mod failure;
 pub mod insight;
 pub mod name_pattern;
+pub mod path_filter;
 pub(crate) mod report;
 pub(crate) mod rights;
 pub mod sharing;
@@ -216,6 +217,10 @@ pub struct CacheView {
     /// cluster and the request did not ask for a local cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unshared_because: Option<String>,
+    /// The names of the writers whose version does not enforce `require_signed_by`. Only in the
+    /// reply to a request that sets it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub older_writers: Vec<String>,
     /// The [`CacheView::old_public_keys`] that expire.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retiring_keys: Vec<RetiringKey>,
@@ -432,7 +437,7 @@ pub struct RemoveReply {
 pub struct PinnedPath {
     /// The path.
     pub path: StorePath,
-    /// Name of one pin whose closure holds it.
+    /// Name of one pin whose closure holds it. Empty if the caller may not see that pin.
     pub pin: String,
 }
 
@@ -804,6 +809,28 @@ pub struct PrivateQuery {
     pub cache: CacheName,
     /// The paths with the signatures that the client's Nix has; at most [`PLAN_PATHS_MAX`].
     pub paths: Vec<PathInfo>,
+    /// Whether the client takes a [`PrivateReply::Report`]. An older node ignores this.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub report_unknown: bool,
+}
+
+/// The answer to a [`PrivateQuery`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum PrivateReply {
+    /// The paths that are private, or may be.
+    Paths(Vec<StorePathHash>),
+    /// Tells the two apart.
+    Report(PrivateReport),
+}
+
+/// The paths of a [`PrivateQuery`] that are not known to be public, in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrivateReport {
+    /// They come from a private cache.
+    pub private: Vec<StorePathHash>,
+    /// Neither the node nor a member that is on can tell.
+    pub unknown: Vec<StorePathHash>,
 }
 
 /// An open push session. It ends by `DELETE`, or when unused for `push.session-idle`.

@@ -48,7 +48,11 @@ impl Builds {
     ) -> Builds {
         let exchange = Arc::new(ClaimExchange::new(context.clone()));
         Builds {
-            own: Arc::new(OwnBuilds::new(Arc::clone(&local), Arc::clone(&exchange))),
+            own: Arc::new(OwnBuilds::new(
+                Arc::clone(&local),
+                context.view.clone(),
+                Arc::clone(&exchange),
+            )),
             waiters: Mutex::default(),
             awaited: Mutex::new(recent(AWAITED_FOR, AWAITED_MAX)),
             counted: Mutex::new(recent(WAITER_KEPT_FOR, AWAITED_MAX)),

@@ -19,6 +19,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use crate::api::{CachePatch, CacheView};
 use crate::caches::cache::{Secrets, successor};
 use crate::caches::ended_keys::{EndedKey, EndedKeys};
+use crate::caches::private_history::PrivateHistory;
 use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
 use crate::sys::clock::unix_now;
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
@@ -27,6 +28,7 @@ use crate::sys::random::random;
 pub(crate) use self::cache::{Cache, SharedCache};
 pub use self::error::CacheError;
 pub(crate) mod announce;
+pub(crate) mod audience;
 mod cache;
 pub(crate) mod content_path;
 mod ended_keys;
@@ -36,6 +38,9 @@ pub(crate) mod narinfo_memory;
 mod old_secrets;
 mod patch;
 pub(crate) mod path_locks;
+pub(crate) mod privacy;
+mod private_caches;
+pub(crate) mod private_history;
 pub(crate) mod publish;
 pub(crate) mod publish_error;
 pub(crate) mod quota;
@@ -51,6 +56,7 @@ pub(crate) struct Caches {
     dir: DataDir,
     snapshot: RwLock<Arc<Snapshot>>,
     pub(crate) ended_keys: EndedKeys,
+    pub(crate) private_history: PrivateHistory,
     /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
     next_serial: AtomicU32,
@@ -74,6 +80,7 @@ impl Caches {
         let caches = Caches {
             snapshot: RwLock::default(),
             ended_keys: EndedKeys::load(&dir)?,
+            private_history: PrivateHistory::load(&dir)?,
             writer: Mutex::default(),
             next_serial: AtomicU32::new(0),
             generation: AtomicU64::new(0),
@@ -99,12 +106,9 @@ impl Caches {
 
     /// The view of `cache` with the keys that have ended in it.
     pub(crate) fn listed(&self, cache: &Cache) -> CacheView {
-        let ended = self.ended_keys.all().into_iter();
+        let ended = self.ended_keys.of(&cache.name);
         CacheView {
-            ended_keys: ended
-                .filter(|ended| ended.cache == cache.name)
-                .map(|ended| ended.key.to_string())
-                .collect(),
+            ended_keys: ended.iter().map(PublicKey::to_string).collect(),
             ..cache.view()
         }
     }
@@ -151,6 +155,10 @@ impl Caches {
         if self.find(name.as_str()).is_some() {
             return Err(CacheError::Exists(name.clone()));
         }
+        if let Some(other) = self.sharing_files_with(name) {
+            let name = name.clone();
+            return Err(CacheError::SameFiles { name, other });
+        }
         let settings = Settings::default().patched(patch)?;
         let secret = match secret {
             Some(secret) => secret,
@@ -172,7 +180,11 @@ impl Caches {
     /// otherwise as [`Caches::create`]. Nothing is changed then.
     pub(crate) fn patch(&self, name: &CacheName, patch: &CachePatch, store: &Store) -> Changed {
         let (_writer, old, _) = self.begin(name)?;
-        self.save(&old, patched(&old, patch, store)?)
+        let cache = self.save(&old, patched(&old, patch, store)?)?;
+        if old.settings.public {
+            self.remember_stored_paths(&cache, store, Vec::new())?;
+        }
+        Ok(cache)
     }
 
     /// Switches to `secret`, or a fresh key. The old key stays valid, until `old_until` (seconds
@@ -286,7 +298,7 @@ impl Caches {
         store: &Store,
     ) -> Result<(), CacheError> {
         let (writer, old, settings) = self.begin(name)?;
-        if self.find(to.as_str()).is_some() {
+        if self.is_taken(to) {
             return Err(CacheError::Exists(to.clone()));
         }
         old.lifecycle.end();
@@ -304,6 +316,20 @@ impl Caches {
         self.destroy(name, store).map(drop)
     }
 
+    fn is_taken(&self, name: &CacheName) -> bool {
+        self.find(name.as_str()).is_some() || self.sharing_files_with(name).is_some()
+    }
+
+    /// The cache whose files a new one of this name would overwrite, on a disk that ignores case.
+    fn sharing_files_with(&self, name: &CacheName) -> Option<CacheName> {
+        let caches = self.snapshot();
+        let other = caches
+            .values()
+            .find(|cache| cache.name.as_str().eq_ignore_ascii_case(name.as_str()))?;
+        let has_files = self.dir.cache_settings(name).exists();
+        has_files.then(|| other.name.clone())
+    }
+
     fn free_name(&self, name: &CacheName, left: Option<CacheId>) -> Result<CacheName, CacheError> {
         let by_id = left.into_iter().flat_map(|id| fallback_names(name, id));
         let numbered = (2..1000).map(|number| format!("{name}-local-{number}"));
@@ -311,7 +337,7 @@ impl Caches {
         let by_number = texts.filter_map(|text| text.parse::<CacheName>().ok());
         by_id
             .chain(by_number)
-            .find(|free| self.find(free.as_str()).is_none())
+            .find(|free| !self.is_taken(free))
             .ok_or_else(|| CacheError::Exists(name.clone()))
     }
 
@@ -323,6 +349,7 @@ impl Caches {
     pub(crate) fn destroy(&self, name: &CacheName, store: &Store) -> Changed {
         let (_writer, cache, _) = self.begin(name)?;
         cache.lifecycle.end();
+        self.remember_keys(&cache);
         store.purge_cache(name)?;
         self.remove_settings(name)?;
         remove_file(&self.dir.cache_old_keys(name))?;
@@ -514,6 +541,22 @@ mod tests {
             fixture.caches().create(&main(), &patch, None),
             Err(CacheError::Exists(_))
         ));
+    }
+
+    #[test]
+    fn names_that_differ_in_case_are_refused_only_if_they_share_files() {
+        let fixture = Fixture::new();
+        let caches = fixture.caches();
+        create(&caches);
+        let upper: CacheName = "Main".parse().unwrap();
+        let file = fixture.dir.cache_settings(&upper);
+        let create_upper = || caches.create(&upper, &CachePatch::default(), None);
+        // As on a disk that ignores case.
+        std::os::unix::fs::symlink("main.toml", &file).unwrap();
+        assert!(matches!(create_upper(), Err(CacheError::SameFiles { .. })));
+        fs::remove_file(&file).unwrap();
+        create_upper().unwrap();
+        assert_eq!(fixture.caches().snapshot().len(), 2);
     }
 
     /// Earlier versions took priorities that Nix cannot read.

@@ -14,9 +14,10 @@ use crate::api::StoreUsage;
 use crate::bucket::prefixed::Prefixed;
 use crate::caches::announce::AnnounceSlot;
 use crate::caches::narinfo_memory::{Key, NarinfoMemory, Rendered};
+use crate::caches::privacy::Privacy;
 use crate::caches::publish::Publisher;
 use crate::caches::settings::Settings;
-use crate::caches::{Cache, Caches};
+use crate::caches::{Cache, CacheError, Caches};
 use crate::config::Config;
 use crate::local::attachments::Unattached;
 use crate::local::removals::Removals;
@@ -40,6 +41,7 @@ pub(crate) struct Local {
     identity: RwLock<Identity>,
     pub(crate) store: Store,
     pub(crate) caches: Arc<Caches>,
+    pub(crate) privacy: Arc<Privacy>,
     pub(crate) nix_store: NixStore,
     pub(crate) narinfos: Arc<NarinfoMemory>,
     pub(crate) publisher: Publisher,
@@ -69,11 +71,13 @@ impl Local {
             narinfos: Arc::clone(&narinfos),
             cluster: AnnounceSlot::default(),
         };
-        Local {
+        let privacy = Arc::new(Privacy::new(&config.nix_store, publisher.clone()));
+        let local = Local {
             traffic: TrafficFile::open(DataDir::new(&config.data_dir).traffic()),
             removals: Removals::new(DataDir::new(&config.data_dir).removed()),
             data: DataDir::new(&config.data_dir),
-            nix_store: NixStore::new(&config, publisher.clone()),
+            nix_store: NixStore::new(&config, Arc::clone(&privacy)),
+            privacy,
             config,
             identity: RwLock::new(identity),
             store,
@@ -84,7 +88,26 @@ impl Local {
             bucket: OnceLock::new(),
             period_changed: Notify::new(),
             unattached: Unattached::new(),
+        };
+        if let Err(error) = local.remember_private_paths() {
+            tracing::warn!(
+                cause = chain(&error),
+                "remember the paths of private caches"
+            );
         }
+        local
+    }
+
+    /// Remembers what an earlier version has put into private caches, or removed from them.
+    fn remember_private_paths(&self) -> Result<(), CacheError> {
+        for cache in self.caches.snapshot().values() {
+            if self.caches.may_lack_stored_paths(cache) {
+                let removed = self.removals.of(&cache.name)?.into_iter().collect();
+                self.caches
+                    .remember_stored_paths(cache, &self.store, removed)?;
+            }
+        }
+        Ok(())
     }
 
     /// The part of the bucket below `prefix`, and its name; `None` without a bucket.

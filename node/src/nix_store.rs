@@ -12,15 +12,15 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::api::diagnosis::StoreOffer;
 use crate::api::sharing::{OfferStatus, ShareState};
-use crate::caches::publish::Publisher;
-use crate::caches::signatures::{is_signed, may_show, sign};
+use crate::caches::audience::Audience;
+use crate::caches::privacy::{Knowledge, Privacy};
+use crate::caches::signatures::{check_required, is_signed, may_show, sign};
 use crate::caches::{Cache, Caches};
 use crate::config::{Config, NixStoreConfig};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Checked, Checks, Outcome};
 use crate::nix_store::entry::Details;
 use crate::nix_store::inventory::{Inventory, each_offered};
-use crate::nix_store::privacy::Privacy;
 use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
@@ -37,7 +37,6 @@ mod entry;
 pub(crate) mod filter;
 mod gaps;
 mod inventory;
-mod privacy;
 mod refresh;
 pub(crate) mod rules;
 mod scan;
@@ -46,7 +45,7 @@ mod switch;
 
 pub(crate) struct NixStore {
     pub(crate) switch: Switch,
-    pub(crate) privacy: Privacy,
+    privacy: Arc<Privacy>,
     config: NixStoreConfig,
     public_keys: TrustedKeys,
     catalog: Catalog,
@@ -58,12 +57,12 @@ pub(crate) struct NixStore {
 }
 
 impl NixStore {
-    pub(crate) fn new(config: &Config, publisher: Publisher) -> NixStore {
+    pub(crate) fn new(config: &Config, privacy: Arc<Privacy>) -> NixStore {
         let data = DataDir::new(&config.data_dir);
         let config = config.nix_store.clone();
         NixStore {
             switch: Switch::open(data.sharing(), &config),
-            privacy: Privacy::new(&config, publisher),
+            privacy,
             public_keys: config.public_keys.iter().cloned().collect(),
             catalog: Catalog::new(&config.root),
             checks: Checks::default(),
@@ -108,25 +107,38 @@ impl NixStore {
             return Vec::new();
         }
         let rules = self.rules(caches);
+        let knowledge = self.privacy.now();
         let valid = self.catalog.find_all(hashes).unwrap_or_default();
         valid
             .iter()
-            .filter_map(|details| self.offer(&rules, cache, details))
+            .filter_map(|details| self.offer(&rules, &knowledge, cache, details))
             .collect()
     }
 
-    fn offer(&self, rules: &Rules, cache: &Cache, details: &Details) -> Option<PathInfo> {
-        let (path, scopes) = rules.apply(&details.entry)?;
+    /// The rights of the member that asks do not matter: it passes the path on to all readers of `cache`.
+    fn offer(
+        &self,
+        rules: &Rules,
+        knowledge: &Knowledge,
+        cache: &Cache,
+        details: &Details,
+    ) -> Option<PathInfo> {
+        let (path, scopes) = rules.apply(&details.entry, |hash, signers| {
+            knowledge.of_signers(hash, signers)
+        })?;
         let mut scopes = scopes.into_iter();
         let scope = scopes.find(|scope| scope.covers(cache.settings.shared_as))?;
         if self.checks.is_damaged(&path) {
             return None;
         }
         let mut info = details.parse()?;
-        if self.privacy.hides_from(cache, &info) {
+        if !is_for_readers(&knowledge.of_path(&info), cache) {
             return None;
         }
-        if rules.local_builds == Some(scope) && rules.is_local_build(&details.entry) {
+        if rules.local_builds == Some(scope)
+            && rules.is_local_build(&details.entry)
+            && check_required(cache, &info).is_ok()
+        {
             sign(cache, &mut info);
         }
         // The rules go by names, and a key that has ended may have the name of a valid one.
@@ -151,9 +163,13 @@ impl NixStore {
             StoreOffer::NotShared
         } else if self.offered(caches, cache, hash).is_some() {
             StoreOffer::Offered(details.entry.signers())
-        } else if let Some(info) = details.parse()
-            && self.privacy.hides_from(cache, &info)
-        {
+        } else if !is_for_readers(
+            &self
+                .privacy
+                .now()
+                .of_signers(hash, &details.entry.signer_names()),
+            cache,
+        ) {
             StoreOffer::Excluded
         } else if self.checks.damaged().iter().any(|path| path.hash() == hash) {
             StoreOffer::Damaged
@@ -221,15 +237,16 @@ impl NixStore {
         with_builds: Option<bool>,
     ) -> io::Result<BTreeSet<StorePath>> {
         let with_builds = with_builds.or(self.switch.builds()) == Some(true);
-        list(
-            &self.catalog,
-            &Rules::new(
-                &self.config,
-                with_builds,
-                caches.snapshot().values(),
-                unix_now(),
-            ),
-        )
+        let rules = Rules::new(
+            &self.config,
+            with_builds,
+            caches.snapshot().values(),
+            unix_now(),
+        );
+        let knowledge = self.privacy.now();
+        list(&self.catalog, &rules, |hash, signers| {
+            knowledge.of_signers(hash, signers)
+        })
     }
 
     /// The builds for the readers of `cache` that are `wanted`, in order. Downloads from public
@@ -245,11 +262,19 @@ impl NixStore {
         if let Some(readers) = cache.settings.shared_as.map(Scope::ReadersOf)
             && inventory.sets().any(|(scope, _)| scope == readers)
         {
-            each_offered(&self.catalog, &self.rules(caches), |path, scopes| {
-                if scopes.contains(&readers) && wanted(&path) {
-                    hashes.insert(*path.hash());
-                }
-            })?;
+            let knowledge = self.privacy.now();
+            let audience_of =
+                |hash: &StorePathHash, signers: &[&str]| knowledge.of_signers(hash, signers);
+            each_offered(
+                &self.catalog,
+                &self.rules(caches),
+                audience_of,
+                |path, scopes| {
+                    if scopes.contains(&readers) && wanted(&path) {
+                        hashes.insert(*path.hash());
+                    }
+                },
+            )?;
         }
         Ok(hashes.into_iter().collect())
     }
@@ -292,9 +317,20 @@ impl NixStore {
         matches!(self.catalog.find(path.hash()), Ok(Some(_)))
     }
 
-    /// `None` unless the path is valid. Blocks.
-    pub(crate) fn info(&self, path: &StorePath) -> Option<PathInfo> {
-        self.catalog.find(path.hash()).ok()??.parse()
+    /// The paths and all that they need. `None` unless they are valid.
+    pub(crate) fn closure(&self, paths: &[StorePath]) -> Option<Vec<PathInfo>> {
+        let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
+        let mut next: Vec<StorePathHash> = seen.iter().copied().collect();
+        let mut closure = Vec::new();
+        while !next.is_empty() {
+            for details in self.catalog.find_all(&std::mem::take(&mut next)).ok()? {
+                let info = details.parse()?;
+                let references = info.references.iter().map(|path| *path.hash());
+                next.extend(references.filter(|hash| seen.insert(*hash)));
+                closure.push(info);
+            }
+        }
+        (closure.len() == seen.len()).then_some(closure)
     }
 
     pub(crate) fn status(&self, caches: &Caches) -> OfferStatus {
@@ -334,7 +370,17 @@ pub fn saved_offer(data: &DataDir, config: &NixStoreConfig) -> OfferStatus {
 pub fn preview(config: &NixStoreConfig, with_builds: bool) -> io::Result<BTreeSet<StorePath>> {
     let mut rules = Rules::new(config, with_builds, [], unix_now());
     rules.local_builds = with_builds.then_some(Scope::AllMembers);
-    list(&Catalog::new(&config.root), &rules)
+    list(&Catalog::new(&config.root), &rules, |_, _| {
+        Audience::Everybody
+    })
+}
+
+/// A cache outside the cluster has no readers that a Nix store could offer a private path to.
+fn is_for_readers(audience: &Audience, cache: &Cache) -> bool {
+    match cache.settings.shared_as {
+        Some(id) => audience.includes(id),
+        None => *audience == Audience::Everybody,
+    }
 }
 
 fn has_valid_signature(cache: &Cache, info: &PathInfo) -> bool {
@@ -343,9 +389,13 @@ fn has_valid_signature(cache: &Cache, info: &PathInfo) -> bool {
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
-fn list(catalog: &Catalog, rules: &Rules) -> io::Result<BTreeSet<StorePath>> {
+fn list(
+    catalog: &Catalog,
+    rules: &Rules,
+    audience_of: impl FnMut(&StorePathHash, &[&str]) -> Audience,
+) -> io::Result<BTreeSet<StorePath>> {
     let mut paths = BTreeSet::new();
-    each_offered(catalog, rules, |path, _| {
+    each_offered(catalog, rules, audience_of, |path, _| {
         paths.insert(path);
     })?;
     Ok(paths)

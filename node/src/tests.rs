@@ -33,6 +33,7 @@ mod pause;
 mod private;
 mod provenance;
 mod quota;
+mod required_keys;
 mod secrecy;
 mod signing;
 mod start;

@@ -71,6 +71,7 @@ mod live;
 mod notes;
 mod parts;
 mod position;
+mod private_caches;
 mod promises;
 mod query;
 mod refused;

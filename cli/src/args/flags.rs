@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Command, FromArgMatches};
 
 use crate::args::file::file_or_url;
-use crate::path_filter::PathFilter;
+use crate::path_filter::FilterArgs;
 
 /// Options shared by all commands that push.
 #[derive(Args, Clone, Debug)]
@@ -15,7 +15,7 @@ pub(crate) struct SendArgs {
     #[arg(long)]
     pub(crate) no_closure: bool,
     #[command(flatten)]
-    pub(crate) filter: PathFilter,
+    pub(crate) filter: FilterArgs,
     /// Also push paths signed by one of the cache's upstream caches
     #[arg(long)]
     pub(crate) ignore_upstream_cache_filter: bool,

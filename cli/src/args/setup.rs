@@ -9,7 +9,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use crate::args::file::file;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::share::ShareArgs;
-use crate::path_filter::PathFilter;
+use crate::path_filter::FilterArgs;
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("filter").args(["exclude", "size_max"]).multiple(true).requires("push")))]
@@ -22,7 +22,7 @@ pub(crate) struct InstallArgs {
     #[arg(long, value_name = "CACHE")]
     pub(crate) push: Option<CacheName>,
     #[command(flatten)]
-    pub(crate) filter: PathFilter,
+    pub(crate) filter: FilterArgs,
     /// Stop pushing what Nix builds here; paths that were pushed stay
     #[arg(long, conflicts_with_all = ["push", "filter"])]
     pub(crate) no_push: bool,

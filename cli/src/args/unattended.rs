@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use crate::args::Expiry;
 use crate::args::file::file;
 use crate::args::flags::{JsonArgs, SendArgs};
-use crate::path_filter::PathFilter;
+use crate::path_filter::FilterArgs;
 
 #[derive(Args, Debug)]
 pub(crate) struct ExecArgs {
@@ -58,7 +58,7 @@ pub(crate) struct CiStartArgs {
     #[arg(long)]
     pub(crate) allow_read_only: bool,
     #[command(flatten)]
-    pub(crate) filter: PathFilter,
+    pub(crate) filter: FilterArgs,
 }
 
 #[derive(Args, Debug)]

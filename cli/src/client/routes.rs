@@ -24,7 +24,7 @@ use attic_node_core::api::{
     ClusterView, CommitOutcome, CommitReply, CommitRequest, GcReply, GcRequest, GcStatus,
     InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRetire, KeyRotate,
     LeaveReply, LeaveRequest, NodeId, Nothing, PathPage, PathView, PeerView, PinPut, PinView,
-    PrivateQuery, PushPlan, PushSession, PushedByReply, PushedByRequest, RemoveReply,
+    PrivateQuery, PrivateReply, PushPlan, PushSession, PushedByReply, PushedByRequest, RemoveReply,
     RemoveRequest, RevokeReply, Status, UsageReply, VerifyReply, VerifyRequest,
 };
 use attic_store::cache_name::CacheName;
@@ -269,7 +269,7 @@ impl Client {
         Ok(removal)
     }
 
-    pub(crate) async fn private_paths(&self, query: &PrivateQuery) -> Result<Vec<StorePathHash>> {
+    pub(crate) async fn private_paths(&self, query: &PrivateQuery) -> Result<PrivateReply> {
         self.post("push/private", query).await?.json()
     }
 

@@ -41,6 +41,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
         key,
     };
     let view = context.client()?.create_cache(&create).await?;
+    warn_of_older_writers(ui, &view);
     if args.json.json {
         return ui.json(&view);
     }
@@ -101,11 +102,24 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
         ));
     }
     let view = context.client()?.patch_cache(&args.cache, &patch).await?;
+    warn_of_older_writers(ui, &view);
     if args.json.json {
         return ui.json(&view);
     }
     ui.note(format_args!("✅ Configured cache \"{}\"", view.name));
     show(ui, &view)
+}
+
+fn warn_of_older_writers(ui: &Ui, view: &CacheView) {
+    if view.older_writers.is_empty() {
+        return;
+    }
+    ui.warn(format_args!(
+        "these members run an older version, and sign pushes to \"{}\" without the required signature: {}",
+        view.name,
+        view.older_writers.join(", ")
+    ));
+    ui.hint("upgrade them, or take their right to write with `attic-node member set`");
 }
 
 async fn destroy(

@@ -45,6 +45,7 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     let args = job.send_args();
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, false))?;
     pusher.claims = Some(dir.claims());
+    pusher.job_start = job.mark;
     let run = job.run();
     pusher.excluded = Some(run.excluded.clone());
     let unhooked = job.mark.map(|start| Unhooked {

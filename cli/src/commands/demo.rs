@@ -79,7 +79,11 @@ async fn start_cluster(ui: &Ui, dir: &Path) -> Result<[Member; 3]> {
     // ci joins as a CI job's node does. Such a member takes no copies, so they all go to bob.
     for (member, temporary) in [(&bob, false), (&ci, true)] {
         let ticket = alice.invite().await?;
-        let request = JoinRequest { ticket, temporary };
+        let request = JoinRequest {
+            ticket,
+            temporary,
+            cache: None,
+        };
         member.client.join(&request).await?;
     }
     until("the nodes to connect", async || ci.has_peers(2).await).await?;

@@ -290,6 +290,7 @@ async fn join_with(changes: Changes<'_>, client: &Client, ticket: Option<String>
     let request = JoinRequest {
         ticket,
         temporary: false,
+        cache: None,
     };
     let joined = joining::for_install(ui, client, &request).await;
     joined.inspect_err(|_| {

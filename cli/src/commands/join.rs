@@ -23,6 +23,7 @@ use crate::ui::Ui;
 pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
     let request = JoinRequest {
         temporary: false,
+        cache: None,
         ticket: ticket::read(&args.ticket.join(" "))?,
     };
     if args.share.dry_run {

@@ -105,7 +105,11 @@ impl Removal<'_> {
         ui.note(format_args!("{paths}{mood} removed"));
         let mut kept = 0;
         for pinned in &reply.pinned {
-            ui.warn(format!("kept {}: pin {} needs it", pinned.path, pinned.pin));
+            let pin = match pinned.pin.as_str() {
+                "" => "a pin".to_owned(),
+                name => format!("pin {name}"),
+            };
+            ui.warn(format!("kept {}: {pin} needs it", pinned.path));
             kept += u64::from(named.contains(pinned.path.hash()));
         }
         all_found(self.cache, self.paths, |hash| !reply.absent.contains(hash))?;

@@ -9,6 +9,7 @@ use attic_node_core::api::CacheView;
 use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Notice};
+use attic_node_core::api::path_filter::{Place, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_store::{StoreDir, StorePath};
 
@@ -17,11 +18,12 @@ use crate::doctor::nix::put_in_force;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
 use crate::machine::caches::substituter;
-use crate::machine::unit::push_filter;
+use crate::machine::unit::{push_filter, pusher_cache};
 use crate::nix::derivation::allows_substitutes;
 use crate::nix::effect::Settings;
 use crate::nix::program::{nix_command, output_within, stdout_of};
 use crate::nix::{Extent, LocalPath, LocalStore};
+use crate::path_filter::explain;
 
 /// The node as Nix sees it, and as this user may question it.
 pub(crate) struct Search<'a> {
@@ -175,29 +177,44 @@ impl Search<'_> {
 
     /// Whether the filter of `install --push` keeps a path of this machine out of the cache.
     async fn excluded_from_push(&self, path: &StorePath) -> Result<Option<Problem>> {
-        let filter = push_filter();
+        let filter = push_filter().to_filter();
         if filter.is_empty() || !is_here(path) {
             return Ok(None);
         }
-        let closure =
-            LocalStore::system().query(&BTreeSet::from([path.clone()]), Extent::Closure)?;
+        let name = pusher_cache();
+        let cache = self
+            .caches
+            .iter()
+            .find(|cache| Some(&cache.name) == name.as_ref());
+        // Without the cache, it is not known which references it has.
+        let extent = cache.map_or(Extent::Paths, |_| Extent::Closure);
+        let closure = LocalStore::system().query(&BTreeSet::from([path.clone()]), extent)?;
+        let upstream = cache
+            .map(|cache| UpstreamKeys::of(cache))
+            .unwrap_or_default();
+        let mut placed = Vec::new();
         for LocalPath { info, .. } in &closure.paths {
-            let Some(reason) = filter.reason(info) else {
-                continue;
-            };
-            let why = if info.path == *path {
-                format!("it {reason}")
-            } else if info.signatures.is_empty() && self.find(&info.path).await?.is_err() {
-                format!("it needs {}, which {reason}", info.path.name())
-            } else {
-                // A reference that some cache has leaves no gap.
-                continue;
-            };
-            let title = format!("This machine has {}, but does not push it", path.name());
-            let remedy = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";
-            return Ok(Some(Error.of(title, why, remedy)));
+            let mut place = Place::Nowhere;
+            if upstream.signer(info, &closure.store_dir).is_some() {
+                place = Place::Upstream;
+            } else if let Some(cache) = cache
+                // Only the place of a match decides about other paths.
+                && filter.find_match(info).is_some()
+            {
+                let diagnosis = self.viewer.diagnosis(&cache.name, info.path.hash()).await?;
+                if diagnosis.served.is_some_and(|served| served.is_in_cache) {
+                    place = Place::Cluster;
+                }
+            }
+            placed.push((info, place));
         }
-        Ok(None)
+        let Some(exclusion) = filter.left_out(placed).remove(path) else {
+            return Ok(None);
+        };
+        let why = explain(&exclusion, |needed| needed.name().to_owned());
+        let title = format!("This machine has {}, but does not push it", path.name());
+        let remedy = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";
+        Ok(Some(Error.of(title, why, remedy)))
     }
 
     async fn why_missing(&self, path: &StorePath, diagnoses: Vec<Diagnosis>) -> Vec<Problem> {

@@ -11,7 +11,7 @@ use crate::machine::netrc::{Entries, Login};
 use crate::machine::netrc_file::NetrcFile;
 use crate::machine::new_caches::NewCaches;
 use crate::nix_conf::{Substituter, is_same_cache};
-use crate::path_filter::PathFilter;
+use crate::path_filter::FilterArgs;
 
 /// A plan changes only the fields that differ from those observed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(crate) struct Setup {
     /// The cache to which a service pushes what that hook queues.
     pub(crate) pusher: Option<CacheName>,
     /// The paths that this service leaves out.
-    pub(crate) push_filter: PathFilter,
+    pub(crate) push_filter: FilterArgs,
     /// A script of `queue hook` that the owner has named in nix.conf. It can only be taken out.
     pub(crate) queue_hook: Option<String>,
     pub(crate) build_hook: BuildHook,
@@ -135,7 +135,7 @@ impl Setup {
         self.has_current_defaults = true;
         self.push_hook = Hook::default();
         self.pusher = None;
-        self.push_filter = PathFilter::default();
+        self.push_filter = FilterArgs::default();
         self.queue_hook = None;
         self.build_hook = BuildHook::default();
         self.new_caches = None;

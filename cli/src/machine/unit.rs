@@ -11,7 +11,7 @@ use crate::machine::hook;
 use crate::machine::service::{COPY, PACKAGED_PROGRAM};
 use crate::machine::service_manager::ServiceManager;
 use crate::nix::effect::Settings;
-use crate::path_filter::PathFilter;
+use crate::path_filter::FilterArgs;
 
 pub(super) struct Unit {
     pub(super) name: &'static str,
@@ -48,7 +48,7 @@ pub(super) fn pusher_text(
     manager: ServiceManager,
     program: &str,
     cache: &CacheName,
-    filter: &PathFilter,
+    filter: &FilterArgs,
     data: &DataFacts,
 ) -> String {
     let mut words = vec![cache.to_string()];
@@ -125,11 +125,16 @@ pub(super) fn is_ours(manager: ServiceManager, text: &str) -> bool {
 /// The cache that a Nix with these settings has its builds pushed to.
 pub(crate) fn pushed_cache(settings: &Settings) -> Option<CacheName> {
     hook::in_use(settings)?;
+    pusher_cache()
+}
+
+/// The cache that the service pushes to.
+pub(crate) fn pusher_cache() -> Option<CacheName> {
     cache_in(&read_pusher()?)
 }
 
 /// The paths that the service does not push.
-pub(crate) fn push_filter() -> PathFilter {
+pub(crate) fn push_filter() -> FilterArgs {
     filter_in(&read_pusher().unwrap_or_default())
 }
 
@@ -148,9 +153,9 @@ pub(super) fn cache_in(text: &str) -> Option<CacheName> {
 }
 
 /// The filter in a file of [`PUSHER`]. The Nix modules put its words in quotes.
-pub(super) fn filter_in(text: &str) -> PathFilter {
+pub(super) fn filter_in(text: &str) -> FilterArgs {
     let text = text.replace("&apos;", " ");
-    PathFilter::from_words(text.split([' ', '\n', '\'', '<', '>']))
+    FilterArgs::from_words(text.split([' ', '\n', '\'', '<', '>']))
 }
 
 pub(super) fn is_job_loaded(job: &str) -> bool {

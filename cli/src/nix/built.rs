@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use attic_node_core::sys::sqlite;
 use attic_store::StorePath;
-use rusqlite::Connection;
+use rusqlite::{Connection, Params};
 use serde::{Deserialize, Serialize};
 
 use super::{LocalStore, NixError};
@@ -84,16 +84,7 @@ impl LocalStore {
     pub(crate) fn outputs_just_built(&self, derivation: &str) -> Result<Vec<StorePath>, NixError> {
         // No index has the deriver.
         let query = "SELECT path FROM ValidPaths WHERE id > (SELECT max(id) FROM ValidPaths) - ?1 AND deriver = ?2";
-        let paths = self.ask_database(|database| {
-            let mut query = database.prepare(query)?;
-            let rows = query.query_map((RECENT_PATHS, derivation), |row| row.get(0))?;
-            rows.collect::<rusqlite::Result<Vec<String>>>()
-        })?;
-        let paths = paths.unwrap_or_default();
-        Ok(paths
-            .iter()
-            .filter_map(|path| base_name(path).parse().ok())
-            .collect())
+        self.select_paths(query, (RECENT_PATHS, derivation))
     }
 
     /// The valid paths that were built here or by a remote builder; no sources, and none that were
@@ -123,6 +114,30 @@ impl LocalStore {
             }
         }
         Ok(built)
+    }
+
+    /// The paths that have become valid since a mark and come from no cache: builds and sources.
+    pub(crate) fn made_since(&self, mark: Mark) -> Result<BTreeSet<StorePath>, NixError> {
+        let query =
+            "SELECT path FROM ValidPaths WHERE id > ?1 AND (ultimate = 1 OR ifnull(sigs, '') = '')";
+        Ok(self.select_paths(query, [mark.id])?.into_iter().collect())
+    }
+
+    fn select_paths(
+        &self,
+        query: &str,
+        params: impl Params + Copy,
+    ) -> Result<Vec<StorePath>, NixError> {
+        let paths = self.ask_database(|database| {
+            let mut query = database.prepare(query)?;
+            let rows = query.query_map(params, |row| row.get(0))?;
+            rows.collect::<rusqlite::Result<Vec<String>>>()
+        })?;
+        Ok(paths
+            .unwrap_or_default()
+            .iter()
+            .filter_map(|path| base_name(path).parse().ok())
+            .collect())
     }
 
     /// The database has the result of a remote builder like any import, but Nix keeps its log here.

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::PushSession;
+use attic_node_core::api::path_filter::{Place, UpstreamKeys};
 use attic_store::narinfo::PathInfo;
-use attic_store::signature::{PublicKey, Signature, TrustedKeys};
-use attic_store::store_path::StorePath;
+use attic_store::signature::Signature;
+use attic_store::store_path::{StorePath, StorePathHash};
 
 use crate::nix::{Closure, LocalPath};
 
@@ -35,8 +36,34 @@ pub(crate) enum Verdict {
     TooLarge { nar_size_max: u64 },
     /// A NAR of this size does not fit below the size cap of the node.
     NoRoom { room: u64, because: Option<String> },
-    /// The cache is public, and the path is or needs this path of a private cache.
-    HeldBack { private: StorePath },
+    /// The cache is public, and the path is or needs this one, which is private or may be.
+    HeldBack {
+        private: StorePath,
+        secrecy: Secrecy,
+    },
+}
+
+/// Why an unattended push holds a path back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Secrecy {
+    /// It comes from a private cache.
+    Private,
+    /// No member that is on can tell whether it does.
+    Unknown,
+}
+
+impl Planned {
+    /// The path as a filter sees it. `in_cluster` has the paths that other members keep.
+    pub(super) fn placed(&self, in_cluster: &BTreeSet<StorePathHash>) -> (&PathInfo, Place) {
+        let info = &self.path.info;
+        let place = match self.verdict {
+            Verdict::Cached => Place::Node,
+            Verdict::Upstream { .. } => Place::Upstream,
+            _ if in_cluster.contains(info.path.hash()) => Place::Cluster,
+            _ => Place::Nowhere,
+        };
+        (info, place)
+    }
 }
 
 /// Assigns each path a verdict, preserving order. Removes signatures that name an upstream key but
@@ -46,11 +73,9 @@ pub(crate) fn decide(
     session: &PushSession,
     ignore_upstream: bool,
 ) -> Vec<Planned> {
-    let keys = session.skip_signed_by.iter();
-    let upstream: TrustedKeys = keys.flat_map(|key| key.parse::<PublicKey>()).collect();
+    let upstream_keys = UpstreamKeys::new(&session.skip_signed_by, &session.upstream_key_names);
+    let upstream = &upstream_keys.keys;
     let is_upstream = |name: &str| upstream.keys().iter().any(|key| key.name() == name);
-    // Signatures of keys that are known only by name cannot be verified.
-    let is_named = |name: &&str| session.upstream_key_names.iter().any(|key| key == name);
     let filters = !ignore_upstream && !session.cache_everything;
     let missing: BTreeSet<_> = session.missing.iter().collect();
     let nar_size_max = session.nar_size_max;
@@ -60,12 +85,14 @@ pub(crate) fn decide(
         if !missing.contains(info.path.hash()) {
             return Verdict::Cached;
         }
-        let names = || info.signatures.iter().map(Signature::key_name);
         let verified = upstream.verify(&info.fingerprint(&closure.store_dir), &info.signatures);
-        let unproven = names()
+        let unproven = info
+            .signatures
+            .iter()
+            .map(Signature::key_name)
             .find(|name| verified.is_none() && is_upstream(name))
             .map(str::to_owned);
-        match verified.map(PublicKey::name).or(names().find(is_named)) {
+        match upstream_keys.signer(info, &closure.store_dir) {
             Some(key) if filters => Verdict::Upstream { key: key.into() },
             _ if info.nar_size > nar_size_max => Verdict::TooLarge { nar_size_max },
             _ if info.nar_size > room => Verdict::NoRoom {

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use attic_node_core::api::PrivateQuery;
-use attic_store::{CacheName, PathInfo, StorePath};
+use attic_node_core::api::{PrivateQuery, PrivateReply};
+use attic_store::{CacheName, PathInfo, StorePath, StorePathHash};
 
 use crate::client::{Client, ClientError};
-use crate::push::plan::{Planned, Verdict};
+use crate::push::plan::{Planned, Secrecy, Verdict};
 
 /// What a push to a public cache does with the paths of private caches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,24 +21,45 @@ pub(crate) enum PrivatePaths {
     HoldBack,
 }
 
+/// The paths of a push that are not known to be public.
+pub(super) struct Found {
+    pub(super) private: BTreeSet<StorePath>,
+    pub(super) unknown: BTreeSet<StorePath>,
+}
+
 /// Asks the node which of `paths` are private.
 pub(super) async fn find(
     client: &Client,
     cache: &CacheName,
     paths: Vec<&PathInfo>,
-) -> Result<BTreeSet<StorePath>, ClientError> {
-    let mut hashes = BTreeSet::new();
+) -> Result<Found, ClientError> {
+    let mut private = BTreeSet::new();
+    let mut unknown = BTreeSet::new();
     for part in parts(&paths) {
         let query = PrivateQuery {
             cache: cache.clone(),
             paths: part,
+            report_unknown: true,
         };
-        hashes.extend(client.private_paths(&query).await?);
+        match client.private_paths(&query).await? {
+            PrivateReply::Paths(hashes) => private.extend(hashes),
+            PrivateReply::Report(report) => {
+                private.extend(report.private);
+                unknown.extend(report.unknown);
+            }
+        }
     }
-    let private = paths
-        .iter()
-        .filter(|info| hashes.contains(info.path.hash()));
-    Ok(private.map(|info| info.path.clone()).collect())
+    let among = |hashes: BTreeSet<StorePathHash>| {
+        paths
+            .iter()
+            .filter(|info| hashes.contains(info.path.hash()))
+            .map(|info| info.path.clone())
+            .collect()
+    };
+    Ok(Found {
+        private: among(private),
+        unknown: among(unknown),
+    })
 }
 
 /// Groups of paths that each fit a request.
@@ -66,7 +87,10 @@ fn parts(paths: &[&PathInfo]) -> Vec<Vec<PathInfo>> {
 }
 
 /// Takes the `private` paths out of a plan. Their referrers go too, before any build log is sent.
-pub(super) fn hold_back(plan: &mut [Planned], private: &BTreeSet<StorePath>) {
+pub(super) fn hold_back(plan: &mut [Planned], private: &BTreeSet<StorePath>, secrecy: Secrecy) {
+    if private.is_empty() {
+        return;
+    }
     let mut referrers = BTreeMap::<StorePath, Vec<usize>>::new();
     let mut todo = Vec::new();
     for (at, Planned { path, .. }) in plan.iter().enumerate() {
@@ -85,7 +109,7 @@ pub(super) fn hold_back(plan: &mut [Planned], private: &BTreeSet<StorePath>) {
                 .remove(&planned.path.info.path)
                 .unwrap_or_default();
             todo.extend(next.into_iter().map(|at| (at, private.clone())));
-            planned.verdict = Verdict::HeldBack { private };
+            planned.verdict = Verdict::HeldBack { private, secrecy };
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::machine::changes::Changes;
 use crate::machine::unit::pushed_cache;
 use crate::machine::{hook, service};
 use crate::nix::effect::Settings;
-use crate::path_filter::PathFilter;
+use crate::path_filter::FilterArgs;
 use crate::queue::Queue;
 
 /// The cache to which the service pushes this machine's builds.
@@ -15,7 +15,7 @@ pub(crate) fn cache() -> Option<CacheName> {
     pushed_cache(&Settings::of_system().ok()?)
 }
 
-pub(crate) fn warn_of_leftovers(changes: Changes, filter: &PathFilter) {
+pub(crate) fn warn_of_leftovers(changes: Changes, filter: &FilterArgs) {
     if let Ok(queue) = Queue::new(service::queue()).read()
         && queue.len() > 0
     {

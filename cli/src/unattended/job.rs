@@ -32,7 +32,7 @@ use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 use crate::nix::built::Mark;
 use crate::nix_conf::node_url;
-use crate::path_filter::PathFilter;
+use crate::path_filter::FilterArgs;
 use crate::queue::backlog::KEPT_MAX;
 use crate::queue::claims::Claims;
 use crate::ui::Ui;
@@ -61,7 +61,7 @@ pub(crate) struct Job {
     #[serde(default)]
     pub(crate) is_read_only: bool,
     #[serde(default)]
-    pub(crate) filter: PathFilter,
+    pub(crate) filter: FilterArgs,
 }
 
 fn queue_of_released_versions() -> PathBuf {

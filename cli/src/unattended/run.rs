@@ -28,7 +28,7 @@ use crate::files;
 use crate::format::{chain, count, span};
 use crate::nix::built::Built;
 use crate::nix::{Extent, LocalStore};
-use crate::path_filter::PathFilter;
+use crate::path_filter::FilterArgs;
 use crate::queue::backlog::{Batch, Entry};
 use crate::queue::{Queue, QueueError};
 use crate::sending::BatchPusher;
@@ -94,7 +94,7 @@ impl Run {
     }
 
     /// Keeps a later run with other options from pushing what this one excludes.
-    pub(crate) fn save_filter(&self, filter: &PathFilter) -> Result<()> {
+    pub(crate) fn save_filter(&self, filter: &FilterArgs) -> Result<()> {
         if filter.is_empty() {
             return Ok(());
         }
@@ -103,12 +103,12 @@ impl Run {
         files::write(&file, text.as_bytes(), 0o600).map_err(CliError::file("write", &file))
     }
 
-    fn filter(&self) -> Result<PathFilter> {
+    fn filter(&self) -> Result<FilterArgs> {
         let file = self.queue.dir().join(FILTER);
         let saved = files::read(&file)
             .map_err(CliError::file("read", &file))?
             .unwrap_or_default();
-        Ok(PathFilter::from_words(
+        Ok(FilterArgs::from_words(
             String::from_utf8_lossy(&saved).lines(),
         ))
     }

@@ -5,10 +5,11 @@
 //! POST builds/report    HookReport    -> [Offer]       the awaited builds that have finished
 //! ```
 
-use attic_store::{CacheName, PathInfo, StorePath};
+use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};
 
 use crate::api::name_pattern::NamePattern;
+use crate::api::path_filter::PathFilter;
 
 /// Names a build: its output paths, in the order of the derivation.
 pub type Outputs = Vec<StorePath>;
@@ -35,19 +36,11 @@ pub struct NixCommand {
 }
 
 impl NixCommand {
-    pub(crate) fn filters_pushes(&self) -> bool {
-        !self.push_exclude.is_empty() || self.push_size_max.is_some()
-    }
-
-    pub(crate) fn excludes_name(&self, path: &StorePath) -> bool {
-        self.push_exclude
-            .iter()
-            .any(|pattern| pattern.matches(path))
-    }
-
-    pub(crate) fn excludes(&self, info: &PathInfo) -> bool {
-        self.excludes_name(&info.path)
-            || self.push_size_max.is_some_and(|most| info.nar_size > most)
+    pub(crate) fn push_filter(&self) -> PathFilter {
+        PathFilter {
+            exclude: self.push_exclude.clone(),
+            size_max: self.push_size_max,
+        }
     }
 }
 

@@ -109,6 +109,9 @@ pub struct JoinRequest {
     /// Whether the node leaves again soon, like that of a CI job. It then promises to keep nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub temporary: bool,
+    /// The only cache that the node will use. The join then waits for the key of no other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<CacheName>,
 }
 
 impl Debug for JoinRequest {
@@ -784,6 +787,7 @@ mod tests {
         let ticket = "attic1secret".to_owned();
         let request = JoinRequest {
             temporary: false,
+            cache: None,
             ticket: ticket.clone(),
         };
         let reply = InviteReply { ticket };

@@ -32,6 +32,9 @@ pub struct Diagnosis {
 pub struct Served {
     /// The source, in words.
     pub from: String,
+    /// Whether the cache itself has it, and not only an upstream or a Nix store.
+    #[serde(default)]
+    pub is_in_cache: bool,
     /// Its narinfo.
     pub info: PathInfo,
 }

@@ -1,25 +1,28 @@
 //! The builds that this machine has claimed, from their start until their outputs are on offer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::builds::claims::BUILD_TIME_MIN;
 use attic_p2p::ids::{BuildId, CacheId};
-use attic_store::StorePath;
+use attic_store::{PathInfo, StorePath};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::api::builds::{BuildView, NixCommand, main_output};
+use crate::api::path_filter::{PathFilter, Place, UpstreamKeys};
 use crate::api::sharing::ShareState;
 use crate::caches::Cache;
+use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
 use crate::sys::task::blocking;
 
 pub(crate) struct OwnBuilds {
     local: Arc<Local>,
+    view: DirectoryView,
     exchange: Arc<ClaimExchange>,
     builds: Mutex<BTreeMap<BuildId, OwnBuild>>,
     /// A build has ended, or the first has begun.
@@ -32,7 +35,9 @@ struct OwnBuild {
     cache: Arc<Cache>,
     /// Whether its outputs are pushed to the cache, instead of offered from the Nix store.
     is_pushed: bool,
-    command: NixCommand,
+    filter: PathFilter,
+    /// Whether the outputs were found valid, and not left out by the filter.
+    passes_filter: bool,
     /// The hook's last word on it, when it had run for `time`.
     renewed: Instant,
     time: Duration,
@@ -44,9 +49,14 @@ pub(super) fn build_id(outputs: &[StorePath]) -> Option<BuildId> {
 }
 
 impl OwnBuilds {
-    pub(super) fn new(local: Arc<Local>, exchange: Arc<ClaimExchange>) -> OwnBuilds {
+    pub(super) fn new(
+        local: Arc<Local>,
+        view: DirectoryView,
+        exchange: Arc<ClaimExchange>,
+    ) -> OwnBuilds {
         OwnBuilds {
             local,
+            view,
             exchange,
             builds: Mutex::default(),
             changed: Notify::new(),
@@ -72,12 +82,24 @@ impl OwnBuilds {
         }
         let shared = store.builds_cache(caches);
         let is_pushed = shared.is_none();
-        if is_pushed && outputs.iter().any(|path| command.excludes_name(path)) {
+        let filter = command.push_filter();
+        if is_pushed
+            && outputs
+                .iter()
+                .any(|path| filter.pattern_for(path).is_some())
+        {
             return None;
         }
         let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
         cache.secret.as_ref()?;
         let id = cache.settings.shared_as?;
+        let knowledge = self.local.privacy.now();
+        if outputs
+            .iter()
+            .any(|path| knowledge.of_hash(id, path.hash()).excludes(id))
+        {
+            return None;
+        }
         let build = build_id(outputs)?;
         let mut builds = self.builds.lock();
         if builds.is_empty() {
@@ -87,7 +109,8 @@ impl OwnBuilds {
             outputs: outputs.to_vec(),
             renewed: Instant::now(),
             has_ended: false,
-            command: command.clone(),
+            filter,
+            passes_filter: false,
             cache,
             is_pushed,
             time,
@@ -186,7 +209,8 @@ impl OwnBuilds {
         };
         let is_built = own.outputs.iter().all(is_offered);
         let may_run = !own.has_ended && quiet < RENEWED_WITHIN;
-        let may_be_pushed = || own.is_pushed && quiet < PUSHED_WITHIN && self.can_be_pushed(own);
+        let may_be_pushed =
+            || own.is_pushed && quiet < PUSHED_WITHIN && self.can_be_pushed(build, own);
         if is_built {
             self.builds.lock().remove(&build);
             self.exchange
@@ -197,27 +221,41 @@ impl OwnBuilds {
     }
 
     /// Whether the outputs are valid, and the filter of the push lets all through that they need. Blocks.
-    fn can_be_pushed(&self, own: &OwnBuild) -> bool {
-        let mut seen = BTreeSet::new();
-        let mut todo = own.outputs.clone();
-        while let Some(path) = todo.pop() {
-            if !seen.insert(path.clone()) || self.is_cached(own, &path) {
-                continue;
-            }
-            let Some(info) = self.local.nix_store.info(&path) else {
-                return false;
-            };
-            // A signed reference probably comes from a cache, and is not pushed.
-            let is_fetched = !info.signatures.is_empty() && !own.outputs.contains(&path);
-            if is_fetched || !own.command.filters_pushes() {
-                continue;
-            }
-            if own.command.excludes(&info) {
-                return false;
-            }
-            todo.extend(info.references);
+    fn can_be_pushed(&self, build: BuildId, own: &OwnBuild) -> bool {
+        let store = &self.local.nix_store;
+        if own.filter.is_empty() || own.passes_filter {
+            return own
+                .outputs
+                .iter()
+                .all(|path| store.is_valid(path) || self.is_cached(own, path));
         }
-        true
+        let Some(closure) = store.closure(&own.outputs) else {
+            return false;
+        };
+        let upstream = UpstreamKeys::of(&own.cache.view());
+        let placed = closure
+            .iter()
+            .map(|info| (info, self.place(own, &upstream, info)));
+        let left_out = own.filter.left_out(placed);
+        let passes = own.outputs.iter().all(|path| !left_out.contains_key(path));
+        if let Some(own) = self.builds.lock().get_mut(&build) {
+            own.passes_filter = passes;
+        }
+        passes
+    }
+
+    fn place(&self, own: &OwnBuild, upstream: &UpstreamKeys, info: &PathInfo) -> Place {
+        let settings = &own.cache.settings;
+        let is_in_cluster = |id| self.view.is_kept_elsewhere(id, info.path.hash());
+        if self.is_cached(own, &info.path) {
+            Place::Node
+        } else if upstream.signer(info, &settings.store_dir).is_some() {
+            Place::Upstream
+        } else if settings.shared_as.is_some_and(is_in_cluster) {
+            Place::Cluster
+        } else {
+            Place::Nowhere
+        }
     }
 
     fn is_cached(&self, own: &OwnBuild, path: &StorePath) -> bool {

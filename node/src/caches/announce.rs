@@ -8,6 +8,7 @@ use attic_store::StorePathHash;
 use parking_lot::RwLock;
 
 use crate::caches::Cache;
+use crate::caches::audience::PrivateCache;
 
 /// Announces published paths to a cluster. All methods may block on the disk.
 pub(crate) trait Announce: Send + Sync {
@@ -26,8 +27,14 @@ pub(crate) trait Announce: Send + Sync {
     /// Whether any member has published the path, and it is still in the cache.
     fn is_announced(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
-    /// Whether the path was in the cache, and has expired or was removed.
-    fn is_gone(&self, id: CacheId, hash: &StorePathHash) -> bool;
+    /// Whether the logs still tell that the path is or was in the cache.
+    fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool;
+
+    /// The private caches whose records this node can read, destroyed ones included.
+    fn private_caches(&self) -> Vec<PrivateCache>;
+
+    /// Whether this node may have the right to a private cache whose key has not come yet.
+    fn awaits_read_key(&self) -> bool;
 
     /// The time that identifies a push of the path now.
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64;
@@ -63,9 +70,13 @@ impl AnnounceSlot {
         *self.0.write() = cluster;
     }
 
+    pub(super) fn get(&self) -> Option<Arc<dyn Announce>> {
+        self.0.read().clone()
+    }
+
     /// The cache's id and its cluster, if the cache is shared.
     pub(crate) fn of(&self, cache: &Cache) -> Option<(CacheId, Arc<dyn Announce>)> {
-        Some((cache.settings.shared_as?, self.0.read().clone()?))
+        Some((cache.settings.shared_as?, self.get()?))
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use crate::api::{CacheView, RetentionPeriod, RetiringKey};
+use crate::caches::audience::PrivateCache;
 use crate::caches::path_locks::PathLocks;
 use crate::caches::quota::Reservations;
 use crate::caches::settings::{Retiring, Settings};
@@ -31,7 +32,7 @@ pub(crate) struct Cache {
     pub(crate) known_keys: TrustedKeys,
     /// The cache's current and old keys.
     pub(crate) own_keys: TrustedKeys,
-    /// When not empty, a path needs a signature of one of these.
+    /// When not empty, a pushed path needs a signature of one of these.
     pub(crate) required_keys: TrustedKeys,
     pub(crate) lifecycle: Arc<Lifecycle>,
 }
@@ -117,6 +118,18 @@ impl Cache {
         self.public_key().into_iter().chain(old).collect()
     }
 
+    /// `None` if the cache is public.
+    pub(crate) fn as_private(&self) -> Option<PrivateCache> {
+        if self.settings.public {
+            return None;
+        }
+        let name = self.settings.founded_as.as_ref().unwrap_or(&self.name);
+        Some(PrivateCache {
+            name: name.clone(),
+            id: self.settings.shared_as,
+        })
+    }
+
     /// The keys that its new paths are signed with here.
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &SecretKey> {
         self.secret.iter().chain(&self.old_secrets)
@@ -148,6 +161,7 @@ impl Cache {
             shared: settings.shared_as.is_some(),
             founded_as: settings.founded_as.clone(),
             unshared_because: None,
+            older_writers: Vec::new(),
             retention_period: settings
                 .retention_period
                 .map_or(RetentionPeriod::Global, RetentionPeriod::Period),

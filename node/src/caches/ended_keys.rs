@@ -36,6 +36,16 @@ impl EndedKeys {
         self.keys.read().clone()
     }
 
+    /// The keys that have ended in a cache of this name.
+    pub(super) fn of(&self, name: &CacheName) -> Vec<PublicKey> {
+        self.keys
+            .read()
+            .iter()
+            .filter(|ended| ended.cache == *name)
+            .map(|ended| ended.key.clone())
+            .collect()
+    }
+
     /// Whether `key` has ended in this cache.
     pub(crate) fn contains(&self, name: &CacheName, key: &PublicKey) -> bool {
         let ended = self.keys.read();

@@ -17,6 +17,17 @@ pub enum CacheError {
     /// The name is taken.
     #[error("cache {0} exists already")]
     Exists(CacheName),
+    /// The disk ignores case, and another cache has the files of this name.
+    #[error("this disk ignores case, so cache {name} would overwrite {other}: choose another name")]
+    SameFiles {
+        /// The new cache.
+        name: CacheName,
+        /// The one that exists.
+        other: CacheName,
+    },
+    /// The settings do not fit into a record of the cluster.
+    #[error("the keys of cache {0} take more than 8 KiB: require fewer keys, or retire old ones")]
+    TooLong(CacheName),
     /// The node answers at that URL itself.
     #[error("no cache can be called {0}: /{0} is an address of the node itself")]
     Reserved(CacheName),

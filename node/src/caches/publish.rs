@@ -17,7 +17,7 @@ use crate::caches::narinfo_memory::NarinfoMemory;
 use crate::caches::publish_error::PublishError;
 use crate::caches::quota::Reservation;
 use crate::caches::signatures::{
-    check_signatures, is_signed, sign, sign_verified, sorted, without_signatures,
+    check_required, check_signatures, is_signed, sign, sign_verified, sorted, without_signatures,
 };
 use crate::caches::{Cache, Caches, content_path};
 use crate::sys::clock::unix_now;
@@ -69,12 +69,15 @@ impl Publisher {
         let hashes: Vec<_> = infos.iter().map(|info| *info.path.hash()).collect();
         let mut seen = BTreeSet::new();
         let check = |info: PathInfo| {
-            if seen.insert(*info.path.hash()) {
-                let pushed_at = self.push_time(cache, info.path.hash(), arrival);
-                self.checked_row(cache, info, arrival, pushed_at)
-            } else {
-                Err(PublishError::Duplicate)
+            if !seen.insert(*info.path.hash()) {
+                return Err(PublishError::Duplicate);
             }
+            if matches!(arrival, Arrival::Put | Arrival::Pushed) {
+                let latest = self.latest(cache).ok_or(PublishError::CacheGone)?;
+                check_required(&latest, &info)?;
+            }
+            let pushed_at = self.push_time(cache, info.path.hash(), arrival);
+            self.checked_row(cache, info, arrival, pushed_at)
         };
         let outcome = cache.lifecycle.while_alive(|| {
             let _locks = cache.lifecycle.paths.lock(&hashes);
@@ -434,10 +437,12 @@ impl Publisher {
     }
 
     fn commit(&self, cache: &Cache, rows: Vec<PathRow>, arrival: Arrival) -> Outcome {
-        let keys: Vec<_> = rows
-            .iter()
-            .map(|row| (cache.serial, *row.info.path.hash()))
-            .collect();
+        let hashes: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
+        if let Some(latest) = self.latest(cache) {
+            self.caches
+                .remember_paths(&latest, &hashes)
+                .map_err(|error| PublishError::PrivateHistory(Arc::new(error)))?;
+        }
         let is_elsewhere = |hash: &StorePathHash| {
             let shared = self.cluster.of(cache);
             shared.is_some_and(|(id, cluster)| cluster.is_elsewhere(id, hash))
@@ -447,8 +452,8 @@ impl Publisher {
             Arrival::Put => self.store.publish_with_references(rows, is_elsewhere),
             Arrival::Pulled | Arrival::Offered | Arrival::Pushed => self.store.publish(rows),
         };
-        for key in &keys {
-            self.narinfos.forget(key);
+        for hash in hashes {
+            self.narinfos.forget(&(cache.serial, hash));
         }
         committed.map_err(|error| PublishError::Commit(Arc::new(error)))
     }

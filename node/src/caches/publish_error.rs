@@ -5,6 +5,8 @@ use std::sync::Arc;
 use attic_store::{CacheName, StoreError};
 use thiserror::Error;
 
+use crate::sys::data_dir::FileError;
+
 /// Why a path is not published.
 #[derive(Clone, Debug, Error)]
 pub(crate) enum PublishError {
@@ -46,6 +48,8 @@ pub(crate) enum PublishError {
     /// The pending announcement could not be recorded.
     #[error("write the outbox")]
     Outbox(#[source] Arc<std::io::Error>),
+    #[error("remember that the path is private")]
+    PrivateHistory(#[source] Arc<FileError>),
     #[error("record the pusher")]
     Pushers(#[source] Arc<std::io::Error>),
     /// The store failed while checking.

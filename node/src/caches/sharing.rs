@@ -56,7 +56,7 @@ impl Caches {
     /// Whether neither a cache nor a key file has this name. After a restart, a leftover key would
     /// be mistaken for the new cache's.
     fn is_free(&self, name: &CacheName) -> bool {
-        self.find(name.as_str()).is_none() && !self.dir.cache_key(name).exists()
+        !self.is_taken(name) && !self.dir.cache_key(name).exists()
     }
 
     /// Re-shares a cache with the cluster this node had left, under its local name. The `left`

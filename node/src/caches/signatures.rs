@@ -26,7 +26,7 @@ pub(super) fn sign_verified(cache: &Cache, info: &mut PathInfo) {
     }
 }
 
-/// Refuses forged signatures, and a path without one that the cache demands.
+/// Refuses forged signatures.
 pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     if let Some(wrong) = info
@@ -36,6 +36,13 @@ pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), Pub
     {
         return Err(PublishError::BadSignature(wrong.key_name().to_owned()));
     }
+    Ok(())
+}
+
+/// Refuses a path without a signature that the cache requires. It holds where a push or a shared
+/// build gets the cache's signature: a copy has that already, and an upstream is trusted by its keys.
+pub(crate) fn check_required(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let required = &cache.required_keys;
     if !required.keys().is_empty() && required.verify(&fingerprint, &info.signatures).is_none() {
         return Err(PublishError::Unsigned);

@@ -6,6 +6,7 @@ pub(crate) mod claims;
 pub(crate) mod countersign;
 pub(crate) mod finder;
 pub(crate) mod nix_store_request;
+mod private_facts;
 pub(crate) mod pull;
 pub(crate) mod signings;
 pub(crate) mod startup_sync;

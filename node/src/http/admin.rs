@@ -30,7 +30,7 @@ use crate::http::request::{Created, Guest, Reply, Shared, caller, parse_name};
 use crate::http::state::Server;
 use crate::http::{attic_nar, bucket, builds, cluster, insight, members, push, sharing, tokens};
 use crate::service::caches::manage::{
-    create_cache, destroy_cache, patch_cache, replace_key, shared_to_write,
+    create_cache, destroy_cache, older_writers, patch_cache, replace_key, shared_to_write,
 };
 use crate::service::caches::pinning::{self, pin_view};
 use crate::service::caches::remove::remove_paths;
@@ -217,8 +217,14 @@ async fn patch(
     let patch: CachePatch = server.json(request).await?;
     check_settings(&server.services.rights(&caller, &name), &caller, &patch)?;
     let name = parse_name(&name)?;
-    let cache = try_blocking(move || patch_cache(&server.services, &name, &patch));
-    Ok(Json(cache.await?.view()))
+    try_blocking(move || {
+        let mut view = patch_cache(&server.services, &name, &patch)?.view();
+        if patch.require_signed_by.is_some() {
+            view.older_writers = older_writers(&server.services, &name);
+        }
+        Ok(Json(view))
+    })
+    .await
 }
 
 async fn destroy(server: Shared, name: Path<String>) -> Reply<CacheView> {
@@ -294,7 +300,12 @@ async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Re
     Ok(Json(page.await?))
 }
 
-async fn remove(server: Shared, name: Path<String>, request: Request) -> Reply<RemoveReply> {
+async fn remove(
+    server: Shared,
+    name: Path<String>,
+    caller: Extension<Caller>,
+    request: Request,
+) -> Reply<RemoveReply> {
     let request: RemoveRequest = server.json_within(request, REMOVE_LEN_MAX).await?;
     if request.paths.len() > REMOVE_MAX {
         let message = format!("more than {REMOVE_MAX} paths");
@@ -303,7 +314,7 @@ async fn remove(server: Shared, name: Path<String>, request: Request) -> Reply<R
     let cache = server.cache(&name)?;
     shared_to_write(&server.services, &cache)?;
     server.services.store_downloads().await;
-    let reply = blocking(move || remove_paths(&server.services, &cache, &request));
+    let reply = blocking(move || remove_paths(&server.services, &caller, &cache, &request));
     Ok(Json(reply.await?))
 }
 

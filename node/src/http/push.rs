@@ -20,8 +20,8 @@ use serde::Deserialize;
 use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_PROOF_LEN, IDS_MAX, bitmap, parse_commit, parse_ids, parse_proofs};
 use crate::api::{
-    COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PrivateQuery, PushPlan,
-    PushSession,
+    COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PrivateQuery,
+    PrivateReply, PushPlan, PushSession,
 };
 use crate::auth::Caller;
 use crate::http::request::{Reply, Shared, caller};
@@ -31,7 +31,7 @@ use crate::service::push::commit::Committer;
 use crate::service::push::plan::{
     self, flag_if_full, missing_or_unproven, must_prove, store_chunks,
 };
-use crate::service::push::private::private_paths;
+use crate::service::push::private::find_private;
 use crate::service::state::sessions::Session;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
@@ -127,17 +127,21 @@ async fn private(
     server: Shared,
     caller: Extension<Caller>,
     request: Request,
-) -> Reply<Vec<StorePathHash>> {
+) -> Reply<PrivateReply> {
     let query: PrivateQuery = server.json_within(request, body_max(&server)).await?;
     if query.paths.len() > PLAN_PATHS_MAX {
         let message = format!("a query of more than {PLAN_PATHS_MAX} paths");
         return Err(Failure::new(ErrorKind::TooLarge, message));
     }
     check(&server, &caller, &query.cache)?;
-    // Until then, the paths of other members are unknown.
-    server.services.cluster.started().await;
-    let found = blocking(move || private_paths(&server.services, &caller, &query.paths));
-    Ok(Json(found.await))
+    let Extension(caller) = caller;
+    let report = find_private(&server.services, caller, query.paths).await;
+    if query.report_unknown {
+        return Ok(Json(PrivateReply::Report(report)));
+    }
+    Ok(Json(PrivateReply::Paths(
+        [report.private, report.unknown].concat(),
+    )))
 }
 
 async fn close(server: Shared, pushing: Pushing) -> Result<StatusCode, Failure> {

@@ -15,12 +15,15 @@ pub(super) struct Entry {
 
 impl Entry {
     /// The names of the keys that have signed the path.
-    pub(super) fn signers(&self) -> Vec<String> {
-        let signatures = self
-            .signatures
+    pub(super) fn signer_names(&self) -> Vec<&str> {
+        self.signatures
             .split(' ')
-            .filter_map(|text| text.split_once(':'));
-        signatures.map(|(name, _)| name.to_owned()).collect()
+            .filter_map(|text| Some(text.split_once(':')?.0))
+            .collect()
+    }
+
+    pub(super) fn signers(&self) -> Vec<String> {
+        self.signer_names().into_iter().map(str::to_owned).collect()
     }
 }
 

@@ -1,15 +1,11 @@
 //! A compact set of store paths: a binary fuse filter of about 9 bits a path, and the changes since
 //! it was built. One absent path in 256 is taken for present. Pure.
+//!
+//! The key of a path is its [`short_hash`](crate::caches::private_history::short_hash).
 
-use attic_store::StorePathHash;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xorf::{BinaryFuse8, BinaryFuse8Ref, DmaSerializable, Filter as _, FilterRef};
-
-/// The hash part is a cryptographic hash, so its first bytes stand for it.
-pub(crate) fn key(hash: &StorePathHash) -> u64 {
-    u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("8 of 20 bytes"))
-}
 
 /// Names a filter and the keys in which a set differs from it. The lists are sorted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

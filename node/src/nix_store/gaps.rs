@@ -25,9 +25,11 @@ impl NixStore {
         if !self.is_on() || rules.local_builds.is_none() {
             return Ok(Vec::new());
         }
+        let knowledge = self.privacy.now();
         let mut newest = VecDeque::new();
         self.catalog.each(&mut |entry| {
-            if let Some((path, _)) = rules.apply(entry)
+            if let Some((path, _)) =
+                rules.apply(entry, |hash, signers| knowledge.of_signers(hash, signers))
                 && entry.built_here
             {
                 newest.push_back(path);

@@ -6,8 +6,11 @@ use std::sync::Arc;
 
 use attic_store::{StorePath, StorePathHash};
 
+use crate::caches::audience::Audience;
+use crate::caches::privacy::Knowledge;
+use crate::caches::private_history::short_hash;
 use crate::nix_store::catalog::{Catalog, Visited};
-use crate::nix_store::filter::{PathSet, key};
+use crate::nix_store::filter::PathSet;
 use crate::nix_store::rules::{Rules, Scope};
 
 #[derive(Default)]
@@ -19,13 +22,29 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    /// Reads the store again. A filter stays while few of its paths have changed.
-    pub(super) fn renewed(&self, catalog: &Catalog, rules: &Rules) -> io::Result<Inventory> {
+    /// Reads the store again. A filter stays while few of its paths have changed, and none of
+    /// them has become private: the old filter has that path, and the list of changes would name it.
+    pub(super) fn renewed(
+        &self,
+        catalog: &Catalog,
+        rules: &Rules,
+        knowledge: &Knowledge,
+    ) -> io::Result<Inventory> {
         let mut keys = BTreeMap::<Scope, Vec<u64>>::new();
         let mut paths = Vec::new();
-        each_offered(catalog, rules, |path, scopes| {
+        let mut restricted = BTreeSet::new();
+        let audience_of = |hash: &StorePathHash, signers: &[&str]| {
+            let audience = knowledge.of_signers(hash, signers);
+            if audience != Audience::Everybody {
+                restricted.insert(short_hash(hash));
+            }
+            audience
+        };
+        each_offered(catalog, rules, audience_of, |path, scopes| {
             for scope in scopes {
-                keys.entry(*scope).or_default().push(key(path.hash()));
+                keys.entry(*scope)
+                    .or_default()
+                    .push(short_hash(path.hash()));
             }
             paths.push((path.family(), *path.hash()));
         })?;
@@ -33,7 +52,14 @@ impl Inventory {
         let sets = keys.into_iter().filter_map(|(scope, mut keys)| {
             keys.sort_unstable();
             keys.dedup();
-            let old = self.sets.get(&scope);
+            let has_become_private = |key: &u64| {
+                keys.binary_search(key).is_err()
+                    && (restricted.contains(key) || knowledge.was_private(*key))
+            };
+            let old = self
+                .sets
+                .get(&scope)
+                .filter(|(_, base)| !base.iter().any(has_become_private));
             let amended =
                 old.and_then(|(set, base)| Some((set.amended(base, &keys)?, Arc::clone(base))));
             let set = amended.or_else(|| Some((PathSet::new(&keys)?, keys.into())))?;
@@ -65,10 +91,11 @@ impl Inventory {
 pub(super) fn each_offered(
     catalog: &Catalog,
     rules: &Rules,
+    mut audience_of: impl FnMut(&StorePathHash, &[&str]) -> Audience,
     mut visit: impl FnMut(StorePath, &BTreeSet<Scope>),
 ) -> io::Result<()> {
     catalog.each(&mut |entry| {
-        let Some((path, scopes)) = rules.apply(entry) else {
+        let Some((path, scopes)) = rules.apply(entry, &mut audience_of) else {
             return Visited::Revisit;
         };
         visit(path, &scopes);

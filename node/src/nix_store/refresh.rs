@@ -48,14 +48,19 @@ impl NixStore {
 
     fn renew_inventory(&self, scan: &mut Scan, caches: &Caches) {
         let started = Instant::now();
-        let state = (self.catalog.version(), self.rules(caches));
+        let knowledge = self.privacy.now();
+        let state = (
+            self.catalog.version(),
+            self.rules(caches),
+            knowledge.version,
+        );
         let first = match scan.seen.as_ref().filter(|seen| seen.state == state) {
             Some(seen) if self.catalog.notices_signatures() || !seen.is_stale() => return,
             Some(seen) => seen.first,
             None => started,
         };
         let before = Arc::clone(&self.inventory.read());
-        let renewed = before.renewed(&self.catalog, &state.1);
+        let renewed = before.renewed(&self.catalog, &state.1, &knowledge);
         self.errors.lock().unreadable = renewed.as_ref().err().map(ToString::to_string);
         if let Ok(renewed) = renewed {
             *self.inventory.write() = Arc::new(renewed);

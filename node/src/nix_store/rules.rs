@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::scopes::glob;
-use attic_store::{PublicKey, StorePath};
+use attic_store::{PublicKey, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
 use crate::api::diagnosis::StoreOffer;
+use crate::caches::audience::Audience;
 use crate::caches::{Cache, samples};
 use crate::config::NixStoreConfig;
 use crate::nix_store::entry::{Entry, store_path};
@@ -29,10 +30,10 @@ impl Scope {
 #[derive(Clone, PartialEq)]
 pub(super) struct Rules {
     config: NixStoreConfig,
-    /// The scope is `None` for a cache that the cluster does not have.
-    private_keys: Vec<(PublicKey, Option<Scope>)>,
-    /// The valid keys of the cluster's public caches.
-    public_cache_keys: Vec<(PublicKey, Scope)>,
+    /// The keys of the cluster's caches; of a public one, only those that are valid.
+    cache_keys: Vec<(PublicKey, Scope)>,
+    /// If there are any, a build is shared only with a signature by one of them.
+    required_keys: Vec<PublicKey>,
     pub(super) local_builds: Option<Scope>,
 }
 
@@ -46,22 +47,25 @@ impl Rules {
     ) -> Rules {
         let mut rules = Rules {
             config: config.clone(),
-            private_keys: Vec::new(),
-            public_cache_keys: Vec::new(),
+            cache_keys: Vec::new(),
+            required_keys: Vec::new(),
             local_builds: None,
         };
         for cache in caches {
-            let scope = cache.settings.shared_as.map(Scope::ReadersOf);
-            if !cache.settings.public {
-                rules
-                    .private_keys
-                    .extend(cache.own_keys.keys().iter().map(|key| (key.clone(), scope)));
-            } else if let Some(scope) = scope {
-                let keys = cache.valid_keys(now).into_iter();
-                rules.public_cache_keys.extend(keys.map(|key| (key, scope)));
-            }
+            let Some(scope) = cache.settings.shared_as.map(Scope::ReadersOf) else {
+                continue;
+            };
+            let keys = if cache.settings.public {
+                cache.valid_keys(now)
+            } else {
+                cache.own_keys.keys().to_vec()
+            };
+            rules
+                .cache_keys
+                .extend(keys.into_iter().map(|key| (key, scope)));
             if shares_builds && config.local_builds_cache == cache.name && cache.secret.is_some() {
-                rules.local_builds = scope;
+                rules.local_builds = Some(scope);
+                rules.required_keys = cache.settings.require_signed_by.clone();
             }
         }
         rules
@@ -69,52 +73,53 @@ impl Rules {
 
     /// Goes by the names of keys. Signatures are checked when a member asks for the path, since
     /// checking those of a whole store would take minutes.
-    pub(super) fn apply(&self, entry: &Entry) -> Option<(StorePath, BTreeSet<Scope>)> {
-        let signers = entry
-            .signatures
-            .split(' ')
-            .filter_map(|text| text.split_once(':'));
-        let has_signed = |key: &PublicKey| signers.clone().any(|(name, _)| name == key.name());
-        let scopes = match self.private_keys.iter().find(|(key, _)| has_signed(key)) {
-            Some((_, scope)) => BTreeSet::from([(*scope)?]),
-            None if self.config.public_keys.iter().any(has_signed) => {
-                BTreeSet::from([Scope::AllMembers])
-            }
-            None => {
-                let mut scopes: BTreeSet<Scope> = self
-                    .public_cache_keys
-                    .iter()
-                    .filter(|(key, _)| has_signed(key))
-                    .map(|(_, scope)| *scope)
-                    .collect();
-                if let Some(scope) = self.local_builds
-                    && self.is_local_build(entry)
-                {
-                    scopes.insert(scope);
-                }
-                scopes
-            }
-        };
+    pub(super) fn apply(
+        &self,
+        entry: &Entry,
+        audience_of: impl FnOnce(&StorePathHash, &[&str]) -> Audience,
+    ) -> Option<(StorePath, BTreeSet<Scope>)> {
+        let signers = entry.signer_names();
+        let has_signed = |key: &PublicKey| signers.contains(&key.name());
+        let mut scopes: BTreeSet<Scope> = self
+            .cache_keys
+            .iter()
+            .filter(|(key, _)| has_signed(key))
+            .map(|(_, scope)| *scope)
+            .collect();
+        if self.config.public_keys.iter().any(has_signed) {
+            scopes.insert(Scope::AllMembers);
+        }
+        let may_sign = self.required_keys.is_empty() || self.required_keys.iter().any(has_signed);
+        if may_sign && self.is_local_build(entry) {
+            scopes.extend(self.local_builds);
+        }
         if scopes.is_empty() {
             return None;
         }
         let path = store_path(&entry.path)?;
-        (!withholds(&self.config, path.name())).then_some((path, scopes))
+        if withholds(&self.config, path.name()) {
+            return None;
+        }
+        let audience = audience_of(path.hash(), &signers);
+        scopes.retain(|scope| match scope {
+            Scope::AllMembers => audience == Audience::Everybody,
+            Scope::ReadersOf(cache) => audience.includes(*cache),
+        });
+        if scopes.contains(&Scope::AllMembers) {
+            scopes = BTreeSet::from([Scope::AllMembers]);
+        }
+        (!scopes.is_empty()).then_some((path, scopes))
     }
 
-    /// Why [`Rules::apply`] offers nothing, or not to the readers of the cache in question.
+    /// Why [`Rules::apply`] does not offer a path that is not private.
     pub(super) fn reason(&self, entry: &Entry) -> StoreOffer {
         let name = store_path(&entry.path)
             .map(|path| path.name().to_owned())
             .unwrap_or_default();
         let signers = entry.signers();
-        let is_private = self
-            .private_keys
-            .iter()
-            .any(|(key, _)| signers.iter().any(|signer| signer == key.name()));
         let is_download = entry.built_here && !entry.content_address.is_empty();
         let is_added = !entry.built_here && signers.is_empty() && !entry.content_address.is_empty();
-        if is_private || is_excluded(&self.config, &name) {
+        if is_excluded(&self.config, &name) {
             StoreOffer::Excluded
         } else if !self.config.share_sources && (is_download || is_added || is_source(&name)) {
             StoreOffer::Source

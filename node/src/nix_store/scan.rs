@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::caches::privacy::PrivacyVersion;
 use crate::nix_store::catalog::Version;
 use crate::nix_store::rules::Rules;
 
@@ -12,9 +13,9 @@ pub(super) struct Scan {
     pub(super) probed_at: Option<Instant>,
 }
 
-/// The state of the store and the rules that the inventory reflects.
+/// The state of the store, the rules and the private paths that the inventory reflects.
 pub(super) struct Seen {
-    pub(super) state: (Version, Rules),
+    pub(super) state: (Version, Rules, PrivacyVersion),
     pub(super) first: Instant,
     pub(super) last: Instant,
 }

@@ -1,9 +1,10 @@
 //! Puts the parts of a member together, and takes them apart when the node leaves or stops.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use attic_p2p::ids::{ClusterId, NodeId};
+use attic_store::CacheName;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
@@ -83,7 +84,12 @@ pub(crate) struct Cluster {
     pub(crate) collector: Option<Arc<BucketCollector>>,
     pub(crate) tasks: ClusterTasks,
     pub(crate) join_state: watch::Sender<JoinState>,
+    /// Set if the join needs no other cache, like that of a CI job.
+    pub(crate) only_cache: OnceLock<CacheName>,
     counters: watch::Receiver<Counters>,
+    /// The queries that members have sent, encoded.
+    #[cfg(test)]
+    pub(crate) queries: parking_lot::Mutex<Vec<bytes::Bytes>>,
 }
 
 pub(crate) struct Providers {
@@ -182,6 +188,9 @@ impl Cluster {
             addresses: started.addresses,
             pulls: Arc::new(PullClient::new(context.network.clone(), exchange.clone())),
             counters: started.counters,
+            only_cache: OnceLock::new(),
+            #[cfg(test)]
+            queries: Default::default(),
             join_state: watch::Sender::new(join_state),
             id,
             name,

@@ -22,11 +22,13 @@ impl From<CacheError> for Failure {
     fn from(error: CacheError) -> Failure {
         match error {
             CacheError::Absent(_) => Failure::new(ErrorKind::NoSuchCache, error),
-            CacheError::Exists(_) | CacheError::NotEmpty(_) | CacheError::EndedKey { .. } => {
-                Failure::new(ErrorKind::Conflict, error)
-            }
+            CacheError::Exists(_)
+            | CacheError::SameFiles { .. }
+            | CacheError::NotEmpty(_)
+            | CacheError::EndedKey { .. } => Failure::new(ErrorKind::Conflict, error),
             CacheError::Key(_)
             | CacheError::TooManyKeys(_)
+            | CacheError::TooLong(_)
             | CacheError::StoreDir(_)
             | CacheError::Reserved(_) => Failure::bad_request(error),
             CacheError::Store(error) => error.into(),
@@ -105,7 +107,9 @@ impl From<PublishError> for Failure {
                 Failure::new(ErrorKind::Forbidden, error)
             }
             PublishError::SignerUnavailable(_) => Failure::new(ErrorKind::Busy, error),
-            PublishError::Outbox(_) | PublishError::Pushers(_) => Failure::internal(error),
+            PublishError::Outbox(_)
+            | PublishError::PrivateHistory(_)
+            | PublishError::Pushers(_) => Failure::internal(error),
             PublishError::CacheGone => Failure::new(ErrorKind::NoSuchCache, error),
             PublishError::NarAbsent
             | PublishError::Mismatch(_)

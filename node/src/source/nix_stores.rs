@@ -243,7 +243,7 @@ impl NixStores {
             found = replies.next().await?.filter(|info| is_wanted(info));
         }
         let info = found?;
-        if self.is_hidden(cache, &info).await {
+        if self.is_hidden(id, &info).await {
             return None;
         }
         if nar.is_none() && self.context.network.dials_on_demand() {
@@ -274,11 +274,10 @@ impl NixStores {
     }
 
     /// The member may know less of private caches than this node, or run an older version.
-    async fn is_hidden(&self, cache: &Arc<Cache>, info: &Arc<PathInfo>) -> bool {
+    async fn is_hidden(&self, cache: CacheId, info: &Arc<PathInfo>) -> bool {
         let local = Arc::clone(&self.local);
-        let cache = Arc::clone(cache);
         let info = Arc::clone(info);
-        self.check_privacy(move || local.nix_store.privacy.hides_from(&cache, &info))
+        self.check_privacy(move || local.privacy.now().of_path(&info).excludes(cache))
             .await
     }
 
@@ -287,16 +286,10 @@ impl NixStores {
         &self,
         check: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let are_all_public = self
-            .local
-            .caches
-            .snapshot()
-            .values()
-            .all(|cache| cache.settings.public);
-        if are_all_public {
-            check()
-        } else {
+        if self.local.privacy.has_private_caches() {
             blocking(check).await
+        } else {
+            check()
         }
     }
 

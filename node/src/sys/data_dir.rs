@@ -10,6 +10,7 @@
 //! caches/<name>.toml  settings of a cache
 //! keys/<name>.key     its secret signing key in Nix's text form, 0600
 //! ended-keys          text: the public keys that have ended
+//! private-paths       text: the paths and keys that private caches have had, 0600
 //! removed/<name>      text: the paths that were removed from a cache outside a cluster
 //! store/              packs and index
 //! queue/              paths that a post-build-hook left to be pushed
@@ -186,6 +187,10 @@ impl DataDir {
     /// The public keys that have ended.
     pub(crate) fn ended_keys(&self) -> PathBuf {
         self.root.join("ended-keys")
+    }
+
+    pub(crate) fn private_paths(&self) -> PathBuf {
+        self.root.join("private-paths")
     }
 
     /// Settings of a cache.

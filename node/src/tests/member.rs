@@ -48,10 +48,19 @@ impl Member {
 
     /// The same node after a restart.
     pub(super) async fn restart(self) -> Member {
+        Member::boot(self.stop().await).await
+    }
+
+    pub(super) async fn stop(self) -> InProcessNode {
         let Member { services, mut node } = self;
         // They hold the store.
         drop(services);
-        node.restart().await;
+        node.stop().await;
+        node
+    }
+
+    pub(super) async fn boot(mut node: InProcessNode) -> Member {
+        node.boot().await;
         Member::of(node)
     }
 
@@ -91,6 +100,10 @@ impl Member {
                 .is_some()
         };
         until("the new member is known", is_known).await;
+    }
+
+    pub(super) fn id(&self) -> NodeId {
+        self.cluster().context.me
     }
 
     pub(super) fn cluster(&self) -> Arc<Cluster> {

@@ -27,11 +27,6 @@ impl Member {
         self.post("/caches", create).await;
     }
 
-    fn id(&self, name: &str) -> CacheId {
-        let cache = self.services.local.caches.find(name).unwrap();
-        cache.settings.shared_as.unwrap()
-    }
-
     /// Maps local cache names to cluster ids.
     fn names(&self) -> BTreeMap<String, Option<CacheId>> {
         let snapshot = self.services.local.caches.snapshot();
@@ -89,13 +84,13 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
     let before = local.map(|(name, _)| two.services.local.caches.find(name).unwrap().public_key());
     for (name, public) in [("foo", true), ("bar", false)] {
         one.create(name, json!({ "public": public })).await;
-        let id = one.id(name);
-        let here = apart(name, one.id(name));
+        let id = one.cache_id(name);
+        let here = apart(name, one.cache_id(name));
         until("it is there", || {
             two.services.local.caches.find(&here).is_some()
         })
         .await;
-        assert_eq!(two.id(&here), id);
+        assert_eq!(two.cache_id(&here), id);
         two.may_sign(id).await;
         let cache = two.services.local.caches.find(&here).unwrap();
         let theirs = one.services.local.caches.find(name).unwrap();
@@ -116,8 +111,8 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
     // Reload from disk, as a restart would.
     let on_disk = Caches::load(DataDir::new(two.services.local.data.root())).unwrap();
     for (name, _) in local {
-        let cache = on_disk.find_shared(&one.id(name)).unwrap();
-        assert_eq!(cache.name.as_str(), apart(name, one.id(name)));
+        let cache = on_disk.find_shared(&one.cache_id(name)).unwrap();
+        assert_eq!(cache.name.as_str(), apart(name, one.cache_id(name)));
     }
 }
 
@@ -146,7 +141,7 @@ async fn a_rejoining_node_keeps_its_caches() {
     two.create("vault", json!({ "public": false })).await;
     let names = two.names();
     for (number, name) in (0..).zip(["main", "own", "vault"]) {
-        let id = two.id(name);
+        let id = two.cache_id(name);
         two.may_sign(id).await;
         until("the other has it", || {
             one.services.local.caches.find_shared(&id).is_some()
@@ -219,7 +214,7 @@ async fn a_cache_made_private_before_rejoining_stays_local() {
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
     two.create("own", json!({})).await;
-    let id = two.id("own");
+    let id = two.cache_id("own");
     let key = two.services.local.caches.find("own").unwrap().public_key();
     two.post("/cluster/leave", json!({})).await;
     let private = CachePatch {
@@ -238,12 +233,12 @@ async fn a_cache_made_private_before_rejoining_stays_local() {
     let kept = two.services.local.caches.find("own-local").unwrap();
     assert!(kept.settings.shared_as.is_none() && !kept.settings.public);
     assert_eq!(kept.public_key(), key);
-    assert_eq!(two.id("own"), id);
+    assert_eq!(two.cache_id("own"), id);
     assert!(two.is_here("own-local", &secret) && !two.is_here("own", &secret));
     // Use a later announcement as a barrier.
-    two.may_sign(two.id("main")).await;
+    two.may_sign(two.cache_id("main")).await;
     let (open, _) = two.publish("main", 2, noise("open", 1000)).await;
-    let main = two.id("main");
+    let main = two.cache_id("main");
     until("it is known", || one.sees_path(main, &open)).await;
     assert!(!one.cluster().view.is_announced(id, &secret));
     // A second return changes nothing more.
@@ -253,5 +248,5 @@ async fn a_cache_made_private_before_rejoining_stays_local() {
     // The cluster's cache has no local paths or key, so it is dropped and adopted again.
     assert!(reply.renamed.is_empty(), "{reply:?}");
     assert_eq!(two.names(), names);
-    assert_eq!(two.id("own"), id);
+    assert_eq!(two.cache_id("own"), id);
 }

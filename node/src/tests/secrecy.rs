@@ -33,7 +33,10 @@ use crate::tests::deltas::first_chunk;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, path_info, until};
 
+mod builder;
+mod events;
 mod nix_store;
+mod outsider;
 
 const VAULT: &str = "geheimfach-7q";
 const PIN: &str = "geheimnadel-3k";
@@ -435,6 +438,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             replaces: false,
         }),
         Query::PathToSign([0; 32]),
+        Query::Private(hashes()),
         Query::Claims(Report {
             cache: Some(cache),
             ..Report::default()

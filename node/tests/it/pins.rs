@@ -1,6 +1,6 @@
 //! The right to pin, and published pins.
 
-use attic_node_core::api::PinView;
+use attic_node_core::api::{PinView, RemoveReply};
 use hyper::Method;
 use serde_json::json;
 
@@ -64,6 +64,44 @@ async fn a_private_cache_shows_only_published_pins_and_only_to_its_readers() {
         let pins: Vec<PinView> = get("/_node/v1/caches/team/pins", token).ok().await;
         let names: Vec<_> = pins.iter().map(|pin| pin.name.as_str()).collect();
         assert_eq!(names, visible);
+    }
+}
+
+#[tokio::test]
+async fn a_removal_names_the_pin_in_its_way_only_to_those_who_may_see_it() {
+    let sample = Sample::file("app", b"contents");
+    let node = TestNode::holding(&sample).await;
+    let remover = node.issue(json!({"main": {"d": 1}})).await.token;
+    let removal = json!({"paths": [sample.path.hash()]});
+    let pin_for = async |token: &str| {
+        let call = node.request(Method::POST, "/_node/v1/caches/main/remove");
+        let mut reply: RemoveReply = call.token(token).json(&removal).ok().await;
+        reply.pinned.remove(0).pin
+    };
+    pin(&node, "main", "app", &sample, false).await;
+    assert_eq!(pin_for(&remover).await, "");
+    assert_eq!(pin_for(node.token()).await, "app");
+    pin(&node, "main", "app", &sample, true).await;
+    assert_eq!(pin_for(&remover).await, "app");
+}
+
+#[tokio::test]
+async fn a_pin_does_not_resolve_while_its_path_is_removed() {
+    for is_shared in [false, true] {
+        let sample = Sample::file("app", b"contents");
+        let node = TestNode::with(&[("mesh.listen", "127.0.0.1:0"), ("mesh.mdns", "false")]).await;
+        node.publish("main", &sample).await;
+        if is_shared {
+            node.call(Method::POST, "cluster/init", &json!({}))
+                .await
+                .expect(201);
+        }
+        pin(&node, "main", "app", &sample, true).await;
+        let removal = json!({"paths": [sample.path.hash()], "force": true, "quarantine": true});
+        node.call(Method::POST, "caches/main/remove", &removal)
+            .await
+            .expect(200);
+        node.get("/main/pins/app").await.expect(404);
     }
 }
 

@@ -120,17 +120,6 @@ impl Directory {
         distinct.take(limit).collect()
     }
 
-    /// Private caches whose records this node has no key for. Excludes caches ended by the cluster
-    /// key.
-    pub fn unopened_caches(&self) -> BTreeSet<CacheId> {
-        let authors = self.authors.values();
-        let sealed = authors.flat_map(|author| &author.derived.sealed_caches);
-        sealed
-            .copied()
-            .filter(|id| self.cache(*id).is_none() && !self.is_ended(*id))
-            .collect()
-    }
-
     /// The published rows of a cache in order, from the path after `after`.
     pub(super) fn published(
         &self,

@@ -14,7 +14,7 @@ use crate::membership::revocation::{Revocation, Subject};
 use crate::membership::rights::MemberRights;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, PathRecord};
+use crate::record::{CacheConfig, PathRecord, RequiredKeys};
 use crate::signed::Signed;
 
 impl Directory {
@@ -189,6 +189,14 @@ impl Directory {
             merged.merge(other);
         }
         (!unmerged.is_empty()).then_some(merged)
+    }
+
+    /// The keys that a cache requires of pushed paths. An older version leaves them out when it
+    /// changes the cache, so they may be in an earlier configuration.
+    pub fn required_keys(&self, cache: CacheId) -> Option<&RequiredKeys> {
+        self.configs(cache)
+            .filter_map(|carried| carried.value.value().required.as_ref())
+            .max_by_key(|required| required.rank())
     }
 
     /// The nodes that published the newest configuration of a cache.

@@ -78,6 +78,11 @@ impl Scopes {
         self.write.iter().any(|pattern| pattern.matches(cache))
     }
 
+    /// Whether the records of `cache` may be read even if it is private. Its writers read them too.
+    pub fn may_know(&self, cache: &CacheName) -> bool {
+        self.may_read(cache) || self.may_write(cache)
+    }
+
     /// Scopes that allow all that either allows. A right with too many patterns becomes `*`.
     pub fn union(&self, other: &Scopes) -> Scopes {
         let join = |one: &[Pattern], other: &[Pattern]| {

@@ -55,8 +55,31 @@ pub struct CacheConfig {
     #[serde(deserialize_with = "true_if_absent")]
     pub keep_references: bool,
     /// The periods of present and earlier keys, oldest first. Older versions write none.
-    #[serde(deserialize_with = "empty_if_absent")]
+    #[serde(deserialize_with = "default_if_absent")]
     pub history: Vec<KeyPeriod>,
+    /// `None` if nobody has set it for the cluster, or an older version wrote this configuration.
+    /// [`Directory::required_keys`] has the value in force.
+    ///
+    /// [`Directory::required_keys`]: crate::directory::Directory::required_keys
+    #[serde(deserialize_with = "default_if_absent")]
+    pub required: Option<RequiredKeys>,
+}
+
+/// The keys of which one must have signed a path before the cache signs it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequiredKeys {
+    /// The version of the configuration that set them.
+    pub since: u64,
+    /// Empty if the limit was lifted.
+    pub keys: Vec<PublicKey>,
+}
+
+impl RequiredKeys {
+    /// The highest rank counts. Of two concurrent changes, a limit outranks its lifting.
+    pub(crate) fn rank(&self) -> (u64, Vec<String>) {
+        let keys = self.keys.iter().map(PublicKey::to_string);
+        (self.since, keys.collect())
+    }
 }
 
 /// Leaves out the trailing fields that have their default.
@@ -65,6 +88,9 @@ impl Serialize for CacheConfig {
         let identity = (&self.genesis, self.version, &self.public_keys);
         let settings = (self.priority, self.public, &self.store_dir, self.retention);
         let first = (identity, settings, self.destroyed);
+        if self.required.is_some() {
+            return (first, self.keep_references, &self.history, &self.required).serialize(to);
+        }
         match (self.keep_references, self.history.is_empty()) {
             (true, true) => first.serialize(to),
             (keep, true) => (first, keep).serialize(to),
@@ -73,8 +99,12 @@ impl Serialize for CacheConfig {
     }
 }
 
-fn empty_if_absent<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<KeyPeriod>, D::Error> {
-    Ok(Vec::deserialize(from).unwrap_or_default())
+fn default_if_absent<'de, D, T>(from: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(T::deserialize(from).unwrap_or_default())
 }
 
 /// Reads an optional trailing field that defaults to true.
@@ -86,6 +116,17 @@ impl CacheConfig {
     /// The keys a path's signature is checked against.
     pub fn trusted_keys(&self) -> TrustedKeys {
         TrustedKeys::new(self.public_keys.iter().cloned())
+    }
+
+    /// From this version on, a pushed path needs a signature by one of `keys`, unless that is empty.
+    pub fn require_signed_by(&mut self, keys: Vec<PublicKey>) {
+        let since = self.version;
+        self.required = Some(RequiredKeys { since, keys });
+    }
+
+    /// Whether members would refuse to read it.
+    pub fn is_too_long(&self) -> bool {
+        postcard::to_stdvec(self).expect("plain data").len() > CacheConfig::LEN_MAX
     }
 }
 
@@ -160,6 +201,7 @@ mod tests {
             destroyed: false,
             keep_references,
             history: Vec::new(),
+            required: None,
         };
         let encode = |keep_references| Signed::new(config(keep_references), &owner).encode();
         let [keeping, not_keeping] = [true, false].map(encode);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use attic_store::PublicKey;
 
-use super::cache::CacheConfig;
+use super::cache::{CacheConfig, RequiredKeys};
 use super::key_history::{KeyPeriod, KeyTag, tag_of};
 use crate::membership::time::UnixTime;
 
@@ -106,9 +106,11 @@ impl CacheConfig {
         self.public_keys.retain(|key| !has_ended(key));
     }
 
-    /// Adds what `other`, of a lower rank, knows: its keys, earlier ends, and a destruction. The
-    /// newest key signs.
+    /// Adds what `other`, of a lower rank, knows: its keys, earlier ends, a destruction, and a later
+    /// change of the required keys. The newest key signs.
     pub fn merge(&mut self, other: &CacheConfig) {
+        let required = self.required.iter().chain(&other.required).cloned();
+        self.required = required.max_by_key(RequiredKeys::rank);
         if !self.has_history() || !other.has_history() {
             return;
         }

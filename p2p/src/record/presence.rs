@@ -81,9 +81,21 @@ impl Abilities {
 
     /// It drops the logs of ended CI jobs, and does not wait for those that others have dropped.
     pub const FORGETS_JOBS: Abilities = Abilities(1 << 4);
+
+    /// It signs no push that lacks a signature which the cache's configuration requires.
+    pub const REQUIRED_KEYS: Abilities = Abilities(1 << 5);
+
+    /// It tells members which of their paths are private.
+    pub const TELLS_PRIVATE: Abilities = Abilities(1 << 6);
+
     /// The abilities of this program.
-    pub const CURRENT: Abilities =
-        Abilities(Abilities::ATTACHMENTS.0 | Abilities::STORE_PATHS.0 | Abilities::FORGETS_JOBS.0);
+    pub const CURRENT: Abilities = Abilities(
+        Abilities::ATTACHMENTS.0
+            | Abilities::STORE_PATHS.0
+            | Abilities::FORGETS_JOBS.0
+            | Abilities::REQUIRED_KEYS.0
+            | Abilities::TELLS_PRIVATE.0,
+    );
 
     /// Whether all of `wanted` are among these.
     pub fn contains(self, wanted: Abilities) -> bool {

@@ -129,6 +129,7 @@ impl Cluster {
             destroyed: false,
             keep_references: true,
             history: Vec::new(),
+            required: None,
         };
         Record::Cache(Signed::new(config, &self.owner))
     }

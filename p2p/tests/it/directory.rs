@@ -25,6 +25,7 @@ mod fewer_rights;
 mod jobs;
 mod placement;
 mod quarantine;
+mod required_keys;
 
 static CLUSTER: LazyLock<Cluster> = LazyLock::new(Cluster::new);
 

@@ -334,6 +334,7 @@ fn golden_records() {
         destroyed: false,
         keep_references: true,
         history: Vec::new(),
+        required: None,
     };
     let cache = CacheId::from_bytes([4; 16]);
     let grant = |right| {

@@ -115,6 +115,7 @@ impl Credentials {
             destroyed: false,
             keep_references: true,
             history: Vec::new(),
+            required: None,
         }
     }
 

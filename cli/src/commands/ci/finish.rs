@@ -86,6 +86,7 @@ async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
     let args = job.send_args();
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, true))?;
     pusher.claims = Some(job.dir.claims());
+    pusher.job_start = job.mark;
     let run = job.run();
     pusher.excluded = Some(run.excluded.clone());
     if let Some(start) = job.mark {

@@ -218,6 +218,7 @@ async fn join(ui: &Ui, job: &Job, ticket: String, may_only_read: bool) -> Result
     let request = JoinRequest {
         ticket,
         temporary: true,
+        cache: Some(cache.clone()),
     };
     let client = job.start_node(ui).await?;
     let joined = joining::join(ui, &client, &request).await?;

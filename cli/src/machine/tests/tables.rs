@@ -10,7 +10,7 @@ use crate::machine::service::COPY;
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::setup::{Service, Setup};
 use crate::machine::step::Step;
-use crate::path_filter::PathFilter;
+use crate::path_filter::FilterArgs;
 
 fn install(world: &mut World) -> Vec<Step> {
     let node = world.node.clone();
@@ -160,7 +160,7 @@ fn a_token_that_determinate_nix_does_not_read_is_reported_on_each_try() {
 #[test]
 fn the_filter_of_the_pusher_is_read_back_from_its_unit_or_plist() {
     let words = ["--exclude=*", "--exclude=-g++?=.*", "--size-max=1000"];
-    let filter = PathFilter::from_words(words.into_iter());
+    let filter = FilterArgs::from_words(words.into_iter());
     for manager in [ServiceManager::Systemd, ServiceManager::Launchd] {
         let mut world = World::new("");
         world.facts.services.manager = Some(manager);

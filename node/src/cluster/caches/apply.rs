@@ -21,6 +21,7 @@ use crate::local::{Local, period};
 
 mod adopt;
 mod keys;
+mod private;
 pub(crate) mod prune;
 mod rejoin;
 

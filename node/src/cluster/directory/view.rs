@@ -16,7 +16,7 @@ use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::{Pattern, Scopes};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    CacheConfig, DelReason, NarTag, PathRecord, Pin, Record, Right, Tombstones,
+    Abilities, CacheConfig, DelReason, NarTag, PathRecord, Pin, Record, Right, Tombstones,
 };
 use attic_p2p::replica::{Lag, Replica};
 use attic_p2p::wire::Object;
@@ -237,6 +237,13 @@ impl DirectoryView {
             |path: PathRecord| (path.info.nar_hash, path.manifest) == (object.nar, object.manifest);
         dots.retain(|dot| self.path_of(*dot).is_some_and(has_it));
         dots
+    }
+
+    /// Whether another member or the bucket has a path of the cache.
+    pub(crate) fn is_kept_elsewhere(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.path(cache, hash).is_some_and(|record| {
+            !self.holders(&record.info.nar_hash).is_empty() || self.is_durable(cache, *hash)
+        })
     }
 
     /// Whether the path has any live record.
@@ -529,6 +536,13 @@ impl DirectoryView {
         holders
     }
 
+    /// Whether a member's program has an ability.
+    pub(crate) fn has_ability(&self, node: NodeId, ability: Abilities) -> bool {
+        self.directory()
+            .presence(node)
+            .is_some_and(|presence| presence.abilities.contains(ability))
+    }
+
     /// Whether a member has asked to be used only if no other can help.
     pub(crate) fn is_paused(&self, node: NodeId) -> bool {
         self.directory()
@@ -703,7 +717,7 @@ impl DirectoryView {
     }
 
     pub(crate) fn may_read(&self, node: NodeId, cache: CacheId) -> bool {
-        self.may(node, cache, may_know)
+        self.may(node, cache, Scopes::may_know)
     }
 
     /// Like `may_read` for each node, under one lock.
@@ -711,7 +725,7 @@ impl DirectoryView {
         let directory = self.directory();
         let config = directory.cache(cache);
         nodes.retain(|node| match (directory.scopes(*node), &config) {
-            (Some(scopes), Some(config)) => may_know(scopes, &config.genesis.name),
+            (Some(scopes), Some(config)) => scopes.may_know(&config.genesis.name),
             _ => false,
         });
     }
@@ -778,11 +792,6 @@ pub(crate) struct NewSegments {
     pub(crate) journaled: BTreeMap<NodeId, u64>,
     /// Whether no further segments remain.
     pub(crate) is_all: bool,
-}
-
-/// Whether scopes allow reading a private cache. Write access implies read access.
-pub(crate) fn may_know(scopes: &Scopes, name: &CacheName) -> bool {
-    scopes.may_read(name) || scopes.may_write(name)
 }
 
 /// Paths read per acquisition of the directory lock.

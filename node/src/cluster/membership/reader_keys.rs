@@ -23,7 +23,7 @@ use attic_store::CacheName;
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use thiserror::Error;
 
-use crate::cluster::directory::view::{DirectoryView, may_know};
+use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::membership::members::Members;
 use crate::sys::random::random;
@@ -85,7 +85,7 @@ impl PrivateKeys {
         for grant in &self.newer_grants(self.view.me, Right::Read) {
             if let Some((genesis, key)) = open_read_grant(grant, &self.opening_key, cluster)
                 && let Some(own) = self.members.in_force()
-                && may_know(&own.scopes, &genesis.name)
+                && own.scopes.may_know(&genesis.name)
             {
                 tracing::debug!(cache = %genesis.name, "received the key to read a private cache");
                 has_unsealed |= self.take(genesis.cache_id(), key)?;
@@ -124,7 +124,7 @@ impl PrivateKeys {
             let has_key = node == self.view.me
                 || given.contains(&node)
                 || self.view.has_grant(cache, node, Right::Read, key.epoch());
-            if has_key || !may_know(&reader.scopes, name) || self.is_excluded(node, name) {
+            if has_key || !reader.scopes.may_know(name) || self.is_excluded(node, name) {
                 continue;
             }
             match grant_read(&owner, genesis, &key, &reader, random()) {
@@ -197,9 +197,9 @@ impl PrivateKeys {
         known.revocations.of(Subject::Node(node)).is_some()
             || known
                 .rights_of(&node)
-                .is_some_and(|rights| !may_know(&rights.scopes, name))
+                .is_some_and(|rights| !rights.scopes.may_know(name))
             || self.view.is_excluded(node)
-            || matches!(self.view.member(node), Some(member) if !may_know(&member.scopes, name))
+            || matches!(self.view.member(node), Some(member) if !member.scopes.may_know(name))
     }
 }
 

@@ -7,10 +7,9 @@ use std::time::Duration;
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::Network;
-use attic_store::StorePathHash;
 use parking_lot::Mutex;
 
-use crate::caches::Cache;
+use crate::caches::audience::{Audience, Missing, PrivateCache};
 use crate::cluster::directory::events::Events;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::local::Local;
@@ -118,31 +117,42 @@ impl ClusterContext {
         self.local.bucket.get().is_some() && self.view.acts_as_keeper(self.me)
     }
 
-    /// Filters `nodes` to those that may be queried for the path, preserving order. Blocks.
+    /// The `nodes` to which a path may be named in a message about its cache, in order. Blocks.
     ///
-    /// A query reveals its path, and Nix asks public caches for private paths too. So a path that
-    /// is in a private cache is looked up only among that cache's readers, whichever cache the
-    /// client asked, and nowhere if that cache is not shared. This cannot hide a path that is
-    /// requested before it is known to be private.
+    /// Nix asks public caches for private paths too, so the path's own audience counts as well as the
+    /// cache's. This cannot hide a path that is requested before it is known to be private.
     pub(crate) fn audience(&self, (cache, hash): PathKey, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
-        let snapshot = self.local.caches.snapshot();
-        let private = snapshot.values().filter(|local| !local.settings.public);
-        let secret = private.filter(|local| self.has(local, &hash));
-        let shared_as = secret.map(|local| local.settings.shared_as);
-        for cache in shared_as.chain([Some(cache)]) {
-            match cache {
-                Some(cache) => self.view.retain_readers(&mut nodes, cache),
-                None => nodes.clear(),
+        self.view.retain_readers(&mut nodes, cache);
+        if nodes.is_empty() {
+            return nodes;
+        }
+        match self.local.privacy.now().of_hash(cache, &hash) {
+            Audience::Everybody => {}
+            Audience::ReadersOf(caches) => {
+                nodes.retain(|node| caches.iter().any(|cache| self.may_read(*node, cache)));
             }
+            Audience::Unknown(Missing::Key | Missing::Logs) => self.retain_trusted(&mut nodes),
+            Audience::Unknown(Missing::Store) => nodes.clear(),
         }
         nodes
     }
 
-    /// Whether the cache has the path on any node. True on error.
-    fn has(&self, local: &Cache, hash: &StorePathHash) -> bool {
-        let here = self.local.store.path(&local.name, hash);
-        let elsewhere = |cache| self.view.is_announced(cache, hash);
-        !matches!(here, Ok(None)) || local.settings.shared_as.is_some_and(elsewhere)
+    /// Whether a member may read a private cache, or could if that still existed.
+    pub(crate) fn may_read(&self, node: NodeId, cache: &PrivateCache) -> bool {
+        let directory = self.view.directory();
+        cache.id.is_some()
+            && directory
+                .scopes(node)
+                .is_some_and(|scopes| scopes.may_know(&cache.name))
+    }
+
+    /// Keeps the members that may read every private cache that this node may read.
+    pub(crate) fn retain_trusted(&self, nodes: &mut Vec<NodeId>) {
+        let directory = self.view.directory();
+        match directory.scopes(self.me) {
+            Some(own) => nodes.retain(|node| directory.reads_private_caches_of(*node, own)),
+            None => nodes.clear(),
+        }
     }
 
     /// Closes the connections to a revoked node.

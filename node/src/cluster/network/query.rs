@@ -12,7 +12,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::network::{Network, is_node_address};
 use attic_p2p::record::{Frontier, PathRecord};
-use attic_store::{NarHash, PackId, StorePathHash};
+use attic_store::{NarHash, PackId, PublicKey, StorePathHash};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::token::TokenText;
 use crate::bucket::damage::PACKS_MAX;
+use crate::caches::audience::PrivateCache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_build::Build;
 
@@ -85,6 +86,8 @@ pub(crate) enum Query {
     Keep(KeepRequest),
     /// Asks a peer with that ability to keep build logs and realisations. The reply is a `Keep`.
     KeepAttachments(AttachmentRequest),
+    /// Asks a peer with that ability which of these paths are private. At most [`PRIVATE_MAX`].
+    Private(Vec<StorePathHash>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,6 +150,17 @@ pub(crate) enum Reply {
     Claims(Report),
     /// One answer for each path.
     Keep(Vec<Answer>),
+    /// `None` if the peer cannot tell.
+    Private(Option<PrivateFacts>),
+}
+
+/// What a peer knows of the private caches that the sender of a query may read.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PrivateFacts {
+    /// The paths of the query that one of them has or had.
+    pub(crate) paths: Vec<(StorePathHash, PrivateCache)>,
+    /// The keys that they have or had.
+    pub(crate) keys: Vec<(PrivateCache, PublicKey)>,
 }
 
 /// A key or a ticket. `Debug` does not show it.
@@ -210,6 +224,7 @@ impl Query {
             | Query::Vouch { hashes, .. } => hashes.len() <= HASHES_MAX,
             Query::Keep(request) => request.builds.len() <= HASHES_MAX,
             Query::KeepAttachments(request) => request.attachments.len() <= HASHES_MAX,
+            Query::Private(hashes) => hashes.len() <= PRIVATE_MAX,
             Query::Damaged(packs) => packs.len() <= PACKS_MAX,
             _ => true,
         };
@@ -362,6 +377,8 @@ pub(crate) enum SignReply {
 
 /// Maximum hash parts per request.
 pub(crate) const HASHES_MAX: usize = 128;
+/// Maximum hash parts in a [`Query::Private`].
+pub(crate) const PRIVATE_MAX: usize = 1024;
 /// Maximum bytes of the records in one reply, which leaves room for their lengths.
 const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - 8 * HASHES_MAX;
 const _: () = assert!(PathRecord::LEN_MAX + 8 <= PATHS_LEN_MAX);
@@ -424,6 +441,7 @@ mod tests {
         };
         query(Query::Pull(pull), &format!("05{one}{two}{three}ac02"));
         query(Query::Clock, "06");
+        query(Query::Private(vec![hash]), &format!("1601{two}"));
         let sign = SignRequest {
             cache,
             token: "t".into(),
@@ -480,6 +498,19 @@ mod tests {
         reply(Reply::PushedBy(vec![hash]), &format!("0901{two}"));
         reply(Reply::PushedRecently(vec![hash]), &format!("0a01{two}"));
         reply(Reply::Damaged, "0b");
+        reply(Reply::Private(None), "1400");
+        let private = PrivateCache {
+            name: "ci".parse().unwrap(),
+            id: Some(cache),
+        };
+        let facts = PrivateFacts {
+            paths: vec![(hash, private)],
+            keys: Vec::new(),
+        };
+        reply(
+            Reply::Private(Some(facts)),
+            &format!("140101{two}02636901{one}00"),
+        );
         reply(Reply::Claims(report), &format!("12{claims}"));
     }
 

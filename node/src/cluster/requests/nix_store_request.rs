@@ -51,8 +51,8 @@ pub(crate) fn offered_to(
     local.nix_store.all_offered(&local.caches, &cache, &hashes)
 }
 
-/// The `members` with which this node may talk about a path in a Nix store: the readers of the
-/// cache, and of each private one that has the path. Blocks.
+/// The `members` with which this node may talk about a path in a Nix store: its
+/// [audience](ClusterContext::audience), unless it was removed. Blocks.
 pub(crate) fn store_audience(
     context: &ClusterContext,
     path: PathKey,

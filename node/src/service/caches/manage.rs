@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::CacheConfig;
+use attic_p2p::record::{Abilities, CacheConfig};
 use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::api::failure::Failure;
@@ -47,6 +47,7 @@ pub(crate) fn create_cache(
     }
     Ok(CacheView {
         unshared_because,
+        older_writers: older_writers(services, name),
         ..cache.view()
     })
 }
@@ -63,12 +64,13 @@ pub(crate) fn patch_cache(
 ) -> Result<Arc<Cache>, Failure> {
     let local = &services.local;
     let current = find_cache(services, name)?;
-    let others = CachePatch {
-        quota: None,
-        ..patch.clone()
-    };
-    // The quota is per node, not a cluster setting.
-    let cluster = if others == CachePatch::default() {
+    let is_for_all = patch.priority.is_some()
+        || patch.store_dir.is_some()
+        || patch.retention_period.is_some()
+        || patch.keep_references.is_some()
+        || patch.require_signed_by.is_some();
+    // The other settings are this node's.
+    let cluster = if !is_for_all && patch.public.is_none() && patch.shared.is_none() {
         None
     } else {
         own_or_alone(services, &current)?
@@ -82,16 +84,15 @@ pub(crate) fn patch_cache(
     let cache = match cluster {
         Some((id, cluster)) => {
             let settings = patched(&current, patch, &local.store)?;
-            let is_for_all = patch.priority.is_some()
-                || patch.store_dir.is_some()
-                || patch.retention_period.is_some()
-                || patch.keep_references.is_some();
+            let change = |config: &mut CacheConfig| {
+                local.copy_settings(&settings, config);
+                if patch.require_signed_by.is_some() {
+                    config.require_signed_by(settings.require_signed_by.clone());
+                }
+            };
             let _editing = cluster.owners.configs.editing.lock();
             if is_for_all {
-                cluster
-                    .owners
-                    .applier
-                    .change_cache(id, None, |config| local.copy_settings(&settings, config))?;
+                cluster.owners.applier.change_cache(id, None, change)?;
             }
             cluster.owners.applier.between_adoptions(save)?
         }
@@ -102,6 +103,26 @@ pub(crate) fn patch_cache(
         Some(cluster) => share(services, &cluster, &cache),
         None => Ok(cache),
     }
+}
+
+/// The names of the members that may write a cache, but would sign a push without a signature that
+/// it requires. Blocks.
+pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String> {
+    let cache = services.local.caches.find(name.as_str());
+    let Some((cache, cluster)) = cache.and_then(|cache| services.shared(&cache)) else {
+        return Vec::new();
+    };
+    if cache.settings.require_signed_by.is_empty() {
+        return Vec::new();
+    }
+    let view = &cluster.view;
+    let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
+    view.members()
+        .iter()
+        .filter(|member| member.node != view.me && member.scopes.may_write(founded))
+        .filter(|member| !view.has_ability(member.node, Abilities::REQUIRED_KEYS))
+        .map(|member| cluster.name_of(member.node))
+        .collect()
 }
 
 /// The cluster, if this node may share a cache of this name.

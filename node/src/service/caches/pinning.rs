@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use attic_store::record::Pin;
-use attic_store::{StoreError, StorePath};
+use attic_store::{StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
 use crate::api::{ErrorKind, PinPut, PinView};
 use crate::caches::Cache;
 use crate::cluster::paths::flush::log_reaches_all;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
+use crate::cluster::requests::nix_store_request::is_removed;
 use crate::service::Services;
 use crate::service::caches::manage::shared_to_write;
 use crate::service::caches::remove::elsewhere;
@@ -86,7 +87,7 @@ pub(crate) async fn unpin(
     }
 }
 
-/// The path of a pin's newest revision, if that is published. Blocks.
+/// The path of a pin's newest revision, if that is published and was not removed. Blocks.
 ///
 /// An older revision never stands in, since that would roll a deployment back.
 pub(crate) fn published_path(
@@ -106,8 +107,26 @@ pub(crate) fn published_path(
         .filter(|pin| pin.name == name)
         .max_by_key(|pin| (pin.created_at, *pin.path.hash()));
     match newest {
-        Some(pin) if pin.published => Ok(Some(pin.path)),
+        Some(pin) if pin.published && !was_removed(services, cache, pin.path.hash())? => {
+            Ok(Some(pin.path))
+        }
         _ => Ok(None),
+    }
+}
+
+/// A pin keeps its path from expiry and eviction, but not from `rm --force` or `quarantine --force`.
+fn was_removed(
+    services: &Services,
+    cache: &Cache,
+    hash: &StorePathHash,
+) -> Result<bool, StoreError> {
+    match services.shared(cache) {
+        Some((shared, cluster)) => Ok(is_removed(&cluster.view, shared.id, hash)),
+        None => Ok(services
+            .local
+            .store
+            .listed_path(&cache.name, hash)?
+            .is_none()),
     }
 }
 

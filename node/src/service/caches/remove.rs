@@ -9,20 +9,21 @@ use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
 use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
+use crate::auth::Caller;
 use crate::caches::Cache;
-
 use crate::service::Services;
 use crate::sys::log::chain;
 
 pub(crate) fn remove_paths(
     services: &Services,
+    caller: &Caller,
     cache: &Cache,
     request: &RemoveRequest,
 ) -> Result<RemoveReply, Failure> {
     let pinned = if request.force {
         BTreeMap::new()
     } else {
-        pinned_paths(services, cache)?
+        pinned_paths(services, caller, cache)?
     };
     let mut reply = RemoveReply::default();
     let mut doomed = Vec::new();
@@ -141,13 +142,23 @@ pub(crate) fn elsewhere(
     }
 }
 
-/// Every path in a pin's closure, with the name of one pin that covers it.
+/// Every path in a pin's closure, with the name of one pin that covers it. The name is empty if
+/// the caller may not see that pin.
 fn pinned_paths(
     services: &Services,
+    caller: &Caller,
     cache: &Cache,
 ) -> Result<BTreeMap<StorePathHash, String>, StoreError> {
     let mut pinned = BTreeMap::new();
-    for pin in services.local.store.pins(&cache.name)? {
+    let may_read = cache.settings.public || services.rights(caller, cache.name.as_str()).pull;
+    let mut pins = services.local.store.pins(&cache.name)?;
+    // Of several pins of a path, one that can be named comes first.
+    pins.sort_by_key(|pin| !pin.published);
+    for mut pin in pins {
+        let may_see = *caller == Caller::Admin || (pin.published && may_read);
+        if !may_see {
+            pin.name.clear();
+        }
         let mut todo = vec![*pin.path.hash()];
         while let Some(hash) = todo.pop() {
             if pinned.contains_key(&hash) {

@@ -6,9 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::replica::SyncProgress;
-use attic_store::CacheName;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::ErrorKind;
@@ -142,21 +140,17 @@ async fn introduce(cluster: &Cluster) {
     flush(&records.writer, &cluster.context).await;
 }
 
-/// Whether no private cache in this node's scopes can still be awaiting its key. A private cache's
-/// name is unknown until the key arrives.
+/// Whether no private cache that this node needs can still be awaiting its key.
 fn has_all_keys(cluster: &Cluster) -> bool {
     let Some(certificate) = cluster.members.in_force() else {
         return true;
     };
-    let known = cluster.view.caches();
-    let is_open = |pattern: &Pattern| match pattern.as_str().parse::<CacheName>() {
-        Ok(name) => known.iter().all(|(.., config)| config.genesis.name != name),
-        // A wildcard may match any unopened cache.
-        Err(_) => true,
-    };
-    let scopes = &certificate.scopes;
-    let mut patterns = scopes.read().iter().chain(scopes.write());
-    !(patterns.any(is_open) && cluster.view.unopened_caches() > 0)
+    let directory = cluster.view.directory();
+    let has_only_cache = cluster
+        .only_cache
+        .get()
+        .is_some_and(|name| directory.cache_by_name(name).is_some());
+    has_only_cache || !directory.may_cover_unopened(&certificate.scopes)
 }
 
 /// How long to wait for keys once the logs are here. They may not be meant for this node, or their

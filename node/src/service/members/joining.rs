@@ -40,6 +40,9 @@ pub(crate) async fn join(
         admitted_by,
         new_identity,
     } = enter_or_wait(services, &ticket, request.temporary, |_| {}).await?;
+    if let Some(cache) = &request.cache {
+        cluster.only_cache.get_or_init(|| cache.clone());
+    }
     let changes = first_sync::wait(services, &cluster).await?;
     let incomplete = changes.is_none();
     let NameChanges { renamed, dropped } = changes.unwrap_or_default();

@@ -25,6 +25,8 @@ pub(crate) async fn respond(
     from: NodeId,
     query: Query,
 ) -> Option<Reply> {
+    #[cfg(test)]
+    cluster.queries.lock().push(query.encode());
     Some(match query {
         Query::Keep(request) => Reply::Keep(cluster.promiser.answer(from, request).await),
         Query::Hold { cache, hashes } => {
@@ -102,6 +104,9 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         Query::Redeem(ticket) => Some(Reply::Redeem(admins::redeem_for(cluster, from, &ticket.0))),
         Query::IsLeaving => Some(Reply::IsLeaving(cluster.owners.promises.is_leaving())),
         Query::Claims(report) => Some(Reply::Claims(cluster.builds.exchange.respond(from, report))),
+        Query::Private(hashes) => Some(Reply::Private(
+            cluster.context.private_facts_for(from, &hashes),
+        )),
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(countersign(&cluster.context, from, cache, &hashes)),
         Query::Damaged(packs) => {

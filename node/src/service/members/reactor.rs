@@ -20,6 +20,13 @@ use crate::sys::task::spawn;
 
 /// Handles runtime events until the channels close.
 pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, news: News) {
+    // The logs on disk may be those of an earlier version, or ahead of the history after a crash.
+    let applier = &cluster.owners.applier;
+    log_failure(
+        applier
+            .blocking(|applier| applier.remember_private(&[Change::Everything]))
+            .await,
+    );
     let reads = handle_queue(Arc::clone(&services), Arc::clone(&cluster), news.reads);
     tokio::join!(reads, handle_queue(services, cluster, news.in_order));
 }
@@ -152,6 +159,11 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
         }
         retention.forget_unused();
         cluster.context.local.period_changed.notify_one();
+    }
+    if everything {
+        log_failure(applier.remember_private(&[Change::Everything]));
+    } else {
+        log_failure(applier.remember_private(&changes));
     }
     let pins = changes.iter().filter_map(|change| match change {
         Change::Pins(cache) => Some(*cache),

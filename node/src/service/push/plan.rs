@@ -159,14 +159,9 @@ fn removed(
 }
 
 fn is_in_cluster(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
-    let Some((shared, cluster)) = services.shared(cache) else {
-        return false;
-    };
-    let view = &cluster.view;
-    services.announced(cache, hash).is_some_and(|info| {
-        let mut holders = view.holders(&info.nar_hash).into_iter();
-        holders.any(|node| node != view.me) || view.is_durable(shared.id, *hash)
-    })
+    services
+        .shared(cache)
+        .is_some_and(|(shared, cluster)| cluster.view.is_kept_elsewhere(shared.id, hash))
 }
 
 /// Whether a path of a shared cache cannot be announced.

@@ -3,68 +3,121 @@
 //! The answer must not tell what a private cache has. So a caller that may not read the cache
 //! learns only of paths for which it shows the cache's signature.
 
-use attic_store::{PathInfo, StorePathHash, TrustedKeys};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use attic_store::{PathInfo, StorePathHash};
+
+use crate::api::PrivateReport;
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::caches::audience::{Audience, Missing, PathFacts, PrivateCache, audience};
+use crate::caches::privacy::Knowledge;
+use crate::cluster::network::query::PrivateFacts;
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 
 /// Whether a push to `cache` may have private paths. Only the admin may know that there are none.
 pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -> bool {
-    let caches = services.local.caches.snapshot();
-    let has_private = caches.values().any(|cache| !cache.settings.public);
-    cache.settings.public && (has_private || *caller != Caller::Admin)
+    let privacy = &services.local.privacy;
+    let may_have_private = privacy.has_private_caches() || privacy.now().missing.is_some();
+    cache.settings.public && (may_have_private || *caller != Caller::Admin)
 }
 
-/// The `paths` that come from a private cache and are not public yet, in order. Blocks.
-pub(crate) fn private_paths(
+/// Which of `paths` are private, and which may be. Asks members where this node cannot tell.
+pub(crate) async fn find_private(
+    services: &Arc<Services>,
+    caller: Caller,
+    paths: Vec<PathInfo>,
+) -> PrivateReport {
+    // Until then, the paths of other members are unknown.
+    services.cluster.started().await;
+    let paths = Arc::new(paths);
+    let mut told = None;
+    if let Some(cluster) = services.cluster.get() {
+        let asking = Arc::clone(&cluster);
+        let asked = Arc::clone(&paths);
+        let hashes = services
+            .blocking(move |_| to_ask_about(&asking, &asked))
+            .await;
+        if !hashes.is_empty() {
+            cluster.finder.sync.wait().await;
+            told = cluster.context.ask_private_facts(&hashes).await;
+        }
+    }
+    services
+        .blocking(move |services| report(services, &caller, &paths, told.as_ref()))
+        .await
+}
+
+/// The paths of which members may know more than this node. A CI job has no history of its own, so
+/// it asks even if it has all keys. Blocks.
+fn to_ask_about(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
+    let privacy = &cluster.context.local.privacy;
+    let knowledge = privacy.now();
+    let lacks_history = cluster.members.files.is_temporary() && privacy.has_private_caches();
+    if knowledge.missing != Some(Missing::Key) && !lacks_history {
+        return Vec::new();
+    }
+    paths
+        .iter()
+        .filter(|info| !matches!(knowledge.of_path(info), Audience::ReadersOf(_)))
+        .filter(|info| !knowledge.is_published(info))
+        .map(|info| *info.path.hash())
+        .collect()
+}
+
+/// Blocks.
+fn report(
     services: &Services,
     caller: &Caller,
     paths: &[PathInfo],
-) -> Vec<StorePathHash> {
-    let privacy = &services.local.nix_store.privacy;
-    let caches = services.local.caches.snapshot();
-    let private: Vec<PrivateCache> = caches
-        .values()
-        .filter(|cache| !cache.settings.public)
-        .map(|cache| PrivateCache::new(services, caller, cache))
-        .collect();
-    let mut found = Vec::new();
+    told: Option<&PrivateFacts>,
+) -> PrivateReport {
+    let knowledge = services.local.privacy.now();
+    let mut holders = BTreeMap::<StorePathHash, Vec<PrivateCache>>::new();
+    for (hash, cache) in told.iter().flat_map(|told| &told.paths) {
+        holders.entry(*hash).or_default().push(cache.clone());
+    }
+    let mut report = PrivateReport::default();
     for info in paths {
-        let hash = info.path.hash();
-        let is_private = private.iter().any(|private| {
-            private.has_signed(info)
-                || (private.may_ask && privacy.is_private_to(private.cache, hash))
-        });
-        if is_private && !privacy.is_public(info) {
-            found.push(*hash);
+        let hash = *info.path.hash();
+        let mut facts = knowledge.facts(info);
+        if let Some(told) = told {
+            facts
+                .held_by
+                .extend(holders.get(&hash).into_iter().flatten().cloned());
+            complete(&mut facts, &knowledge, told, info);
+        }
+        facts
+            .held_by
+            .retain(|cache| may_ask(services, caller, cache));
+        match audience(facts) {
+            Audience::Everybody => {}
+            Audience::ReadersOf(_) => report.private.push(hash),
+            Audience::Unknown(_) => report.unknown.push(hash),
         }
     }
-    found
+    report
 }
 
-struct PrivateCache<'a> {
-    cache: &'a Cache,
-    /// With those that have ended, whose signatures stay in Nix stores.
-    keys: TrustedKeys,
-    /// Whether the caller may find out what the cache has. The plan of a push tells that too.
-    may_ask: bool,
-}
-
-impl<'a> PrivateCache<'a> {
-    fn new(services: &Services, caller: &Caller, cache: &'a Cache) -> PrivateCache<'a> {
-        let view = services.local.caches.listed(cache);
-        let ended = view.ended_keys.iter().filter_map(|key| key.parse().ok());
-        let rights = services.rights(caller, cache.name.as_str());
-        PrivateCache {
-            cache,
-            keys: cache.own_keys.keys().iter().cloned().chain(ended).collect(),
-            may_ask: rights.pull || rights.push,
+/// Adds the signatures by keys that members have named, which ends the doubt of a missing key.
+fn complete(facts: &mut PathFacts, knowledge: &Knowledge, told: &PrivateFacts, info: &PathInfo) {
+    for (cache, key) in &told.keys {
+        if knowledge.has_signed(key, info) {
+            facts.signed_by.push(cache.clone());
         }
     }
+    facts.is_published = knowledge.is_published(info);
+    facts.missing.take_if(|missing| *missing == Missing::Key);
+}
 
-    fn has_signed(&self, info: &PathInfo) -> bool {
-        let fingerprint = info.fingerprint(&self.cache.settings.store_dir);
-        self.keys.verify(&fingerprint, &info.signatures).is_some()
-    }
+/// Whether the caller may find out what a cache has. The plan of a push tells that too.
+fn may_ask(services: &Services, caller: &Caller, cache: &PrivateCache) -> bool {
+    let here = cache
+        .id
+        .and_then(|id| services.local.caches.find_shared(&id));
+    let name = here.as_ref().map_or(&cache.name, |here| &here.name);
+    let rights = services.rights(caller, name.as_str());
+    rights.pull || rights.push
 }

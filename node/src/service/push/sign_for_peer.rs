@@ -17,6 +17,8 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::auth::token::TokenError;
+use crate::caches::Cache;
+use crate::caches::audience::{Audience, Missing, audience};
 use crate::caches::publish::Arrival;
 use crate::cluster::network::query::{Pull, Query, Reply, SignReply, SignRequest};
 use crate::cluster::requests::pull::NarPull;
@@ -101,6 +103,9 @@ fn sign(
         return Err(refused(WRONG_TOKEN));
     }
     let info = path_of(cluster, from, request)?;
+    if request.token.as_bytes().is_empty() && cluster.view.is_temporary(from) {
+        refuse_private(cluster, &cache, from, &info)?;
+    }
     let hash = *info.path.hash();
     let store_dir = &cache.settings.store_dir;
     let known = local.store.path(&cache.name, &hash)?;
@@ -126,6 +131,34 @@ fn sign(
     // The signature may push the record over the length limit.
     let record = record.map_err(|_| refused(TOO_LONG))?;
     Ok(SignReply::Signed(record.into()))
+}
+
+/// Nobody asks for a CI job's pushes, so they must not publish a private path. A job of an older
+/// version relies on this. It learns only of caches that it may read, or whose signature it shows.
+fn refuse_private(
+    cluster: &Cluster,
+    cache: &Cache,
+    job: NodeId,
+    info: &PathInfo,
+) -> Result<(), SignReply> {
+    if !cache.settings.public {
+        return Ok(());
+    }
+    let context = &cluster.context;
+    let mut facts = context.local.privacy.now().facts(info);
+    facts
+        .held_by
+        .retain(|private| context.may_read(job, private));
+    match audience(facts) {
+        Audience::Everybody | Audience::Unknown(Missing::Key) => Ok(()),
+        Audience::ReadersOf(_) => Err(SignReply::Refused(format!(
+            "it comes from a private cache, and \"{}\" is public",
+            cache.name
+        ))),
+        Audience::Unknown(Missing::Logs | Missing::Store) => Err(SignReply::Failed(
+            "it cannot tell whether the path is private".to_owned(),
+        )),
+    }
 }
 
 /// The path of a request. A long one is fetched from the requester, which blocks.

@@ -37,7 +37,7 @@ use crate::auth::Caller;
 use crate::auth::token::{Issuer, Token};
 use crate::caches::publish::{Arrival, Times};
 use crate::caches::publish_error::PublishError;
-use crate::caches::signatures::is_signed;
+use crate::caches::signatures::{check_required, is_signed};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::query::{Query, Reply, SignReply, SignRequest};
 use crate::service::Services;
@@ -208,6 +208,8 @@ impl RemoteSigning {
             let why = format!("it refers to {path}, which was not taken");
             return Err(PublishError::NotSigned(why));
         }
+        // An older signer would not check this.
+        check_required(&self.cache, info)?;
         let (request, _long_path) = self.request(info).await?;
         let (signers, is_one_away) = self.signers().await?;
         let issuer = self.token.as_ref().map(|token| token.issuer);

@@ -48,6 +48,7 @@ pub(crate) async fn diagnose(
     };
     let served = found.map(|(origin, info)| Served {
         from: in_words(origin).to_owned(),
+        is_in_cache: matches!(origin, Origin::Local | Origin::Peer | Origin::S3),
         info,
     });
     let mut diagnosis = Diagnosis {

@@ -9,9 +9,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::caches::private_history::short_hash;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::nix_store::archive::PIECE_LEN;
-use crate::nix_store::filter::{PathSet, Summary, key};
+use crate::nix_store::filter::{PathSet, Summary};
 use crate::nix_store::rules::Scope;
 use crate::source::nix_stores::link::StoreLink;
 use crate::source::nix_stores::lookups::Lookups;
@@ -79,7 +80,7 @@ impl MemberStore {
             .sets
             .iter()
             .filter(|(scope, _)| scope.covers(Some(cache)));
-        sets.any(|(_, set)| set.may_contain(key(hash)))
+        sets.any(|(_, set)| set.may_contain(short_hash(hash)))
     }
 
     pub(super) async fn path(

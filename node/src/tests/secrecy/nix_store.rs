@@ -1,82 +1,16 @@
 //! The private path is also a shared build in a member's Nix store.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::time::Duration;
 
-use attic_store::{NarHash, StorePathHash};
-use rusqlite::Connection;
+use attic_store::StorePathHash;
 use serde_json::json;
-use tempfile::TempDir;
-use tokio::time::{interval, timeout_at};
 
+use super::builder::{Builder, PATIENT};
 use super::{Caller, Secret, VAULT, calls, check_names_nothing, comparable, queries};
-use crate::caches::samples::nar_of_file;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_paths};
 use crate::cluster::network::query::{Query, Reply};
 use crate::tests::member::Member;
-use crate::tests::world::{soon, until};
-
-/// A member that shares its builds, from a store with the tables that a node reads.
-struct Builder {
-    member: Member,
-    root: TempDir,
-    database: Connection,
-}
-
-impl Builder {
-    async fn start() -> Builder {
-        let root = tempfile::tempdir().unwrap();
-        for dir in ["nix/store", "nix/var/nix/db"] {
-            fs::create_dir_all(root.path().join(dir)).unwrap();
-        }
-        let database = Connection::open(root.path().join("nix/var/nix/db/db.sqlite")).unwrap();
-        let tables = "CREATE TABLE Refs (referrer, reference); CREATE TABLE ValidPaths \
-            (id INTEGER PRIMARY KEY, path, hash, narSize, ultimate, deriver, sigs, ca)";
-        database.execute_batch(tables).unwrap();
-        let flags = [
-            ("nix-store.root", root.path().to_str().unwrap()),
-            ("nix-store.share", "true"),
-            ("nix-store.share-local-builds", "true"),
-            PATIENT,
-        ];
-        let member = Member::with(&flags).await;
-        Builder {
-            member,
-            root,
-            database,
-        }
-    }
-
-    fn build(&self, hash: StorePathHash, contents: &[u8]) {
-        let path = format!("/nix/store/{hash}-file");
-        fs::write(self.root.path().join(&path[1..]), contents).unwrap();
-        let nar = nar_of_file(contents);
-        let row = (path, NarHash::of(&nar).to_string(), nar.len() as i64);
-        let insert = "INSERT INTO ValidPaths (path, hash, narSize, ultimate) VALUES (?, ?, ?, 1)";
-        self.database.execute(insert, row).unwrap();
-    }
-
-    fn refer(&self, referrer: StorePathHash, reference: StorePathHash) {
-        let insert = "INSERT INTO Refs SELECT a.id, b.id FROM ValidPaths a, ValidPaths b \
-            WHERE a.path = ? AND b.path = ?";
-        let paths = [referrer, reference].map(|hash| format!("/nix/store/{hash}-file"));
-        assert_eq!(self.database.execute(insert, paths), Ok(1));
-    }
-
-    /// Builds a public path. Once `other` serves that, it knows of all earlier builds.
-    async fn await_offer_at(&self, other: &Member, number: u8) {
-        let hash = StorePathHash::from_bytes([number; 20]);
-        self.build(hash, b"open");
-        let mut ticks = interval(Duration::from_millis(20));
-        let served = async {
-            while other.get_narinfo(hash).await.status() != 200 {
-                ticks.tick().await;
-            }
-        };
-        timeout_at(soon(), served).await.expect("the offer");
-    }
-}
+use crate::tests::world::until;
 
 /// All that the readers of `main` are told when they name the secret.
 async fn answers(builder: &Member, reader: &Member, secret: &Secret) -> BTreeMap<String, String> {
@@ -94,7 +28,7 @@ async fn answers(builder: &Member, reader: &Member, secret: &Secret) -> BTreeMap
         }
     }
     for query in queries(builder.cache_id("main"), secret, "") {
-        // The offer has a filter of all builds, as limits.md says.
+        // The offer changes with every public build. `events` checks its filters.
         if matches!(&query, Query::Store(query) if !matches!(query, StoreQuery::Offer)) {
             answers.insert(
                 format!("{query:?}"),
@@ -107,8 +41,8 @@ async fn answers(builder: &Member, reader: &Member, secret: &Secret) -> BTreeMap
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_public_cache_answers_the_same_with_and_without_a_private_build() {
-    let builder = Builder::start().await;
-    let founder = &builder.member;
+    let builder = Builder::new();
+    let founder = &builder.start().await;
     let reader = Member::with(&[PATIENT]).await;
     founder.admit(&reader, "*", &[]).await;
     let secret = Secret::new().await;
@@ -133,8 +67,9 @@ async fn a_public_cache_answers_the_same_with_and_without_a_private_build() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_path_is_not_taken_from_a_builder_that_does_not_know_the_cache() {
     let founder = Member::with(&[PATIENT]).await;
-    let builder = Builder::start().await;
-    founder.admit(&builder.member, "main", &["main"]).await;
+    let builder = Builder::new();
+    let member = builder.start().await;
+    founder.admit(&member, "main", &["main"]).await;
     let secret = Secret::new().await;
     builder.build(secret.path, &Secret::contents());
     secret.add_to(&founder).await;
@@ -150,8 +85,8 @@ async fn a_private_path_is_not_taken_from_a_builder_that_does_not_know_the_cache
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_answer_has_the_closure_of_a_path_but_nothing_of_a_private_reference() {
-    let builder = Builder::start().await;
-    let founder = &builder.member;
+    let builder = Builder::new();
+    let founder = &builder.start().await;
     let reader = Member::with(&[PATIENT]).await;
     founder.admit(&reader, "*", &[]).await;
     let secret = Secret::new().await;
@@ -183,6 +118,3 @@ async fn an_answer_has_the_closure_of_a_path_but_nothing_of_a_private_reference(
     let hashes: Vec<_> = paths.iter().map(|info| *info.path.hash()).collect();
     assert_eq!(hashes, [root, library, libc]);
 }
-
-/// On a busy machine a member must not be taken for asleep.
-const PATIENT: (&str, &str) = ("mesh.deadline", "20s");

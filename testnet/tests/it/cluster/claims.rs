@@ -4,7 +4,7 @@ use attic_node_core::api::builds::{BuildAdvice, BuildRequest, NixCommand};
 use attic_store::StorePath;
 use testnet::cluster::Cluster;
 use testnet::http::Request;
-use testnet::nix::{built_path, random_path};
+use testnet::nix::{KeyPair, NixClient, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::program::until;
 
@@ -86,6 +86,8 @@ fn a_claim_does_not_await_the_push_of_a_result_that_is_or_needs_too_large_a_path
     let large = random_path("claimed-large", SIZE_MAX);
     let script = format!("echo ${{builtins.storePath {large}}} > $out");
     let referrer = built_path("claimed-referrer", &script);
+    // Only the signature of an upstream spares a path its push.
+    NixClient::host().sign(&large, &KeyPair::generate("builder-1"));
     let store = chroot_store_with(&[&small, &referrer]);
     let config = format!("[nix-store]\nroot = {:?}\n", store.physical("/"));
     let nodes = Cluster::with_config(2, &config).join_all();

@@ -1,5 +1,7 @@
 //! A path of a private cache gets into a public one only by hand.
 
+use std::fs;
+
 use testnet::nix::{KeyPair, NixClient};
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome};
@@ -77,6 +79,28 @@ fn a_private_signature_holds_a_path_for_any_token_and_after_the_end_of_its_key()
         .exits_with(1)
         .prints("comes from a private cache");
     assert_eq!(narinfo_status(&node, &library), 404);
+}
+
+#[test]
+fn paths_that_an_earlier_version_stored_stay_private_after_their_cache_is_destroyed() {
+    let mut node = TestNode::start();
+    let key = create_team(&node);
+    let nix = NixClient::host();
+    let [removed, kept, signed] =
+        ["removed", "kept", "signed"].map(|name| fresh_path(&nix, &format!("private-{name}")));
+    nix.sign(&signed, &key);
+    node.run_ok(&["push", "team", &removed, &kept]);
+    node.run_ok(&["rm", "team", &removed]);
+    assert!(node.stop().success());
+    fs::remove_file(node.data_dir().join("private-paths")).unwrap();
+    node.start_again();
+    node.run_ok(&["cache", "destroy", "team", "--no-confirm"]);
+    assert!(node.stop().success());
+    node.start_again();
+    enqueue(&node, &[&removed, &kept, &signed]);
+    flush(&node, "main").exits_with(1);
+    let statuses = [&removed, &kept, &signed].map(|path| narinfo_status(&node, path));
+    assert_eq!(statuses, [404; 3]);
 }
 
 #[test]

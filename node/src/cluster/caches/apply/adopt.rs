@@ -11,7 +11,6 @@ use attic_store::{CacheName, PublicKey, SecretKey};
 use crate::caches::settings::{Retiring, Settings};
 use crate::caches::{Cache, CacheError};
 use crate::cluster::caches::apply::Applier;
-use crate::cluster::directory::view::may_know;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::replica::share_error::ShareError;
 
@@ -64,9 +63,10 @@ impl Applier {
         for (id, name, _) in self.readable_caches() {
             let is_changing = self.configs.is_changing(id);
             // Read afterwards, so that it has the last change by this node.
-            let Some(config) = self.view.cache(id) else {
+            let Some(mut config) = self.view.cache(id) else {
                 continue;
             };
+            config.required = self.view.directory().required_keys(id).cloned();
             let known = self.local.caches.find_shared(&id);
             let is_left_alone = match &known {
                 Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
@@ -119,7 +119,7 @@ impl Applier {
             return Vec::new();
         };
         let mut caches = self.view.caches();
-        caches.retain(|(_, _, config)| may_know(&me.scopes, &config.genesis.name));
+        caches.retain(|(_, _, config)| me.scopes.may_know(&config.genesis.name));
         caches
     }
 
@@ -225,6 +225,10 @@ fn follow_config(settings: &mut Settings, config: &CacheConfig) {
     settings.store_dir = config.store_dir.clone();
     settings.retention_period = Some(config.retention.unwrap_or(0));
     settings.keep_references = config.keep_references;
+    // Otherwise a limit that an older version has set on this node stays.
+    if let Some(required) = &config.required {
+        settings.require_signed_by = required.keys.clone();
+    }
     let mut keys = config.public_keys.iter().cloned();
     settings.public_key = keys.next();
     settings.old_public_keys = keys.collect();

@@ -115,6 +115,9 @@ impl CacheConfigs {
         if next.public_keys.len() > KEYS_MAX + 1 {
             return Err(CacheError::TooManyKeys(next.public_keys.len() - 1).into());
         }
+        if next.is_too_long() {
+            return Err(CacheError::TooLong(cache.name.clone()).into());
+        }
         versions.insert(id, next.version);
         drop(versions);
         // The grants come first, so that the log never names a key that it does not have.
@@ -139,6 +142,11 @@ impl CacheConfigs {
     pub(crate) fn copy_local_settings(&self, cache: &Cache, config: &mut CacheConfig) {
         let settings = &cache.settings;
         self.local.copy_settings(settings, config);
+        if let Some(required) = &config.required
+            && required.keys != settings.require_signed_by
+        {
+            config.require_signed_by(settings.require_signed_by.clone());
+        }
         let current = cache.public_key();
         let old = &settings.old_public_keys;
         if !config.has_history() {

@@ -7,7 +7,7 @@ use attic_p2p::record::{CacheConfig, CacheGenesis, Record};
 use attic_p2p::signed::Signed;
 use attic_store::CacheName;
 
-use crate::caches::{Cache, SharedCache};
+use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::replica::share_error::ShareError;
@@ -21,6 +21,9 @@ impl CacheConfigs {
         let seed = random();
         let genesis = genesis_of(&cache.name, &seed);
         let id = genesis.cache_id();
+        if self.first_config(cache, genesis.clone()).is_too_long() {
+            return Err(CacheError::TooLong(cache.name.clone()).into());
+        }
         self.members.files.write_owner_seed(&id, &seed)?;
         if !cache.settings.public {
             self.writer.keys.found(id, &seed)?;
@@ -142,7 +145,11 @@ impl CacheConfigs {
             destroyed: false,
             keep_references: true,
             history: Vec::new(),
+            required: None,
         };
+        if !cache.settings.require_signed_by.is_empty() {
+            config.require_signed_by(cache.settings.require_signed_by.clone());
+        }
         self.copy_local_settings(cache, &mut config);
         config
     }

@@ -6,6 +6,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
 use crate::caches::announce::{Announce, Cause};
+use crate::caches::audience::PrivateCache;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 
@@ -43,8 +44,30 @@ impl Announce for PathAnnouncer {
         self.view.is_announced(id, hash)
     }
 
-    fn is_gone(&self, id: CacheId, hash: &StorePathHash) -> bool {
-        self.view.removal_reason(id, hash).is_some()
+    fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool {
+        self.view.directory().has_or_had(id, *hash)
+    }
+
+    fn private_caches(&self) -> Vec<PrivateCache> {
+        let directory = self.view.directory();
+        directory
+            .private_caches()
+            .map(|(id, config)| PrivateCache::logged(id, config))
+            .collect()
+    }
+
+    fn awaits_read_key(&self) -> bool {
+        if self.view.unopened_caches() == 0 || self.members.issues() {
+            return false;
+        }
+        let Some(certificate) = self.members.in_force() else {
+            return false;
+        };
+        let directory = self.view.directory();
+        // A job starts without waiting for its keys, so some may come before the others.
+        let has_all_grants =
+            directory.is_known_to_admin(self.view.me) && !directory.is_temporary(self.view.me);
+        !has_all_grants && directory.may_cover_unopened(&certificate.scopes)
     }
 
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64 {

@@ -68,3 +68,19 @@ fn with_exfat_a_node_works_and_logs_missing_features() {
         assert!(node.log().contains(warning), "{warning}");
     }
 }
+
+/// macOS ignores case too. Regression test: the two caches shared one key, and one was gone after a
+/// restart.
+#[test]
+fn with_exfat_a_cache_cannot_take_the_files_of_one_that_differs_in_case() {
+    let disk = Disk::exfat(400 << 20);
+    let mut node = TestNode::at(&disk.path().join("data"), ISOLATED);
+    node.run_ok(&["cache", "create", "team", "--private"]);
+    let key = node.public_key("team");
+    node.run(&["cache", "create", "Team"])
+        .exits_with(1)
+        .prints("this disk ignores case");
+    assert!(node.stop().success());
+    node.start_again();
+    assert_eq!(node.public_key("team"), key);
+}

@@ -1,5 +1,6 @@
 //! A job that ends well has pushed its builds, wherever it runs.
 
+use testnet::http::Request;
 use testnet::machine::Machine;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
@@ -261,6 +262,68 @@ fn what_a_job_cannot_push_is_named_kept_and_pushed_by_the_next() {
         site.runner
             .root_ok(&format!("nix-collect-garbage; test ! -e {path}"));
     }
+}
+
+/// Regression test: a job that had no key of the private cache took its paths for public.
+#[test]
+fn at_night_a_job_pushes_its_own_builds_and_no_private_path() {
+    let mut site = Site::new();
+    site.office
+        .run_ok(&["cache", "create", "team", "--private"]);
+    let [mut reader, signer] = ["*", "main"].map(|read| {
+        let host = site.lab.network.add_host();
+        let node = TestNode::on_host(site.lab.network.place(host), "", &[]);
+        let ticket = printed(
+            site.office
+                .run(&["invite", "--read", read, "--write", "main"]),
+        );
+        node.run_ok(&["join", &ticket]);
+        node
+    });
+    let ticket = printed(
+        site.office
+            .run(&["invite", "--write", "main", "--write", "team", "--open"]),
+    );
+    let step = |script: &str| {
+        site.runner
+            .root(&format!("export ATTIC_NODE_TICKET={ticket}; {script}"))
+    };
+    let library = derivation("library", "echo > $out");
+    let build_referrer = |name: &str| {
+        let referrer = derivation(name, &format!("echo ${{{library}}} > $out"));
+        printed(
+            site.runner
+                .user(&format!("nix-build --no-substitute -E '{referrer}'")),
+        )
+    };
+    let is_public = |path: &str| signer.narinfo("main", path).status == 200;
+
+    step("attic-node ci start team").succeeds();
+    let library = build(&site.runner, "library");
+    step("attic-node ci finish").succeeds();
+    let narinfo = format!("/team/{}.narinfo", &library["/nix/store/".len()..][..32]);
+    until("the reader to know the library", || {
+        reader.send_as_admin(Request::get(&narinfo)).status == 200
+    });
+    site.office.stop();
+
+    step("attic-node ci start main").succeeds();
+    let app = build_referrer("app");
+    step("attic-node ci finish")
+        .exits_with(1)
+        .prints("which comes from a private cache");
+
+    reader.stop();
+    step("attic-node ci start main").succeeds();
+    let own = build(&site.runner, "own");
+    let tool = build_referrer("tool");
+    step("attic-node ci finish")
+        .exits_with(1)
+        .prints("no member that can tell is on");
+    assert_eq!(
+        [&own, &library, &app, &tool].map(|path| is_public(path)),
+        [true, false, false, false]
+    );
 }
 
 #[test]

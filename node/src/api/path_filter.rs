@@ -1,0 +1,160 @@
+//! Decides which paths a push leaves out: those of an upstream, and those that a [`PathFilter`]
+//! excludes. The pusher, build-once and `doctor` all ask here. Pure.
+
+use std::collections::BTreeMap;
+
+use attic_store::{PathInfo, PublicKey, Signature, StoreDir, StorePath, TrustedKeys};
+
+use crate::api::CacheView;
+use crate::api::name_pattern::NamePattern;
+
+/// `--exclude` and `--size-max`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PathFilter {
+    /// The names that are not pushed.
+    pub exclude: Vec<NamePattern>,
+    /// Larger NARs are not pushed. In bytes, uncompressed.
+    pub size_max: Option<u64>,
+}
+
+/// Why a filter matches a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Match {
+    /// Its name matches this pattern.
+    Name(NamePattern),
+    /// Its NAR has this many bytes.
+    Size(u64),
+}
+
+/// Why a path is left out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Exclusion {
+    /// The matching path that it needs; `None` if it matches itself.
+    pub needs: Option<StorePath>,
+    /// Why that path matches.
+    pub cause: Match,
+}
+
+/// Where the readers of a cache can get a path before it is pushed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// They cannot.
+    Nowhere,
+    /// The node has it in the cache.
+    Node,
+    /// Another member or the bucket has it in the cache.
+    Cluster,
+    /// See [`UpstreamKeys`].
+    Upstream,
+}
+
+impl PathFilter {
+    /// Whether it excludes nothing.
+    pub fn is_empty(&self) -> bool {
+        self.exclude.is_empty() && self.size_max.is_none()
+    }
+
+    /// The first pattern that matches the name of a path.
+    pub fn pattern_for(&self, path: &StorePath) -> Option<&NamePattern> {
+        self.exclude.iter().find(|pattern| pattern.matches(path))
+    }
+
+    /// Why the filter matches this path, whatever it needs.
+    pub fn find_match(&self, info: &PathInfo) -> Option<Match> {
+        if let Some(pattern) = self.pattern_for(&info.path) {
+            return Some(Match::Name(pattern.clone()));
+        }
+        (info.nar_size > self.size_max?).then_some(Match::Size(info.nar_size))
+    }
+
+    /// The paths of a closure that match, and all that need one of them.
+    ///
+    /// A match that readers can get already leaves no gap, and keeps no other path out. Otherwise one
+    /// large compiler from cache.nixos.org would exclude most builds.
+    pub fn left_out<'a>(
+        &self,
+        closure: impl IntoIterator<Item = (&'a PathInfo, Place)>,
+    ) -> BTreeMap<StorePath, Exclusion> {
+        let mut excluded = BTreeMap::new();
+        let mut referrers = BTreeMap::<&StorePath, Vec<(&StorePath, Place)>>::new();
+        let mut todo = Vec::new();
+        for (info, place) in closure {
+            // An upstream has the references of its paths, which the cache need not have.
+            if place == Place::Upstream {
+                continue;
+            }
+            if place != Place::Node
+                && let Some(cause) = self.find_match(info)
+            {
+                let own = Exclusion {
+                    needs: None,
+                    cause: cause.clone(),
+                };
+                excluded.insert(info.path.clone(), own);
+                if place == Place::Nowhere {
+                    let needs = Some(info.path.clone());
+                    todo.push((&info.path, Exclusion { needs, cause }));
+                    continue;
+                }
+            }
+            for reference in &info.references {
+                referrers
+                    .entry(reference)
+                    .or_default()
+                    .push((&info.path, place));
+            }
+        }
+        while let Some((needed, exclusion)) = todo.pop() {
+            for (path, place) in referrers.remove(needed).unwrap_or_default() {
+                if place != Place::Node {
+                    excluded.insert(path.clone(), exclusion.clone());
+                }
+                todo.push((path, exclusion.clone()));
+            }
+        }
+        excluded
+    }
+}
+
+/// The keys whose paths are not pushed to a cache, since Nix can fetch them from an upstream.
+#[derive(Clone, Debug, Default)]
+pub struct UpstreamKeys {
+    /// Their signatures must verify.
+    pub keys: TrustedKeys,
+    /// Of these keys only the names are known.
+    names: Vec<String>,
+}
+
+impl UpstreamKeys {
+    /// From [`CacheView::skip_signed_by`] and [`CacheView::upstream_key_names`]. Malformed keys are
+    /// ignored.
+    pub fn new(keys: &[String], names: &[String]) -> UpstreamKeys {
+        UpstreamKeys {
+            keys: keys
+                .iter()
+                .flat_map(|key| key.parse::<PublicKey>())
+                .collect(),
+            names: names.to_vec(),
+        }
+    }
+
+    /// Those in force for a cache.
+    pub fn of(cache: &CacheView) -> UpstreamKeys {
+        if cache.cache_everything {
+            return UpstreamKeys::default();
+        }
+        UpstreamKeys::new(&cache.skip_signed_by, &cache.upstream_key_names)
+    }
+
+    /// The name of the key that has signed a path, if one has.
+    pub fn signer<'a>(&'a self, info: &'a PathInfo, store_dir: &StoreDir) -> Option<&'a str> {
+        if let Some(key) = self
+            .keys
+            .verify(&info.fingerprint(store_dir), &info.signatures)
+        {
+            return Some(key.name());
+        }
+        let mut names = info.signatures.iter().map(Signature::key_name);
+        names.find(|name| self.names.iter().any(|known| known == name))
+    }
+}

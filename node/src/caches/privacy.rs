@@ -1,0 +1,224 @@
+//! Gathers the facts from which [`audience`] decides who may see a path. Blocking.
+//!
+//! Call [`Privacy::now`] once for a batch of paths, and then [`Knowledge::of_path`] for each, or
+//! [`Knowledge::of_hash`] if only the hash is known. The facts come from the store, from the
+//! cluster's logs, and from the [history](super::private_history) of what has left both.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::CacheId;
+use attic_store::{PathInfo, PublicKey, StoreDir, StorePathHash, TrustedKeys};
+
+use crate::caches::announce::Announce;
+use crate::caches::audience::{Audience, Missing, PathFacts, PrivateCache, audience};
+use crate::caches::private_history::short_hash;
+use crate::caches::publish::Publisher;
+use crate::caches::{Cache, Snapshot};
+use crate::config::NixStoreConfig;
+use crate::config::keys::NIXOS_KEY;
+
+pub(crate) struct Privacy {
+    publisher: Publisher,
+    /// The keys whose signature makes a path public.
+    public_keys: TrustedKeys,
+}
+
+/// The caches and keys that a node knows at one moment.
+pub(crate) struct Knowledge<'a> {
+    privacy: &'a Privacy,
+    caches: Arc<Snapshot>,
+    cluster: Option<Arc<dyn Announce>>,
+    /// The private caches in the cluster's logs.
+    logged: Vec<PrivateCache>,
+    /// The keys that private caches have or had.
+    pub(crate) keys: Vec<(PrivateCache, PublicKey)>,
+    pub(crate) missing: Option<Missing>,
+    pub(crate) version: PrivacyVersion,
+}
+
+/// Differs after a change that may make a path private, or end a doubt.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct PrivacyVersion {
+    caches: u64,
+    history: usize,
+    missing: Option<Missing>,
+}
+
+impl Privacy {
+    pub(crate) fn new(config: &NixStoreConfig, publisher: Publisher) -> Privacy {
+        let configured = config.public_keys.iter().cloned();
+        Privacy {
+            publisher,
+            public_keys: configured.chain(NIXOS_KEY.parse().ok()).collect(),
+        }
+    }
+
+    pub(crate) fn now(&self) -> Knowledge<'_> {
+        // These come first, so that a change during this call leads to another version.
+        let generation = self.publisher.caches.generation();
+        let history = self.publisher.caches.private_history.len();
+        let caches = self.publisher.caches.snapshot();
+        let cluster = self.publisher.cluster.get();
+        let mut private = caches.values().filter_map(|cache| cache.as_private());
+        let missing = match &cluster {
+            Some(cluster) if cluster.awaits_read_key() => Some(Missing::Key),
+            None if private.any(|cache| cache.id.is_some()) => Some(Missing::Logs),
+            Some(_) | None => None,
+        };
+        Knowledge {
+            privacy: self,
+            logged: cluster
+                .as_ref()
+                .map_or_else(Vec::new, |cluster| cluster.private_caches()),
+            keys: self.publisher.caches.private_keys(),
+            caches,
+            cluster,
+            missing,
+            version: PrivacyVersion {
+                caches: generation,
+                history,
+                missing,
+            },
+        }
+    }
+
+    /// Whether this node has ever had a private cache. Until then, no answer reads the disk.
+    pub(crate) fn has_private_caches(&self) -> bool {
+        let caches = &self.publisher.caches;
+        caches.private_history.len() > 0
+            || caches
+                .snapshot()
+                .values()
+                .any(|cache| !cache.settings.public)
+    }
+}
+
+impl Knowledge<'_> {
+    /// Who may see a path whose signatures are known.
+    pub(crate) fn of_path(&self, info: &PathInfo) -> Audience {
+        audience(self.facts(info))
+    }
+
+    /// Who may be told a hash in a message about `cache`.
+    pub(crate) fn of_hash(&self, cache: CacheId, hash: &StorePathHash) -> Audience {
+        let mut facts = self.holders(hash);
+        if needs_publication(&facts) {
+            facts.is_published = self
+                .public_caches()
+                .any(|public| public.settings.shared_as == Some(cache) && self.has(public, hash));
+        }
+        audience(facts)
+    }
+
+    /// To whom a Nix store may offer a path that keys of these names have signed. Checking the
+    /// signatures of a whole store would take minutes.
+    pub(crate) fn of_signers(&self, hash: &StorePathHash, signers: &[&str]) -> Audience {
+        let has_signed = |key: &PublicKey| signers.contains(&key.name());
+        let mut facts = self.holders(hash);
+        facts.signed_by = self.owners_of(has_signed);
+        // A name proves nothing, so none outweighs that of a private key.
+        if facts.signed_by.is_empty() && needs_publication(&facts) {
+            facts.is_published = self.privacy.public_keys.keys().iter().any(has_signed)
+                || self.is_in_public_cache(hash);
+        }
+        audience(facts)
+    }
+
+    /// All facts about a path, for a caller that has more or may use fewer.
+    pub(crate) fn facts(&self, info: &PathInfo) -> PathFacts {
+        let mut facts = self.holders(info.path.hash());
+        facts.signed_by = self.owners_of(|key| self.has_signed(key, info));
+        if needs_publication(&facts) {
+            facts.is_published = self.is_published(info);
+        }
+        facts
+    }
+
+    /// Whether a key like that of cache.nixos.org has signed the path, or a public cache has it.
+    pub(crate) fn is_published(&self, info: &PathInfo) -> bool {
+        let mut public_keys = self.privacy.public_keys.keys().iter();
+        public_keys.any(|key| self.has_signed(key, info))
+            || self.is_in_public_cache(info.path.hash())
+    }
+
+    /// Whether `key` has signed the path, for the store directory of any cache.
+    pub(crate) fn has_signed(&self, key: &PublicKey, info: &PathInfo) -> bool {
+        let usual = StoreDir::default();
+        let others = self
+            .caches
+            .values()
+            .map(|cache| &cache.settings.store_dir)
+            .filter(|dir| **dir != usual);
+        let mut signatures = info.signatures.iter();
+        signatures.any(|signature| {
+            signature.key_name() == key.name()
+                && others
+                    .clone()
+                    .chain([&usual])
+                    .any(|dir| key.verify(info.fingerprint(dir).as_ref(), signature))
+        })
+    }
+
+    /// The facts that a hash alone gives, without whether the path is published.
+    pub(crate) fn holders(&self, hash: &StorePathHash) -> PathFacts {
+        let Publisher { store, caches, .. } = &self.privacy.publisher;
+        let mut facts = PathFacts {
+            held_by: caches.private_history.holders(short_hash(hash)),
+            missing: self.missing,
+            ..PathFacts::default()
+        };
+        for cache in self.caches.values().filter(|cache| !cache.settings.public) {
+            match store.listed_path(&cache.name, hash) {
+                Ok(Some(_)) => facts.held_by.extend(cache.as_private()),
+                Ok(None) => {}
+                Err(_) => facts.missing = Some(Missing::Store),
+            }
+        }
+        for cache in &self.logged {
+            if let Some(cluster) = &self.cluster
+                && cache.id.is_some_and(|id| cluster.has_or_had(id, hash))
+            {
+                facts.held_by.push(cache.clone());
+            }
+        }
+        facts.held_by.sort();
+        facts.held_by.dedup();
+        facts
+    }
+
+    /// Whether a private cache has ever had the path with this [`short_hash`].
+    pub(crate) fn was_private(&self, path: u64) -> bool {
+        let history = &self.privacy.publisher.caches.private_history;
+        !history.holders(path).is_empty()
+    }
+
+    fn owners_of(&self, is_wanted: impl Fn(&PublicKey) -> bool) -> Vec<PrivateCache> {
+        self.keys
+            .iter()
+            .filter(|(_, key)| is_wanted(key))
+            .map(|(cache, _)| cache.clone())
+            .collect()
+    }
+
+    fn is_in_public_cache(&self, hash: &StorePathHash) -> bool {
+        self.public_caches().any(|cache| self.has(cache, hash))
+    }
+
+    fn public_caches(&self) -> impl Iterator<Item = &Arc<Cache>> {
+        self.caches.values().filter(|cache| cache.settings.public)
+    }
+
+    /// Whether the cache has the path now, on any member.
+    fn has(&self, cache: &Cache, hash: &StorePathHash) -> bool {
+        let Publisher { store, cluster, .. } = &self.privacy.publisher;
+        matches!(store.listed_path(&cache.name, hash), Ok(Some(_)))
+            || cluster
+                .of(cache)
+                .is_some_and(|(id, cluster)| cluster.is_announced(id, hash))
+    }
+}
+
+/// Whether a path is public only if it is published. Finding that out is dear, and rarely needed.
+fn needs_publication(facts: &PathFacts) -> bool {
+    audience(facts.clone()) != Audience::Everybody
+}

@@ -1,0 +1,106 @@
+//! Adds what this node's private caches have to their [history](super::private_history).
+
+use attic_store::{PublicKey, Store, StorePathHash};
+
+use crate::caches::audience::PrivateCache;
+use crate::caches::private_history::Contents;
+use crate::caches::{Cache, CacheError, Caches};
+use crate::sys::data_dir::FileError;
+use crate::sys::log::chain;
+
+impl Caches {
+    /// Call it before paths enter a cache, so that a crash forgets none. A public cache needs nothing.
+    pub(super) fn remember_paths(
+        &self,
+        cache: &Cache,
+        paths: &[StorePathHash],
+    ) -> Result<(), FileError> {
+        let Some(private) = cache.as_private() else {
+            return Ok(());
+        };
+        let contents = Contents {
+            paths,
+            ..Contents::default()
+        };
+        self.private_history.remember(&private, contents)
+    }
+
+    /// Whether the store may have paths of a private cache that the history lacks, as after an upgrade.
+    pub(crate) fn may_lack_stored_paths(&self, cache: &Cache) -> bool {
+        cache
+            .as_private()
+            .is_some_and(|private| !self.private_history.has_stored_paths(&private))
+    }
+
+    /// Remembers `paths` and all that the store has of a private cache.
+    pub(crate) fn remember_stored_paths(
+        &self,
+        cache: &Cache,
+        store: &Store,
+        mut paths: Vec<StorePathHash>,
+    ) -> Result<(), CacheError> {
+        let Some(private) = cache.as_private() else {
+            return Ok(());
+        };
+        let mut page = store.paths(&cache.name, None, PAGE)?;
+        while !page.is_empty() {
+            paths.extend(page.iter().map(|row| *row.info.path.hash()));
+            page = store.paths(&cache.name, paths.last().copied(), PAGE)?;
+        }
+        let contents = Contents {
+            paths: &paths,
+            keys: &[],
+            has_stored_paths: true,
+        };
+        Ok(self.private_history.remember(&private, contents)?)
+    }
+
+    /// For a cache that is about to be destroyed, which must work on a full disk too.
+    pub(super) fn remember_keys(&self, cache: &Cache) {
+        let Some(private) = cache.as_private() else {
+            return;
+        };
+        let contents = Contents {
+            keys: &self.keys_ever(cache),
+            ..Contents::default()
+        };
+        if let Err(error) = self.private_history.remember(&private, contents) {
+            tracing::warn!(
+                cause = chain(&error),
+                "remember the keys of a private cache"
+            );
+        }
+    }
+
+    /// The keys that private caches have or had. One that somebody has given to a public cache since
+    /// signs public paths, and is left out.
+    pub(super) fn private_keys(&self) -> Vec<(PrivateCache, PublicKey)> {
+        let caches = self.snapshot();
+        let mut keys = self.private_history.keys();
+        for cache in caches.values().filter(|cache| cache.settings.public) {
+            keys.retain(|(_, key)| !cache.own_keys.keys().contains(key));
+        }
+        for cache in caches.values() {
+            if let Some(private) = cache.as_private() {
+                keys.extend(
+                    self.keys_ever(cache)
+                        .into_iter()
+                        .map(|key| (private.clone(), key)),
+                );
+            }
+        }
+        keys.sort_by(|(one, key), (other, next)| {
+            (one, key.as_bytes()).cmp(&(other, next.as_bytes()))
+        });
+        keys.dedup();
+        keys
+    }
+
+    fn keys_ever(&self, cache: &Cache) -> Vec<PublicKey> {
+        let ended = self.ended_keys.of(&cache.name);
+        [cache.own_keys.keys(), &ended].concat()
+    }
+}
+
+/// Rows read at a time.
+const PAGE: usize = 4096;

@@ -1,0 +1,262 @@
+//! The paths and keys that private caches have ever had, as far as this node has seen. Blocking.
+//!
+//! Nothing is dropped: a path stays in Nix stores long after its record, its key and its cache are
+//! gone. A path is kept as the first 8 bytes of its hash, so a collision only makes one more private.
+//!
+//! **Shape** of the file: lines of words, only appended. The name of a cache, its id or `-`, then
+//! public keys and paths in 16 hexadecimal digits. `all` ends a line that had all stored paths.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fmt::Write as _;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+use attic_store::atomic_file::sync_parent;
+use attic_store::{PublicKey, StorePathHash};
+use parking_lot::{Mutex, RwLock};
+
+use crate::caches::audience::PrivateCache;
+use crate::sys::data_dir::{DataDir, FileError, Secrecy};
+
+pub(crate) struct PrivateHistory {
+    file: PathBuf,
+    caches: RwLock<BTreeMap<PrivateCache, Remembered>>,
+    /// The lines that could not be written yet. Held while writing.
+    unsaved: Mutex<String>,
+}
+
+#[derive(Default)]
+struct Remembered {
+    paths: HashSet<u64>,
+    keys: Vec<PublicKey>,
+    has_stored_paths: bool,
+}
+
+/// What to remember of a cache.
+#[derive(Default)]
+pub(crate) struct Contents<'a> {
+    pub(crate) paths: &'a [StorePathHash],
+    pub(crate) keys: &'a [PublicKey],
+    /// Whether these are all of its paths in this node's store.
+    pub(crate) has_stored_paths: bool,
+}
+
+/// The hash part is a cryptographic hash, so its first bytes stand for it.
+pub(crate) fn short_hash(hash: &StorePathHash) -> u64 {
+    u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("8 of 20 bytes"))
+}
+
+impl PrivateHistory {
+    pub(super) fn load(dir: &DataDir) -> Result<PrivateHistory, FileError> {
+        let file = dir.private_paths();
+        let bytes = match fs::read(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            bytes => bytes.map_err(|source| FileError::new("read", &file, source))?,
+        };
+        Ok(PrivateHistory {
+            file,
+            caches: RwLock::new(parse(&String::from_utf8_lossy(&bytes))),
+            unsaved: Mutex::default(),
+        })
+    }
+
+    /// Durable on return.
+    ///
+    /// **Errors**: the contents count all the same, and the next call writes them.
+    pub(crate) fn remember(
+        &self,
+        cache: &PrivateCache,
+        contents: Contents,
+    ) -> Result<(), FileError> {
+        let mut unsaved = self.unsaved.lock();
+        let words = self
+            .caches
+            .write()
+            .entry(cache.clone())
+            .or_default()
+            .add(contents);
+        if !words.is_empty() {
+            let id = cache.id.map_or("-".to_owned(), |id| id.to_string());
+            // The line begins with the break, since a crash may have cut off the one before.
+            *unsaved += &format!("\n{} {id}{words}", cache.name);
+        }
+        if !unsaved.is_empty() {
+            self.append(&unsaved)
+                .map_err(|source| FileError::new("write", &self.file, source))?;
+            *unsaved = String::new();
+        }
+        Ok(())
+    }
+
+    fn append(&self, text: &str) -> io::Result<()> {
+        let mut file = OpenOptions::new()
+            .append(true)
+            .create(true)
+            .mode(Secrecy::Secret as u32)
+            .open(&self.file)?;
+        if file.metadata()?.len() == 0 {
+            sync_parent(&self.file)?;
+        }
+        file.write_all(text.as_bytes())?;
+        file.sync_data()
+    }
+
+    /// The caches that have had the path with this [`short_hash`].
+    pub(crate) fn holders(&self, path: u64) -> Vec<PrivateCache> {
+        self.caches
+            .read()
+            .iter()
+            .filter(|(_, remembered)| remembered.paths.contains(&path))
+            .map(|(cache, _)| cache.clone())
+            .collect()
+    }
+
+    pub(super) fn keys(&self) -> Vec<(PrivateCache, PublicKey)> {
+        let mut keys = Vec::new();
+        for (cache, remembered) in self.caches.read().iter() {
+            keys.extend(
+                remembered
+                    .keys
+                    .iter()
+                    .map(|key| (cache.clone(), key.clone())),
+            );
+        }
+        keys
+    }
+
+    /// Whether the paths that the store had for a cache were ever listed.
+    pub(super) fn has_stored_paths(&self, cache: &PrivateCache) -> bool {
+        let caches = self.caches.read();
+        caches
+            .get(cache)
+            .is_some_and(|remembered| remembered.has_stored_paths)
+    }
+
+    /// The number of paths and keys. It only grows.
+    pub(crate) fn len(&self) -> usize {
+        self.caches
+            .read()
+            .values()
+            .map(|remembered| remembered.paths.len() + remembered.keys.len())
+            .sum()
+    }
+}
+
+impl Remembered {
+    /// Returns the words for what is new, each after a space.
+    fn add(&mut self, contents: Contents) -> String {
+        let mut words = String::new();
+        for key in contents.keys {
+            if !self.keys.contains(key) {
+                self.keys.push(key.clone());
+                _ = write!(words, " {key}");
+            }
+        }
+        for path in contents.paths.iter().map(short_hash) {
+            if self.paths.insert(path) {
+                _ = write!(words, " {path:016x}");
+            }
+        }
+        if contents.has_stored_paths && !self.has_stored_paths {
+            self.has_stored_paths = true;
+            _ = write!(words, " {ALL}");
+        }
+        words
+    }
+}
+
+/// Damage costs only the words that it hits. Paths whose cache is illegible are private to nobody.
+fn parse(text: &str) -> BTreeMap<PrivateCache, Remembered> {
+    let mut caches = BTreeMap::<PrivateCache, Remembered>::new();
+    for line in text.lines().filter(|line| !line.is_empty()) {
+        let mut words = line.split([' ', '\0']);
+        let name = words.next().unwrap_or_default().parse();
+        let cache = PrivateCache {
+            name: name.unwrap_or_else(|_| ILLEGIBLE.parse().expect("a valid name")),
+            id: words.next().and_then(|id| id.parse().ok()),
+        };
+        let remembered = caches.entry(cache).or_default();
+        for word in words {
+            if word == ALL {
+                remembered.has_stored_paths = true;
+            } else if let Ok(path) = u64::from_str_radix(word, 16) {
+                remembered.paths.insert(path);
+            } else if let Ok(key) = word.parse() {
+                remembered.keys.push(key);
+            }
+        }
+    }
+    caches
+}
+
+const ALL: &str = "all";
+const ILLEGIBLE: &str = "illegible";
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::ids::CacheId;
+    use attic_store::SecretKey;
+
+    use super::*;
+
+    fn team() -> PrivateCache {
+        PrivateCache {
+            name: "team".parse().unwrap(),
+            id: Some(CacheId::from_bytes([7; 16])),
+        }
+    }
+
+    fn hash(number: u8) -> StorePathHash {
+        StorePathHash::from_bytes([number; 20])
+    }
+
+    fn remember(history: &PrivateHistory, number: u8) -> Result<(), FileError> {
+        let contents = Contents {
+            paths: &[hash(number)],
+            ..Contents::default()
+        };
+        history.remember(&team(), contents)
+    }
+
+    #[test]
+    fn a_write_that_was_cut_off_loses_neither_earlier_nor_later_paths() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(tmp.path());
+        let key = SecretKey::generate("team-1", [1; 32]).unwrap().public();
+        let history = PrivateHistory::load(&dir).unwrap();
+        let contents = Contents {
+            paths: &[hash(1)],
+            keys: std::slice::from_ref(&key),
+            has_stored_paths: true,
+        };
+        history.remember(&team(), contents).unwrap();
+        let first_len = fs::read(dir.private_paths()).unwrap().len();
+        remember(&history, 2).unwrap();
+        let whole = fs::read(dir.private_paths()).unwrap();
+        for len in first_len..whole.len() {
+            fs::write(dir.private_paths(), &whole[..len]).unwrap();
+            remember(&PrivateHistory::load(&dir).unwrap(), 3).unwrap();
+            let history = PrivateHistory::load(&dir).unwrap();
+            assert_eq!(history.holders(short_hash(&hash(1))), [team()]);
+            assert_eq!(history.holders(short_hash(&hash(2))), []);
+            assert_eq!(history.holders(short_hash(&hash(3))), [team()]);
+            assert_eq!(history.keys(), [(team(), key.clone())]);
+            assert!(history.has_stored_paths(&team()));
+        }
+    }
+
+    #[test]
+    fn a_path_that_could_not_be_written_is_written_with_the_next() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(tmp.path().join("absent"));
+        let history = PrivateHistory::load(&dir).unwrap();
+        assert!(remember(&history, 1).is_err());
+        assert!(remember(&history, 1).is_err());
+        dir.create().unwrap();
+        remember(&history, 2).unwrap();
+        let history = PrivateHistory::load(&dir).unwrap();
+        assert_eq!(history.holders(short_hash(&hash(1))), [team()]);
+    }
+}

@@ -1,0 +1,50 @@
+//! Adds the paths and keys in the logs of private caches to this node's history of them.
+//!
+//! The logs forget an expired path at the next checkpoint, and an ended key at once.
+
+use std::collections::BTreeMap;
+
+use attic_p2p::directory::Change;
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+
+use crate::caches::audience::PrivateCache;
+use crate::caches::private_history::Contents;
+use crate::cluster::caches::apply::Applier;
+use crate::sys::data_dir::FileError;
+
+impl Applier {
+    /// **Errors**: the history cannot be written; it has all in memory even so.
+    pub(crate) fn remember_private(&self, changes: &[Change]) -> Result<(), FileError> {
+        let directory = self.view.directory();
+        let private: Vec<_> = directory
+            .private_caches()
+            .map(|(id, config)| (id, config.clone()))
+            .collect();
+        drop(directory);
+        let mut changed = BTreeMap::<CacheId, Vec<StorePathHash>>::new();
+        for change in changes {
+            if let Change::Path { cache, hash } = change {
+                changed.entry(*cache).or_default().push(*hash);
+            }
+        }
+        let mut written = Ok(());
+        for (id, config) in private {
+            let mut paths = changed.remove(&id).unwrap_or_default();
+            if changes.contains(&Change::Everything) || changes.contains(&Change::Cache(id)) {
+                paths = self.view.directory().paths_ever(id);
+            } else {
+                paths.retain(|hash| self.view.directory().has_or_had(id, *hash));
+            }
+            let contents = Contents {
+                paths: &paths,
+                keys: &config.public_keys,
+                has_stored_paths: false,
+            };
+            let history = &self.local.caches.private_history;
+            // A write that succeeds includes those that have failed before.
+            written = history.remember(&PrivateCache::logged(id, &config), contents);
+        }
+        written
+    }
+}

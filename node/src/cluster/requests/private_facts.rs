@@ -1,0 +1,102 @@
+//! Asks members which paths are private, and answers them. For a node that cannot tell itself.
+//!
+//! A path is named only to a member that may read all that the asker may. An answer covers only the
+//! caches that the asker may read, so a member without a right learns nothing from it.
+
+use std::time::Duration;
+
+use attic_p2p::copies::Knowledge;
+use attic_p2p::ids::NodeId;
+use attic_p2p::record::Abilities;
+use attic_store::StorePathHash;
+use futures::future::join_all;
+
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::query::{PRIVATE_MAX, PrivateFacts, Query, Reply};
+use crate::sys::task::blocking;
+
+impl ClusterContext {
+    /// All that a few members know of these paths. `None` if no member that can tell is on.
+    pub(crate) async fn ask_private_facts(&self, hashes: &[StorePathHash]) -> Option<PrivateFacts> {
+        let context = self.clone();
+        let mut members = blocking(move || context.members_that_may_tell()).await;
+        self.network.reach(&members).await;
+        members.retain(|node| self.answers(node));
+        // One that has joined late lacks the history of the others, so several are asked.
+        for group in members.chunks(ASKED_AT_ONCE) {
+            let answers = join_all(group.iter().map(|node| self.ask_member(*node, hashes))).await;
+            if let Some(facts) = answers.into_iter().flatten().reduce(merged) {
+                return Some(facts);
+            }
+        }
+        None
+    }
+
+    /// Administrators first, and CI jobs last. Blocks.
+    fn members_that_may_tell(&self) -> Vec<NodeId> {
+        let view = &self.view;
+        let mut nodes: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();
+        nodes.retain(|node| *node != self.me && view.has_ability(*node, Abilities::TELLS_PRIVATE));
+        self.retain_trusted(&mut nodes);
+        let admins = view.admins();
+        nodes.sort_by_cached_key(|node| (!admins.contains(node), view.is_temporary(*node)));
+        nodes
+    }
+
+    async fn ask_member(&self, node: NodeId, hashes: &[StorePathHash]) -> Option<PrivateFacts> {
+        let mut facts = PrivateFacts::default();
+        for part in hashes.chunks(PRIVATE_MAX) {
+            let query = Query::Private(part.to_vec());
+            let link = self.network.link(node);
+            match link.wait(PATIENCE, query.send(&self.network, node)).await {
+                Ok(Some(Reply::Private(Some(more)))) => facts = merged(facts, more),
+                Ok(_) | Err(_) => return None,
+            }
+        }
+        Some(facts)
+    }
+
+    /// The answer to a member's query. `None` if this node cannot tell either. Blocks.
+    pub(crate) fn private_facts_for(
+        &self,
+        member: NodeId,
+        hashes: &[StorePathHash],
+    ) -> Option<PrivateFacts> {
+        let knowledge = self.local.privacy.now();
+        // Without the member's certificate, the answer would be that nothing is private.
+        let knows_rights = self.view.member(member).is_some();
+        if !knows_rights || self.view.knowledge() == Knowledge::CatchingUp {
+            return None;
+        }
+        let mut facts = PrivateFacts::default();
+        for hash in hashes {
+            let known = knowledge.holders(hash);
+            if known.missing.is_some() {
+                return None;
+            }
+            facts
+                .paths
+                .extend(known.held_by.into_iter().map(|cache| (*hash, cache)));
+        }
+        facts.keys = knowledge.keys;
+        facts
+            .paths
+            .retain(|(_, cache)| self.may_read(member, cache));
+        facts.keys.retain(|(cache, _)| self.may_read(member, cache));
+        Some(facts)
+    }
+}
+
+fn merged(mut facts: PrivateFacts, more: PrivateFacts) -> PrivateFacts {
+    facts.paths.extend(more.paths);
+    for key in more.keys {
+        if !facts.keys.contains(&key) {
+            facts.keys.push(key);
+        }
+    }
+    facts
+}
+
+const ASKED_AT_ONCE: usize = 3;
+/// How long a member may be silent. A push waits for the answer, but no build does.
+const PATIENCE: Duration = Duration::from_secs(5);

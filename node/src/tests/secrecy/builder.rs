@@ -1,0 +1,85 @@
+//! A Nix store with the tables that a node reads.
+
+use std::fs;
+use std::time::Duration;
+
+use attic_store::{NarHash, PathInfo, SecretKey, StoreDir, StorePathHash};
+use rusqlite::Connection;
+use tempfile::TempDir;
+use tokio::time::{interval, timeout_at};
+
+use crate::caches::samples::nar_of_file;
+use crate::tests::member::Member;
+use crate::tests::world::{path_info, soon};
+
+pub(super) struct Builder {
+    root: TempDir,
+    database: Connection,
+}
+
+impl Builder {
+    pub(super) fn new() -> Builder {
+        let root = tempfile::tempdir().unwrap();
+        for dir in ["nix/store", "nix/var/nix/db"] {
+            fs::create_dir_all(root.path().join(dir)).unwrap();
+        }
+        let database = Connection::open(root.path().join("nix/var/nix/db/db.sqlite")).unwrap();
+        let tables = "CREATE TABLE Refs (referrer, reference); CREATE TABLE ValidPaths \
+            (id INTEGER PRIMARY KEY, path, hash, narSize, ultimate, deriver, sigs, ca)";
+        database.execute_batch(tables).unwrap();
+        Builder { root, database }
+    }
+
+    /// Starts a node that shares the builds of this store.
+    pub(super) async fn start(&self) -> Member {
+        let flags = [
+            ("nix-store.root", self.root.path().to_str().unwrap()),
+            ("nix-store.share", "true"),
+            ("nix-store.share-local-builds", "true"),
+            PATIENT,
+        ];
+        Member::with(&flags).await
+    }
+
+    pub(super) fn build(&self, hash: StorePathHash, contents: &[u8]) -> PathInfo {
+        let path = format!("/nix/store/{hash}-file");
+        fs::write(self.root.path().join(&path[1..]), contents).unwrap();
+        let nar = nar_of_file(contents);
+        let row = (path, NarHash::of(&nar).to_string(), nar.len() as i64);
+        let insert = "INSERT INTO ValidPaths (path, hash, narSize, ultimate) VALUES (?, ?, ?, 1)";
+        self.database.execute(insert, row).unwrap();
+        path_info(hash, NarHash::of(&nar), nar.len() as u64)
+    }
+
+    pub(super) fn sign(&self, info: &mut PathInfo, key: &SecretKey) {
+        let dir = StoreDir::default();
+        let signature = key.sign(info.fingerprint(&dir).as_ref());
+        let row = (signature.to_string(), info.path.full(&dir));
+        let update = "UPDATE ValidPaths SET sigs = ? WHERE path = ?";
+        assert_eq!(self.database.execute(update, row), Ok(1));
+        info.add_signature(signature);
+    }
+
+    pub(super) fn refer(&self, referrer: StorePathHash, reference: StorePathHash) {
+        let insert = "INSERT INTO Refs SELECT a.id, b.id FROM ValidPaths a, ValidPaths b \
+            WHERE a.path = ? AND b.path = ?";
+        let paths = [referrer, reference].map(|hash| format!("/nix/store/{hash}-file"));
+        assert_eq!(self.database.execute(insert, paths), Ok(1));
+    }
+
+    /// Builds a public path. Once `other` serves that, it knows of all earlier builds.
+    pub(super) async fn await_offer_at(&self, other: &Member, number: u8) {
+        let hash = StorePathHash::from_bytes([number; 20]);
+        self.build(hash, b"open");
+        let mut ticks = interval(Duration::from_millis(20));
+        let served = async {
+            while other.get_narinfo(hash).await.status() != 200 {
+                ticks.tick().await;
+            }
+        };
+        timeout_at(soon(), served).await.expect("the offer");
+    }
+}
+
+/// On a busy machine a member must not be taken for asleep.
+pub(super) const PATIENT: (&str, &str) = ("mesh.deadline", "20s");

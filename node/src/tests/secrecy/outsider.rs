@@ -1,0 +1,179 @@
+//! All that a member without a right to private caches has received, or can ask for.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use attic_store::{PathInfo, StorePathHash};
+use bytes::Bytes;
+use serde_json::{Value, json};
+use tokio::time::{interval, timeout_at};
+
+use super::VAULT;
+use crate::caches::private_history::short_hash;
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::query::{Query, Reply};
+use crate::nix_store::filter::{PathSet, Summary};
+use crate::tests::member::Member;
+use crate::tests::world::soon;
+
+/// Private paths to which the same happens. A filter matches one of them by chance, but not all.
+pub(super) type Group = [PathInfo; 4];
+
+pub(super) struct Outsider(pub(super) Member);
+
+impl Outsider {
+    /// Fails if a query that it got, or one of its logs or other files, names something private.
+    pub(super) fn check_received(&self, groups: &[&Group]) {
+        let mut received = vec![(
+            "a query".to_owned(),
+            self.0.cluster().queries.lock().concat(),
+        )];
+        read_files(&self.0.node.data_dir(), &mut received);
+        let mut secrets = vec![VAULT.as_bytes().to_vec()];
+        for info in groups.iter().copied().flatten() {
+            let hash = info.path.hash();
+            secrets.push(hash.as_bytes()[..8].to_vec());
+            secrets.push(hash.to_string().into_bytes());
+            secrets.push(format!("{:016x}", short_hash(hash)).into_bytes());
+            secrets.push(info.nar_hash.as_bytes()[..8].to_vec());
+        }
+        for (place, bytes) in received {
+            let text = latin1(&bytes);
+            for secret in &secrets {
+                assert!(
+                    !text.contains(&latin1(secret)),
+                    "{place} names a private path"
+                );
+            }
+        }
+    }
+
+    /// Fails if a filter of `member` has a group, or names a private path among its changes. Waits
+    /// until the filters have `newest`, and so reflect all that happened before that was built.
+    pub(super) async fn check_filters(
+        &self,
+        member: &Member,
+        newest: StorePathHash,
+        groups: &[&Group],
+    ) {
+        let mut ticks = interval(Duration::from_millis(50));
+        let current = async {
+            loop {
+                ticks.tick().await;
+                let sets = self.filters(member).await.unwrap_or_default();
+                if sets.iter().any(|set| set.may_contain(short_hash(&newest)))
+                    && self.is_offered(member, newest).await
+                {
+                    return sets;
+                }
+            }
+        };
+        for set in timeout_at(soon(), current).await.expect("the offer") {
+            let mut summary = json!(set.summary());
+            let mut changes = Vec::new();
+            for list in ["added", "removed"] {
+                let keys = std::mem::replace(&mut summary[list], json!([]));
+                changes.extend(keys.as_array().unwrap().iter().filter_map(Value::as_u64));
+            }
+            let filter = set.filter(&set.summary().filter).unwrap();
+            let bare = PathSet::checked(serde_json::from_value(summary).unwrap(), filter).unwrap();
+            for group in groups {
+                let keys = group.each_ref().map(|info| short_hash(info.path.hash()));
+                let is_named = keys.iter().any(|key| changes.contains(key));
+                assert!(!is_named, "the changes of a filter name a private path");
+                let has_all = keys.iter().all(|key| bare.may_contain(*key));
+                assert!(!has_all, "a filter has private paths");
+            }
+        }
+    }
+
+    async fn is_offered(&self, member: &Member, hash: StorePathHash) -> bool {
+        let cache = self.0.cache_id("main");
+        let reply = self
+            .ask_store(member, StoreQuery::Path { cache, hash })
+            .await;
+        matches!(reply, Some(StoreReply::Bytes(_)))
+    }
+
+    /// `None` if the offer has changed meanwhile.
+    async fn filters(&self, member: &Member) -> Option<Vec<PathSet>> {
+        let StoreReply::Offer(summaries) = self.ask_store(member, StoreQuery::Offer).await? else {
+            return None;
+        };
+        let mut sets = Vec::new();
+        for (_, summary) in summaries {
+            let filter = self.filter(member, &summary).await?;
+            sets.push(PathSet::checked(summary, filter)?);
+        }
+        Some(sets)
+    }
+
+    async fn filter(&self, member: &Member, summary: &Summary) -> Option<Bytes> {
+        let name = summary.filter;
+        match self
+            .ask_store(member, StoreQuery::Filter { name, piece: 0 })
+            .await?
+        {
+            StoreReply::Bytes(filter) => Some(filter),
+            _ => None,
+        }
+    }
+
+    async fn ask_store(&self, member: &Member, query: StoreQuery) -> Option<StoreReply> {
+        match self.send(member, Query::Store(query)).await? {
+            Reply::Store(reply) => Some(reply),
+            _ => None,
+        }
+    }
+
+    async fn send(&self, member: &Member, query: Query) -> Option<Reply> {
+        query
+            .send(&self.0.cluster().context.network, member.id())
+            .await
+    }
+
+    /// Fails if `member` answers a question about a private path otherwise than one about a path
+    /// that nobody has.
+    pub(super) async fn check_answers(&self, member: &Member, groups: &[&Group]) {
+        let cache = self.0.cache_id("main");
+        let queries = |hash| {
+            let hashes = vec![hash];
+            [
+                Query::Store(StoreQuery::Path { cache, hash }),
+                Query::Store(StoreQuery::Explain { cache, hash }),
+                Query::Private(hashes.clone()),
+                Query::Paths { cache, hashes },
+            ]
+        };
+        let mut expected = Vec::new();
+        for query in queries(StorePathHash::from_bytes([0; 20])) {
+            expected.push(self.send(member, query).await.expect("an answer"));
+        }
+        for [info, ..] in groups {
+            for (query, expected) in queries(*info.path.hash()).into_iter().zip(&expected) {
+                let answer = self.send(member, query.clone()).await;
+                assert_eq!(answer.as_ref(), Some(expected), "{query:?}");
+            }
+        }
+    }
+}
+
+/// Each byte as a character, so that the library's search finds bytes.
+fn latin1(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
+}
+
+fn read_files(dir: &Path, files: &mut Vec<(String, Vec<u8>)>) {
+    // The running node may delete a temporary file.
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if path.is_dir() {
+            read_files(&path, files);
+        } else if !path.ends_with("ballast")
+            && let Ok(bytes) = fs::read(&path)
+        {
+            files.push((path.display().to_string(), bytes));
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! What the logs tell of private caches: their paths, and who has their keys.
+
+use std::collections::BTreeSet;
+
+use attic_store::{CacheName, StorePathHash};
+
+use crate::directory::{Directory, PathRow};
+use crate::ids::{CacheId, NodeId};
+use crate::membership::certificate::Issuer;
+use crate::membership::scopes::{Pattern, Scopes};
+use crate::record::{CacheConfig, Right};
+
+impl Directory {
+    /// The private caches whose records this node can read, destroyed ones included.
+    pub fn private_caches(&self) -> impl Iterator<Item = (CacheId, &CacheConfig)> {
+        self.caches
+            .subjects()
+            .filter_map(|id| Some((*id, self.cache(*id)?)))
+            .filter(|(_, config)| !config.public)
+    }
+
+    /// Private caches whose records this node has no key for. Excludes caches ended by the cluster
+    /// key.
+    pub fn unopened_caches(&self) -> BTreeSet<CacheId> {
+        let authors = self.authors.values();
+        let sealed = authors.flat_map(|author| &author.derived.sealed_caches);
+        sealed
+            .copied()
+            .filter(|id| self.cache(*id).is_none() && !self.is_ended(*id))
+            .collect()
+    }
+
+    /// Whether the logs still tell that a writer has put the path into the cache, or removed it.
+    pub fn has_or_had(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        let Some(number) = self.cache_numbers.number(&cache) else {
+            return false;
+        };
+        self.rows_of(number, hash)
+            .any(|row| self.is_by_writer(cache, row.author))
+            || self.valid_tombstones(cache, hash).next().is_some()
+    }
+
+    /// The paths that a cache [has or had](Self::has_or_had), some of them twice. A full scan.
+    pub fn paths_ever(&self, cache: CacheId) -> Vec<StorePathHash> {
+        let Some(number) = self.cache_numbers.number(&cache) else {
+            return Vec::new();
+        };
+        let pushed = self
+            .rows_after(number, None)
+            .filter(|row| self.is_by_writer(cache, row.author))
+            .map(PathRow::store_path_hash);
+        let removed = self
+            .tombstones
+            .iter()
+            .filter(|row| row.cache == number && self.is_by_writer(cache, row.by))
+            .map(|row| StorePathHash::from_bytes(row.hash));
+        pushed.chain(removed).collect()
+    }
+
+    fn is_by_writer(&self, cache: CacheId, author: u32) -> bool {
+        self.cache(cache)
+            .is_some_and(|config| self.records_count(self.nodes.name(author), &config.genesis.name))
+    }
+
+    /// Whether `scopes` may cover an [unopened](Self::unopened_caches) cache, whose name is sealed.
+    pub fn may_cover_unopened(&self, scopes: &Scopes) -> bool {
+        if self.unopened_caches().is_empty() {
+            return false;
+        }
+        let known = self.caches();
+        patterns(scopes).any(|pattern| match pattern.as_str().parse::<CacheName>() {
+            Ok(name) => known.iter().all(|view| view.config.genesis.name != name),
+            // A wildcard may match any name.
+            Err(_) => true,
+        })
+    }
+
+    /// Whether an administrator has certified `node` or granted it a key. An administrator grants
+    /// all keys that are due as soon as it knows of a member, so no further ones will come.
+    pub fn is_known_to_admin(&self, node: NodeId) -> bool {
+        let is_certified = self
+            .member(node)
+            .is_some_and(|certificate| certificate.issuer == Issuer::Cluster);
+        is_certified
+            || self.caches.subjects().any(|cache| {
+                self.epoch_from_admin(*cache, node, Right::Sign).is_some()
+                    || self.epoch_from_admin(*cache, node, Right::Read).is_some()
+            })
+    }
+
+    /// Whether `other` may read each private cache that `scopes` allow, unopened ones included.
+    pub fn reads_private_caches_of(&self, other: NodeId, scopes: &Scopes) -> bool {
+        let Some(theirs) = self.scopes(other) else {
+            return false;
+        };
+        if patterns(scopes).all(|own| patterns(theirs).any(|wide| own.within(wide))) {
+            return true;
+        }
+        let reads_opened = self.private_caches().all(|(_, config)| {
+            let name = &config.genesis.name;
+            theirs.may_know(name) || !scopes.may_know(name)
+        });
+        let has_newest_key = |cache: CacheId| {
+            let granted = self.epoch_from_admin(cache, other, Right::Read);
+            let newest = self.grantees(cache, Right::Read).first().copied();
+            granted.is_some() && granted == newest.map(|(epoch, _)| epoch)
+        };
+        reads_opened && self.unopened_caches().into_iter().all(has_newest_key)
+    }
+
+    /// The highest epoch that an administrator has granted. The signature of a grant cannot be
+    /// checked while its cache is unopened, so this goes by the log that has it.
+    fn epoch_from_admin(&self, cache: CacheId, node: NodeId, right: Right) -> Option<u32> {
+        let (grant, _) = self
+            .grants
+            .of(&(cache, node, right))
+            .map(|carried| &carried.value)
+            .find(|(_, dot)| self.may_be_admin(dot.node))?;
+        Some(grant.value().epoch)
+    }
+
+    /// The founder of an older version does not announce that it is an administrator.
+    fn may_be_admin(&self, node: NodeId) -> bool {
+        match self.rights(node) {
+            Some(rights) => rights.value().admin,
+            None => self.all_rights().next().is_none(),
+        }
+    }
+}
+
+fn patterns(scopes: &Scopes) -> impl Iterator<Item = &Pattern> {
+    scopes.read().iter().chain(scopes.write())
+}
