@@ -442,4 +442,19 @@ async fn a_job_cannot_tell_while_only_members_without_the_right_are_on() {
     office.outsider.check_received(&[&office.kept]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_joins_after_a_cache_is_destroyed_keeps_its_paths_private() {
+    let mut office = Office::new(&mut Seed::new(3)).await;
+    office = office.after(Event::Removal).await;
+    office = office.after(Event::CacheDestroyed).await;
+    let newcomer = Member::with(&[PATIENT]).await;
+    let admin = office.admin.as_ref().ok().unwrap();
+    admin.admit(&newcomer, "*", &["main"]).await;
+    let has_keys = || !newcomer.services.local.privacy.now().keys.is_empty();
+    until("the newcomer has read the cache's records", has_keys).await;
+    for group in [&office.kept, &office.removed, &office.signed] {
+        assert_eq!(ask_private(&newcomer, group).await.private, hashes(group));
+    }
+}
+
 const VAULT_KEY: &str = "geheimschluessel-1";

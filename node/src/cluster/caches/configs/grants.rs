@@ -3,7 +3,7 @@
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::sealing::{SealingKey, SecretContext};
-use attic_p2p::record::{CacheConfig, Grant, Record, Right};
+use attic_p2p::record::{CacheConfig, CacheGenesis, Grant, Record, Right};
 use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
@@ -24,6 +24,28 @@ impl CacheConfigs {
                 && self.writer.is_accepted(cache.id)
             {
                 self.give_keys(&cache, &config, &seed)?;
+            }
+        }
+        self.grant_destroyed()
+    }
+
+    /// Grants the read keys of destroyed private caches. Without them, a new member would take
+    /// their paths for public, and wait for keys that never come.
+    fn grant_destroyed(&self) -> Result<(), ShareError> {
+        let destroyed: Vec<CacheGenesis> = self
+            .view
+            .directory()
+            .private_caches()
+            .filter(|(_, config)| config.destroyed)
+            .map(|(_, config)| config.genesis.clone())
+            .collect();
+        for genesis in destroyed {
+            let id = genesis.cache_id();
+            if let Some(seed) = self.owner_seed(&id)?
+                && self.writer.is_accepted(id)
+            {
+                let grants = self.writer.keys.grants(&genesis, &seed)?;
+                self.writer.append(grants).detach();
             }
         }
         Ok(())
