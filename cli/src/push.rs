@@ -308,6 +308,15 @@ impl Plan {
         private::hold_back(&mut self.paths, &self.unknown, Secrecy::Unknown);
     }
 
+    /// Whether the node looks for private paths, and lets none be sent that its cluster lacks. For
+    /// a dry run.
+    pub(crate) fn discloses_nothing(&self) -> bool {
+        self.reply.check_private
+            && self
+                .to_send()
+                .all(|path| self.reply.in_cluster.contains(path.info.path.hash()))
+    }
+
     /// The paths that the push will send.
     pub fn to_send(&self) -> impl Iterator<Item = &LocalPath> {
         self.paths

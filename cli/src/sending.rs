@@ -339,7 +339,10 @@ impl<'a> BatchPusher<'a> {
             Outcome::SplitBatch => backlog.put_back(batch),
             Outcome::Unavailable(error) => {
                 self.warn_once(&error);
-                backlog.put_back_because(batch, &chain(&error));
+                // A later run must still see why these were held back.
+                let (held_back, others) = split_held_back(batch);
+                backlog.put_back(held_back);
+                backlog.put_back_because(others, &chain(&error));
             }
         }
     }
@@ -443,6 +446,42 @@ impl<'a> BatchPusher<'a> {
         Ok(plan.abandon().await?)
     }
 
+    /// Takes the paths out of `batch` that another run has held back as private, and returns them,
+    /// unless this pusher would hold them back too. Its credentials may see fewer private caches.
+    pub(crate) async fn take_held_back(&self, batch: &mut Batch) -> Batch {
+        if batch.values().all(|entry| Secrecy::of(entry).is_none()) {
+            return Batch::new();
+        }
+        if matches!(self.finds_private(batch).await, Ok(true)) {
+            return Batch::new();
+        }
+        let (held_back, others) = split_held_back(std::mem::take(batch));
+        *batch = others;
+        held_back
+    }
+
+    /// Whether the node tells this pusher of the private paths that are queued with their referrers.
+    async fn finds_private(&self, batch: &Batch) -> Result<bool> {
+        let own = format!("it {}", Secrecy::Private.words());
+        let private: BTreeSet<StorePath> = batch
+            .iter()
+            .filter(|(_, entry)| {
+                entry
+                    .reason
+                    .as_ref()
+                    .is_some_and(|reason| reason.starts_with(&own))
+            })
+            .map(|(path, _)| path.clone())
+            .collect();
+        let store = self.store.clone();
+        let paths = spawn_blocking(move || store.query(&private, Extent::Paths)).await??;
+        let mut plan = self.plan(paths, true).await?;
+        plan.hold_back_unknown();
+        let finds_all = plan.discloses_nothing();
+        plan.abandon().await?;
+        Ok(finds_all)
+    }
+
     /// Reports and returns the paths that are held back as private, with reasons.
     fn report_held_back(&self, plan: &Plan) -> Vec<(StorePath, String)> {
         let cache = self.cache;
@@ -457,20 +496,15 @@ impl<'a> BatchPusher<'a> {
             } else {
                 format!("it needs {private}, which")
             };
-            let publish = format!(
-                "publish it with `attic-node push {cache} {}`",
-                path.full(&self.store.store_dir)
-            );
-            let reason = match secrecy {
+            let remedy = match secrecy {
                 Secrecy::Private => format!(
-                    "{subject} comes from a private cache, and \"{cache}\" is public; push to a \
-                     private cache instead, or {publish}"
+                    "\"{cache}\" is public; push to a private cache instead, or publish it with \
+                     `attic-node push {cache} {}`",
+                    path.full(&self.store.store_dir)
                 ),
-                Secrecy::Unknown => format!(
-                    "{subject} may come from a private cache, and no member that can tell is on; it \
-                     waits for an administrator, or for a member that reads the private caches"
-                ),
+                Secrecy::Unknown => NOBODY_CAN_TELL.to_owned(),
             };
+            let reason = format!("{subject} {}, and {remedy}", secrecy.words());
             self.observer.event(&Event::Failed(path, &reason));
             failed.push((path.clone(), reason));
         }
@@ -502,6 +536,13 @@ impl<'a> BatchPusher<'a> {
     }
 }
 
+/// The paths that were held back at their last attempt, and the others.
+fn split_held_back(batch: Batch) -> (Batch, Batch) {
+    batch
+        .into_iter()
+        .partition(|(_, entry)| Secrecy::of(entry).is_some())
+}
+
 /// Whether the node is unavailable, regardless of the request.
 fn is_unavailable(error: &CliError) -> bool {
     match error {
@@ -528,3 +569,5 @@ fn is_setup(error: &CliError) -> bool {
 const BATCH_MAX: usize = 2000;
 /// A node that comes back is noticed within a minute.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+const NOBODY_CAN_TELL: &str = "no member that can tell is on; it waits for an administrator, or for a \
+    member that reads the private caches and runs this version or a later one";

@@ -244,6 +244,23 @@ impl Search<'_> {
                     )];
                 }
                 ShareState::On if sharing.offer.builds == Some(true) => {
+                    let limited = self
+                        .caches
+                        .iter()
+                        .find(|cache| !cache.require_signed_by.is_empty());
+                    if let Some(cache) = limited
+                        && sharing.offer.cannot_sign.is_none()
+                    {
+                        let why = format!(
+                            "\"{}\" takes only builds with a signature that it requires",
+                            cache.name
+                        );
+                        let remedy = format!(
+                            "Sign it with `nix store sign`, and a key that `attic-node cache info {}` names.",
+                            cache.name
+                        );
+                        return vec![Error.of(title, why, remedy)];
+                    }
                     let why = sharing.offer.cannot_sign.unwrap_or_else(|| {
                         "builds are shared through a cache that you may not read".to_owned()
                     });

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use attic_node_core::api::{PrivateQuery, PrivateReply};
+use attic_node_core::sys::push_queue::Entry;
 use attic_store::{CacheName, PathInfo, StorePath, StorePathHash};
 
 use crate::client::{Client, ClientError};
@@ -19,6 +20,24 @@ pub(crate) enum PrivatePaths {
     Report,
     /// Sends neither them nor their referrers.
     HoldBack,
+}
+
+impl Secrecy {
+    /// The words for it in the reason of a failure. Queues keep that reason, so they must stay.
+    pub(crate) fn words(self) -> &'static str {
+        match self {
+            Secrecy::Private => "comes from a private cache",
+            Secrecy::Unknown => "may come from a private cache",
+        }
+    }
+
+    /// Why a queued path was held back at its last attempt, if it was.
+    pub(crate) fn of(entry: &Entry) -> Option<Secrecy> {
+        let reason = entry.reason.as_ref()?;
+        [Secrecy::Private, Secrecy::Unknown]
+            .into_iter()
+            .find(|secrecy| reason.contains(secrecy.words()))
+    }
 }
 
 /// The paths of a push that are not known to be public.

@@ -210,6 +210,8 @@ impl Run {
                     ));
                     continue;
                 }
+                left.backlog
+                    .put_back(pusher.take_held_back(&mut paths).await);
                 if !paths.is_empty() {
                     ui.note(format_args!(
                         "Also pushing {} that an earlier run has left",
@@ -338,7 +340,9 @@ impl Run {
             ui.note(format_args!("not pushed, still queued: {path}{reason}"));
         }
         if queued.len() > 0 {
-            ui.note("The next run of this user for the same cache pushes them, within a week.");
+            ui.note(
+                "The next run of this user for the same cache tries them again, within a week.",
+            );
         }
         Ok(queued.entries().keys().cloned().collect())
     }

@@ -18,8 +18,10 @@ pub(crate) enum PublishError {
     /// A signature under a known key's name does not verify.
     #[error("signature of {0} is not valid")]
     BadSignature(String),
-    #[error("it has no signature that this cache requires")]
-    Unsigned,
+    #[error(
+        "it has no signature that this cache requires: sign it with `nix store sign` and the key {0}"
+    )]
+    Unsigned(String),
     /// This node lacks the cache's key, and the path has no cache signature.
     #[error(
         "this node does not have the key of cache {0}: it has not come yet, or an \

@@ -45,7 +45,8 @@ pub(crate) fn check_required(cache: &Cache, info: &PathInfo) -> Result<(), Publi
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let required = &cache.required_keys;
     if !required.keys().is_empty() && required.verify(&fingerprint, &info.signatures).is_none() {
-        return Err(PublishError::Unsigned);
+        let names: Vec<&str> = required.keys().iter().map(PublicKey::name).collect();
+        return Err(PublishError::Unsigned(names.join(" or ")));
     }
     Ok(())
 }

@@ -114,7 +114,7 @@ impl From<PublishError> for Failure {
             PublishError::NarAbsent
             | PublishError::Mismatch(_)
             | PublishError::BadSignature(_)
-            | PublishError::Unsigned
+            | PublishError::Unsigned(_)
             | PublishError::TooManySignatures(_)
             | PublishError::Duplicate => Failure::bad_request(error),
         }

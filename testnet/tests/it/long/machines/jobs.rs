@@ -284,6 +284,10 @@ fn at_night_a_job_pushes_its_own_builds_and_no_private_path() {
         site.office
             .run(&["invite", "--write", "main", "--write", "team", "--open"]),
     );
+    let narrow = printed(
+        site.office
+            .run(&["invite", "--read", "main", "--write", "main", "--open"]),
+    );
     let step = |script: &str| {
         site.runner
             .root(&format!("export ATTIC_NODE_TICKET={ticket}; {script}"))
@@ -320,6 +324,12 @@ fn at_night_a_job_pushes_its_own_builds_and_no_private_path() {
     step("attic-node ci finish")
         .exits_with(1)
         .prints("no member that can tell is on");
+
+    // A job that cannot see private caches takes over none of these paths.
+    step(&format!(
+        "export ATTIC_NODE_TICKET={narrow}; attic-node ci start main; attic-node ci finish"
+    ))
+    .succeeds();
     assert_eq!(
         [&own, &library, &app, &tool].map(|path| is_public(path)),
         [true, false, false, false]
