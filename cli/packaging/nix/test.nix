@@ -6,11 +6,12 @@ let
     callPackage = lib.callPackageWith pkgs;
     formats.toml = _: { type = lib.types.anything; generate = name: value: { outPath = "/${name}"; inherit value; }; };
     rustPlatform.buildRustPackage = package: package // { type = "derivation"; outPath = "/usr"; };
-    stdenv = { hostPlatform = null; buildPlatform.canExecute = _: true; };
+    stdenv = lib.genAttrs [ "buildPlatform" "hostPlatform" ] (_: platform);
     installShellFiles = null;
     runCommand = _: { unchecked }: script: unchecked // { inherit script; };
     writeScript = name: text: "/${builtins.hashString "md5" text}-${name}";
   };
+  platform = { system = "aarch64-darwin"; canExecute = _: true; };
   flake = (import ../../../flake.nix).outputs {
     self = flake;
     nixpkgs = { inherit lib; legacyPackages.aarch64-darwin = pkgs; };
