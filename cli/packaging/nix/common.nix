@@ -19,18 +19,21 @@ let
     ${cfg.package}/bin/attic-node --config $unchecked config check
     cp $unchecked $out
   '';
+  pushes = cfg.push != null;
   # The program knows its own hook by the comment.
-  pushHook = pkgs.writeScript "attic-node-push-hook" ''
+  pushHook = pkgs.writeScript "attic-node-push-hook" (if pushes then ''
     #!/bin/sh
     # Written by `attic-node queue hook`.
     ${cfg.package}/bin/attic-node hook --queue ${lib.escapeShellArg queue}
     exit 0
-  '';
+  '' else ''
+    #!/bin/sh
+    # services.attic-node.push is off, but the Nix daemon may call this hook until it restarts.
+  '');
   queue = "${cfg.settings.data-dir}/queue";
-  lines = lib.concatMapStrings (cache: "extra-substituters = ${address}/${cache}\nextra-trusted-public-keys = ${cfg.caches.${cache}}\n") (lib.attrNames cfg.caches)
-    + lib.optionalString cfg.follows "!include ${followed}\n"
-    + lib.optionalString usesCaches "narinfo-cache-negative-ttl = 60\n"
-    + lib.optionalString (cfg.push != null) "post-build-hook = ${pushHook}\nextra-allowed-users = ${cfg.account}\n";
+  substituters = map (cache: "${address}/${cache}") (lib.attrNames cfg.caches);
+  # Pushing and sharing both go through the daemon.
+  usesDaemon = pushes || cfg.settings.nix-store.share or false;
   isOverridden = name: lib.any (line: builtins.match "[[:space:]]*${name}[[:space:]]*=.*" line != null) (lib.splitString "\n" (config.nix.extraOptions or ""));
   usesCaches = cfg.caches != { } || cfg.follows;
   cacheName = types.strMatching "[A-Za-z0-9][A-Za-z0-9_+-]*";
@@ -40,9 +43,28 @@ let
   # The program's own rule. It leaves nothing that a shell or systemd would expand in quotes.
   canMatchAName = pattern: builtins.match "[A-Za-z0-9+._?=*-]{1,211}" pattern != null
     && builtins.match "[0-9a-df-np-sv-z]{32}([*-].*)?|[.][.]?(-.*)?" pattern == null;
+
   # With Determinate Nix, nix-darwin must have `nix.enable = false`, and then writes no nix.conf.
-  lacksLines = !(config.nix.enable or true) && lines != "";
+  managesNix = config.nix.enable or true;
   hasDeterminateModule = config.determinateNix.enable or false;
+  etcText = name: toString (config.environment.etc.${name}.text or "");
+  # For a nix.conf that the system does not write. No line names a store path, which a collection could delete.
+  lines = lib.optionalString (cfg.caches != { }) ''
+    extra-substituters = ${toString substituters}
+    extra-trusted-public-keys = ${toString (lib.attrValues cfg.caches)}
+  '' + lib.optionalString cfg.follows "!include ${followed}\n"
+    + lib.optionalString usesCaches "narinfo-cache-negative-ttl = 60\n"
+    + lib.optionalString pushes "post-build-hook = /etc/attic-node/attic-node-push-hook\n"
+    + lib.optionalString usesDaemon "extra-allowed-users = ${cfg.account}\n";
+  include = "!include /etc/attic-node/nix.conf";
+  isIncluded = lib.any (name: lib.elem include (lib.splitString "\n" (etcText name))) [ "nix/nix.conf" "nix/nix.custom.conf" ];
+  determinateNetrc = "/etc/determinate/attic-node.netrc";
+  lacksNetrcSource = config.environment.etc ? "determinate/config.json" && !lib.hasInfix determinateNetrc (etcText "determinate/config.json");
+
+  buildOnceObstacle =
+    if !managesNix then "nix.enable is false, so the module can neither tell which Nix runs nor give its daemon a build hook"
+    else if lib.hasPrefix "lix" (nix.pname or nix.name or "") then "nix.package is Lix, whose build hooks have another protocol"
+    else null;
   nix = config.nix.package;
   nixHook = if lib.versionAtLeast nix.version "2.10" then "${nix}/bin/nix __build-remote" else "${nix}/libexec/nix/build-remote";
 in
@@ -53,7 +75,7 @@ in
     package = mkOption {
       type = types.package;
       default = pkgs.callPackage ./package.nix { };
-      defaultText = lib.literalMD "the package of this flake";
+      defaultText = lib.literalMD "the flake's locked package; built with `pkgs` without flakes, on other systems, and when cross-compiling";
       description = "The program to run.";
     };
 
@@ -128,6 +150,12 @@ in
       default = "${cfg.package}/bin/attic-node queue run ${cfg.push}${filterFlags} --config /etc/attic-node/config.toml --queue ${lib.escapeShellArg queue}";
     };
 
+    buildsOnce = mkOption {
+      type = types.bool;
+      internal = true;
+      default = cfg.buildOnce && buildOnceObstacle == null;
+    };
+
     buildHook = mkOption {
       type = types.str;
       internal = true;
@@ -170,19 +198,23 @@ in
         assertion = lib.all canMatchAName cfg.pushExclude;
         message = "services.attic-node.pushExclude has an item that can match no path: each is one name without /nix/store/ and hash, of letters, digits, +-._?= and *.";
       }
-      {
-        assertion = cfg.buildOnce -> (config.nix.enable or true) && nix.pname or "nix" != "lix";
-        message = "services.attic-node.buildOnce needs nix.enable, and does not work with Lix, whose build hooks have another protocol.";
-      }
     ];
 
-    warnings = lib.optional (lacksLines && !hasDeterminateModule) ''
-      services.attic-node: nix.enable is false, so Nix does not use the cache yet. Add to /etc/nix/nix.custom.conf, and restart the Nix daemon:
-      ${lines}
-    '' ++ lib.optional (hasPassword (cfg.settings.pull-through.proxy or ""))
+    warnings = lib.optional (!managesNix && lines != "" && !isIncluded) ''
+      services.attic-node: nix.enable is false, so Nix uses the node only if its settings have the line below.
+      Add it once: to /etc/nix/nix.custom.conf if /etc/nix/nix.conf includes that file, and otherwise to /etc/nix/nix.conf.
+      Remove other lines for attic-node there, and restart the Nix daemon.
+      ${include}
+    '' ++ lib.optional (cfg.buildOnce && !cfg.buildsOnce)
+      "services.attic-node.buildOnce is left out: ${buildOnceObstacle}. Unset it on this machine to end this warning."
+    ++ lib.optional (pushes && hasDeterminateModule && config.determinateNix.customSettings.post-build-hook or null != null)
+      "services.attic-node.push replaces determinateNix.customSettings.post-build-hook, since Nix runs only one such hook: remove one of the two."
+    ++ lib.optional (cfg.privateCaches != [ ] && lacksNetrcSource)
+      "services.attic-node.privateCaches cannot give Nix its token, since /etc/determinate/config.json is generated: when ${determinateNetrc} exists, add it to authentication.additionalNetrcSources."
+    ++ lib.optional (hasPassword (cfg.settings.pull-through.proxy or ""))
       "services.attic-node.settings puts the password of the proxy into the Nix store: set https_proxy in an environment file of the service."
     ++ map (name: "services.attic-node.push may push nothing, since nix.extraOptions overrides ${name}: remove that line, or move it to nix.settings.")
-      (lib.optionals (cfg.push != null) (lib.filter isOverridden [ "allowed-users" "post-build-hook" ]))
+      (lib.optionals (pushes && managesNix) (lib.filter isOverridden [ "allowed-users" "post-build-hook" ]))
     ++ lib.optional (cfg.privateCaches != [ ] && config.nix.settings or { } ? netrc-file)
       "services.attic-node.privateCaches adds a token to nix.settings.netrc-file. If a tool makes that file anew, have it restart attic-node-follow.";
 
@@ -198,21 +230,25 @@ in
     environment.systemPackages = [ cfg.package ];
     environment.etc = lib.mkMerge [
       { "attic-node/config.toml".source = if pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform then checked else unchecked; }
+      (lib.mkIf (!managesNix) {
+        "attic-node/nix.conf".text = lines;
+        # Also without `push`: a running daemon keeps its settings, and fails every build if its hook is missing.
+        "attic-node/attic-node-push-hook".source = pushHook;
+      })
       # Determinate's module generates this file, and its own option cannot express `!include`.
-      (lib.mkIf (lacksLines && hasDeterminateModule) { "nix/nix.custom.conf".text = lib.mkAfter lines; })
+      (lib.mkIf (!managesNix && hasDeterminateModule) { "nix/nix.custom.conf".text = lib.mkAfter "${include}\n"; })
     ];
 
     # The same settings as `attic-node install` makes; docs/guides/install.md gives the reasons.
     nix.settings = lib.mkMerge [
       (lib.mkIf (cfg.caches != { }) {
-        extra-substituters = map (cache: "${address}/${cache}") (lib.attrNames cfg.caches);
+        extra-substituters = substituters;
         extra-trusted-public-keys = lib.attrValues cfg.caches;
       })
       (lib.mkIf usesCaches { narinfo-cache-negative-ttl = lib.mkDefault 60; })
-      (lib.mkIf (cfg.push != null) { post-build-hook = toString pushHook; })
-      # Pushing and sharing both go through the daemon.
-      (lib.mkIf (cfg.push != null || cfg.settings.nix-store.share or false) { extra-allowed-users = [ cfg.account ]; })
-      (lib.mkIf cfg.buildOnce {
+      (lib.mkIf pushes { post-build-hook = toString pushHook; })
+      (lib.mkIf usesDaemon { extra-allowed-users = [ cfg.account ]; })
+      (lib.mkIf cfg.buildsOnce {
         build-hook = cfg.buildHook;
         build-poll-interval = lib.mkDefault 1;
       })

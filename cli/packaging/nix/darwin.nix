@@ -2,9 +2,12 @@
 let
   cfg = config.services.attic-node;
   dataDir = cfg.settings.data-dir;
+  firewall = "/usr/libexec/ApplicationFirewall/socketfilterfw";
 in
 {
   imports = [ ./common.nix ];
+
+  options.services.attic-node.openFirewall = lib.mkEnableOption "incoming connections to the program in the application firewall, on all ports on which it listens";
 
   config = lib.mkIf cfg.enable {
     services.attic-node.account = "daemon";
@@ -12,6 +15,33 @@ in
     system.activationScripts.preActivation.text = ''
       install -d -m 700 -o daemon ${lib.escapeShellArg dataDir}
     '';
+
+    # The firewall knows a program by its real path, which changes with each upgrade. This runs before the jobs start.
+    system.activationScripts.extraActivation = lib.mkIf cfg.openFirewall {
+      text = ''
+        atticNodeNew=$(readlink -f ${cfg.package}/bin/attic-node)
+        if atticNodeOld=$(readlink -e /run/current-system/sw/bin/attic-node) && [ "$atticNodeOld" != "$atticNodeNew" ]; then
+          ${firewall} --remove "$atticNodeOld" > /dev/null || true
+        fi
+        if ! { ${firewall} --add "$atticNodeNew" && ${firewall} --unblockapp "$atticNodeNew"; } > /dev/null; then
+          echo "warning: services.attic-node.openFirewall: the firewall has refused $atticNodeNew" >&2
+        fi
+      '';
+    };
+
+    # nix-darwin restarts only a daemon that it manages. This runs after /etc is switched, and after the steps that use Nix.
+    system.activationScripts.postActivation = lib.mkIf (!(config.nix.enable or true)) {
+      text = lib.mkAfter ''
+        if [ "$(cat /run/current-system/etc/attic-node/nix.conf 2> /dev/null)" != "$(cat /etc/attic-node/nix.conf)" ]; then
+          for atticNodeJob in system/systems.determinate.nix-daemon system/org.nixos.nix-daemon; do
+            if launchctl print "$atticNodeJob" > /dev/null 2>&1; then
+              echo "restarting the Nix daemon for attic-node..." >&2
+              launchctl kickstart -k "$atticNodeJob" || true
+            fi
+          done
+        fi
+      '';
+    };
 
     launchd.daemons.attic-node = {
       # Naming the file in the store makes a change of the settings restart the node.
@@ -26,10 +56,12 @@ in
     };
 
     # Nix 2.25 to 2.33 ignore this setting in nix.conf.
-    launchd.daemons.nix-daemon = lib.mkIf cfg.buildOnce { environment.NIX_CONFIG = "build-hook = ${cfg.buildHook}"; };
+    launchd.daemons.nix-daemon = lib.mkIf cfg.buildsOnce { environment.NIX_CONFIG = "build-hook = ${cfg.buildHook}"; };
 
     launchd.daemons.attic-node-follow = lib.mkIf cfg.follows {
       command = cfg.followCommand;
+      # It runs the system's Nix, and launchctl.
+      path = [ "/run/current-system/sw/bin" "/usr/bin" "/bin" "/usr/sbin" "/sbin" ];
       serviceConfig = {
         KeepAlive = true;
         StandardErrorPath = "/var/log/attic-node-follow.log";

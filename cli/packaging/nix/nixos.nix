@@ -42,7 +42,7 @@ in
     };
 
     # Nix 2.25 to 2.33 ignore this setting in nix.conf.
-    systemd.services.nix-daemon = lib.mkIf cfg.buildOnce { environment.NIX_CONFIG = "build-hook = ${cfg.buildHook}"; };
+    systemd.services.nix-daemon = lib.mkIf cfg.buildsOnce { environment.NIX_CONFIG = "build-hook = ${cfg.buildHook}"; };
 
     # test.nix compares these with the units in the folder above.
     systemd.services.attic-node-follow = besideNode // {

@@ -1,37 +1,97 @@
 # Evaluates the flake with the library of nixpkgs alone, and returns the tests that fail.
 { lib }:
 let
-  pkgs = {
+  # The package is at `prefix`, which tells a test whose nixpkgs has built it.
+  pkgsWith = { prefix, host ? "aarch64-darwin", build ? host }: lib.fix (pkgs: {
     inherit lib;
     callPackage = lib.callPackageWith pkgs;
     formats.toml = _: { type = lib.types.anything; generate = name: value: { outPath = "/${name}"; inherit value; }; };
-    rustPlatform.buildRustPackage = package: package // { type = "derivation"; outPath = "/usr"; };
-    stdenv = lib.genAttrs [ "buildPlatform" "hostPlatform" ] (_: platform);
+    rustPlatform.buildRustPackage = package: package // { type = "derivation"; outPath = prefix; };
+    stdenv = { hostPlatform = platforms.${host}; buildPlatform = platforms.${build}; };
     installShellFiles = null;
     runCommand = _: { unchecked }: script: unchecked // { inherit script; };
-    writeScript = name: text: "/${builtins.hashString "md5" text}-${name}";
-  };
-  platform = { system = "aarch64-darwin"; canExecute = _: true; };
+    writeScript = name: text: { outPath = "${builtins.storeDir}/${builtins.hashString "md5" text}-${name}"; inherit text; };
+  });
+  platforms = lib.genAttrs [ "aarch64-darwin" "x86_64-darwin" ] (system: { inherit system; canExecute = other: other.system == system; });
   flake = (import ../../../flake.nix).outputs {
     self = flake;
-    nixpkgs = { inherit lib; legacyPackages.aarch64-darwin = pkgs; };
+    nixpkgs = { inherit lib; legacyPackages.aarch64-darwin = pkgsWith { prefix = "/usr"; }; };
   };
 
+  section = lib.mkOption { type = lib.types.attrsOf lib.types.anything; default = { }; };
   # `sections` stands in for the options that the system declares.
-  evaluate = module: sections: options: (lib.evalModules {
-    specialArgs = { inherit pkgs; };
+  evaluate = evaluateOn { };
+  evaluateOn = machine: module: sections: options: (lib.evalModules {
+    specialArgs.pkgs = pkgsWith ({ prefix = "/own"; } // machine);
     modules = [
       module
       { services.attic-node = { enable = true; } // options; }
       { options = lib.genAttrs [ "assertions" "warnings" ] (_: lib.mkOption { type = lib.types.listOf lib.types.raw; }); }
-      { options = lib.genAttrs ([ "environment" "nix" ] ++ sections) (_: lib.mkOption { type = lib.types.attrsOf lib.types.anything; default = { }; }); }
+      { options = lib.genAttrs ([ "environment" ] ++ sections) (_: section); }
+      {
+        options.nix = {
+          enable = lib.mkOption { default = true; };
+          # Like that of nix-darwin, it must not be read without `enable`.
+          package = lib.mkOption { type = lib.types.raw; };
+          settings = section;
+          extraOptions = lib.mkOption { type = lib.types.lines; default = ""; };
+        };
+      }
     ];
   }).config;
   nixos = evaluate flake.nixosModules.default [ "networking" "systemd" "users" ];
   darwin = evaluate flake.darwinModules.default [ "launchd" "system" ];
 
-  buildsOnceWith = nix: evaluate { imports = [ flake.nixosModules.default ]; nix.package = nix // { outPath = "/n"; }; }
-    [ "networking" "systemd" "users" ] { buildOnce = true; };
+  nixosWith = module: evaluate { imports = [ flake.nixosModules.default module ]; } [ "networking" "systemd" "users" ];
+  darwinWith = module: evaluate { imports = [ flake.darwinModules.default module ]; } [ "determinateNix" "launchd" "system" ];
+  packageOn = machine: module: options: toString (evaluateOn machine module [ "launchd" "system" ] options).services.attic-node.package;
+
+  # The kinds of Nix.
+  managed = pname: version: { nix.package = { inherit pname version; outPath = "/n"; }; };
+  unmanaged.nix.enable = false;
+  determinatesModule = { imports = [ unmanaged ]; determinateNix.enable = true; };
+
+  # What a machine with the options of the guide gets.
+  outcome = system: kind:
+    let
+      config = system kind { followCaches = [ "main" ]; settings.nix-store.share = true; push = "main"; buildOnce = true; };
+      daemon = config.systemd.services.nix-daemon or config.launchd.daemons.nix-daemon or null;
+      warns = text: lib.any (lib.hasInfix text) config.warnings;
+    in
+    assert refusals config == 0;
+    assert config.nix.settings ? build-hook == (daemon != null);
+    assert config.nix.settings ? post-build-hook;
+    {
+      buildOnce =
+        if daemon != null then "on"
+        else lib.findFirst (reason: warns "buildOnce is left out: ${reason}") "left out in silence" [ "nix.package is Lix" "nix.enable is false" ];
+      settings =
+        if !(config.environment.etc ? "attic-node/nix.conf") then "nix.settings"
+        else if config.environment.etc."nix/nix.custom.conf".text or "" == "${include}\n" then "included"
+        else if warns "\n${include}\n" then "to paste"
+        else "unused";
+      warnings = lib.length config.warnings;
+    };
+  gets = system: kind: buildOnce: settings: warnings: is (outcome system kind) { inherit buildOnce settings warnings; };
+  include = "!include /etc/attic-node/nix.conf";
+
+  root = ../../..;
+  package = flake.packages.aarch64-darwin.default;
+  isSource = file: package.src.filter (toString file) "regular";
+  filesIn = dirs: lib.concatMap (dir: lib.filesystem.listFilesRecursive (root + "/${dir}")) dirs;
+  compiled = lib.filter (file: lib.hasSuffix ".rs" (toString file) && isSource file) (filesIn [ "cli/src" "node/src" "p2p/src" "store/src" ]);
+  # The files that a Rust file embeds or declares as modules, unless only tests compile them.
+  needsOf = file:
+    let
+      text = builtins.readFile file;
+      matches = pattern: lib.filter lib.isList (builtins.split pattern text);
+      stem = lib.removeSuffix ".rs" (baseNameOf file);
+      dir = if lib.elem stem [ "lib" "main" ] then dirOf file else dirOf file + "/${stem}";
+      isForTests = attribute: lib.elem attribute [ "#[cfg(test)]\n" "#[cfg(feature = \"testing\")]\n" "#[cfg(any(test, feature = \"testing\"))]\n" ];
+      modules = lib.filter (found: !isForTests (lib.head found)) (matches "(#[[]cfg[^\n]*\n)?(pub[(a-z)]* )?mod ([a-z0-9_]+);");
+      embedded = lib.filter (found: lib.head found == null) (matches "(//! [^\n]*)?include_(str|bytes)![(][[:space:]]*\"([^\"]+)\"");
+    in
+    map (found: dir + "/${lib.last found}.rs") modules ++ map (found: dirOf file + "/${lib.last found}") embedded;
 
   is = expr: expected: { inherit expr expected; };
   refusals = config: lib.count (check: !check.assertion) config.assertions;
@@ -111,20 +171,70 @@ lib.runTests {
   testPasswordInUrl = is (map (url: refusals (nixos { settings.upstream = [ { inherit url; } ]; })) [ "https://a:80/b@c" "https://me:secret@a" ]) [ 0 1 ];
   testCachesAreAList = is (refusals (nixos { settings.cache.team = { }; })) 1;
   testBuildOnceIsOff = is ((nixos { }).systemd.services ? nix-daemon || (nixos { }).nix.settings or { } ? build-hook) false;
-  testBuildOnceSetsTheHookTwice = let config = buildsOnceWith { version = "2.26.3"; }; in
+  testBuildOnceSetsTheHookTwice = let config = nixosWith (managed "nix" "2.26.3") { buildOnce = true; }; in
     is config.systemd.services.nix-daemon.environment.NIX_CONFIG "build-hook = ${config.nix.settings.build-hook}";
-  testBuildOnceRefusesLix = is (map (pname: refusals (buildsOnceWith { inherit pname; version = "2.93"; })) [ "nix" "lix" ]) [ 0 1 ];
   testNoWarning = is (darwin { followCaches = [ "main" ]; }).warnings [ ];
-  testDeterminateIsToldWhatToAdd = is
-    (map (lib.hasInfix "!include ${followed}")
-      (evaluate { imports = [ flake.darwinModules.default ]; nix.enable = false; } [ "launchd" "system" ] { followCaches = [ "main" ]; }).warnings)
+
+  testNixOSWithNix = gets nixosWith (managed "nix" "2.34.8") "on" "nix.settings" 0;
+  testNixOSWithLix = gets nixosWith (managed "lix" "2.95.1") "nix.package is Lix" "nix.settings" 1;
+  testNixOSWithDeterminatesPackage = gets nixosWith (managed "determinate-nix" "3.21.8") "on" "nix.settings" 0;
+  testNixOSWithDeterminatesModule =
+    gets nixosWith (managed "determinate-nix" "3.21.8" // { environment.etc."nix/nix.conf".target = "nix/nix.custom.conf"; }) "on" "nix.settings" 0;
+  testNixOSWithoutNixEnable = gets nixosWith unmanaged "nix.enable is false" "to paste" 2;
+  testDarwinWithNix = gets darwinWith (managed "nix" "2.34.8") "on" "nix.settings" 0;
+  testDarwinWithLix = gets darwinWith (managed "lix" "2.95.1") "nix.package is Lix" "nix.settings" 1;
+  testDarwinWithDeterminatesModule = gets darwinWith determinatesModule "nix.enable is false" "included" 1;
+  # Also Determinate Nix without its module.
+  testDarwinWithoutNixEnable = gets darwinWith unmanaged "nix.enable is false" "to paste" 2;
+  testOwnIncludeEndsTheWarning =
+    gets darwinWith (unmanaged // { environment.etc."nix/nix.custom.conf".text = "${include}\n"; }) "nix.enable is false" "included" 1;
+
+  testIncludedFileNamesNoStorePath = is
+    (darwinWith unmanaged { caches.main = key; followCaches = [ "team" ]; push = "main"; }).environment.etc."attic-node/nix.conf".text
+    ''
+      extra-substituters = http://127.0.0.1:7745/main
+      extra-trusted-public-keys = ${key}
+      !include ${followed}
+      narinfo-cache-negative-ttl = 60
+      post-build-hook = /etc/attic-node/attic-node-push-hook
+      extra-allowed-users = daemon
+    '';
+  testIncludedFileAdmitsASharingNode = is (darwinWith unmanaged { shareBuilds = true; }).environment.etc."attic-node/nix.conf".text "extra-allowed-users = daemon\n";
+  testHookOutlivesPush = is
+    (map (push: lib.hasInfix "Written by `attic-node queue hook`." (darwinWith unmanaged { inherit push; }).environment.etc."attic-node/attic-node-push-hook".source.text) [ "main" null ])
+    [ true false ];
+  testOnlyAnUnmanagedDaemonIsRestarted = is (map (kind: (darwinWith kind { }).system.activationScripts ? postActivation) [ { } unmanaged ]) [ false true ];
+  testReplacedHookOfDeterminateIsNamed = is
+    (map (lib.hasInfix "replaces") (darwinWith { imports = [ determinatesModule ]; determinateNix.customSettings.post-build-hook = "/x"; } { push = "main"; }).warnings)
     [ true ];
-  testDeterminatesModuleGetsTheLines =
+  testGeneratedConfigOfDeterminateNeedsTheNetrc = is
+    (map (text: lib.length (darwinWith { imports = [ determinatesModule ]; environment.etc."determinate/config.json" = { inherit text; }; } { privateCaches = [ "team" ]; }).warnings)
+      [ "{}" ''["/etc/determinate/attic-node.netrc"]'' ])
+    [ 1 0 ];
+  testApplicationFirewall = is
+    (map (openFirewall: lib.hasInfix "--unblockapp" (darwin { inherit openFirewall; }).system.activationScripts.extraActivation.text or "") [ false true ])
+    [ false true ];
+
+  testPackageIsTheLockedOne = is (packageOn { } flake.darwinModules.default { }) "/usr";
+  testPackageOfTheUserWins = let mine = { type = "derivation"; outPath = "/mine"; }; in is
+    (map (package: packageOn { } flake.darwinModules.default { inherit package; }) [ mine (lib.mkDefault mine) ])
+    [ "/mine" "/mine" ];
+  testPackageWithoutFlakes = is (packageOn { } ./darwin.nix { }) "/own";
+  testPackageOnAnotherSystem = is (packageOn { host = "x86_64-darwin"; } flake.darwinModules.default { }) "/own";
+  testPackageWhenCrossCompiling = is (packageOn { build = "x86_64-darwin"; } flake.darwinModules.default { }) "/own";
+  testModuleCanBeImportedTwice = is
+    (map (module: toString (nixosWith module { }).services.attic-node.package) [ flake.nixosModules.default ./nixos.nix ])
+    [ "/usr" "/usr" ];
+
+  testSourceLacksTestsManualAndModules =
     let
-      module = { imports = [ flake.darwinModules.default ]; nix.enable = false; determinateNix.enable = true; };
-      config = evaluate module [ "determinateNix" "launchd" "system" ] { followCaches = [ "main" ]; };
+      isSpare = file: baseNameOf file != "Cargo.toml"
+        && builtins.match "(docs|testnet|cli/packaging/nix|.*/(tests|fuzz))/.*|.*/(tests|fixtures?|fuzz)[.]rs" (lib.removePrefix "${toString root}/" (toString file)) != null;
     in
-    is [ config.warnings (lib.hasInfix "!include ${followed}" config.environment.etc."nix/nix.custom.conf".text) ] [ [ ] true ];
+    is (lib.filter (file: isSource file && isSpare file) (filesIn [ "cli" "docs" "node" "p2p" "store" "testnet" ])) [ ];
+  testSourceHasAllThatTheProgramNeeds = let needs = lib.concatMap needsOf compiled; in is
+    [ (lib.filter (file: !isSource file) needs) (map (file: lib.elem file needs) [ ../build-hook.sh (root + "/cli/src/machine/hook.rs") ]) ]
+    [ [ ] [ true true ] ];
   testLaunchd = is (darwin { }).launchd.daemons.attic-node.command "/usr/bin/attic-node up --config /attic-node.toml";
-  testPackageFindsItsLock = is (builtins.pathExists flake.packages.aarch64-darwin.default.cargoLock.lockFile) true;
+  testPackageFindsItsLock = is (builtins.pathExists package.cargoLock.lockFile) true;
 }
