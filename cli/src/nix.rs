@@ -14,7 +14,7 @@ use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
 
 use self::path_info::{PathInfoError, PathInfos};
-use self::program::{nix, nix_command, stdout_of};
+use self::program::{error_message, nix, nix_command, stdout_of};
 
 pub(crate) mod argument;
 pub mod build_log;
@@ -265,19 +265,8 @@ fn printed_by(
     if output.status.success() {
         Ok(output.stdout)
     } else {
-        Err(failed(error_message(&output.stderr, output.status)))
+        Err(failed(error_message(&output)))
     }
-}
-
-/// Nix's error message: the last line of stderr that is more than a pointer to its help.
-fn error_message(stderr: &[u8], status: std::process::ExitStatus) -> String {
-    let text = String::from_utf8_lossy(stderr);
-    let last = text
-        .lines()
-        .map(str::trim)
-        .rfind(|line| !line.is_empty() && !line.starts_with("Try 'nix"));
-    let line = last.map(|line| line.strip_prefix("error: ").unwrap_or(line));
-    line.map_or_else(|| status.to_string(), str::to_owned)
 }
 
 /// Paths of one command line: far below Linux's 2 MiB with the longest names.

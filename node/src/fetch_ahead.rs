@@ -27,7 +27,8 @@ use crate::download::remote::RemoteNar;
 use crate::download::spec::Purpose;
 use crate::fetch_ahead::lookups::{Asker, Lookups};
 use crate::fetch_ahead::plan::Plan;
-use crate::resolve::{RemotePath, Resolver, StartedDownload};
+use crate::metrics::Origin;
+use crate::resolve::{OwnPaths, RemotePath, Resolver, StartedDownload};
 use crate::sys::task::{Tasks, blocking};
 
 mod lookups;
@@ -129,9 +130,11 @@ impl FetchAhead {
 }
 
 impl Session {
-    /// The client has got the narinfo of a path.
+    /// The client has got the narinfo of a path. One that is on this machine needs no download.
     pub(crate) fn narinfo_served(&self, path: &RemotePath) {
-        self.runner.add(path);
+        if path.origin != Origin::Local {
+            self.runner.add(path);
+        }
     }
 
     /// The client asks for a NAR. Returns its download, if that was started and has not failed.
@@ -194,7 +197,8 @@ impl PlanRunner {
             hashes.retain(|hash| matches!(store.path(&name, hash), Ok(None)));
             hashes
         });
-        let lookups = stream::iter(missing.await).map(|hash| self.resolver.path(&cache, hash));
+        let lookups = stream::iter(missing.await)
+            .map(|hash| self.resolver.path(&cache, hash, OwnPaths::Hidden));
         let found: Vec<_> = lookups.buffer_unordered(RECALLED_AT_ONCE).collect().await;
 
         let mut recalls = self.recalls.lock();

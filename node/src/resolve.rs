@@ -19,16 +19,19 @@ use tracing::instrument;
 use crate::caches::Cache;
 use crate::caches::samples::Samples;
 use crate::cluster::current::Current;
+use crate::cluster::directory::view::DirectoryView;
 use crate::download::Downloads;
 use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
 use crate::download::reader::Reader;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadSpec, Key, NarEncoding, Purpose};
+use crate::local::Local;
 use crate::metrics::Origin;
 use crate::source::bucket::BucketSource;
 use crate::source::far_members::FarMembers;
 use crate::source::nix_stores::NixStores;
+use crate::source::own_store::OwnStore;
 use crate::source::peers::PeerSource;
 use crate::source::upstream::Upstreams;
 use crate::source::{Lookup, SearchScope, Source};
@@ -37,6 +40,7 @@ use crate::sys::log::{TRACED, chain};
 pub(crate) use crate::source::{NarQuery, RemotePath};
 
 pub(crate) struct Resolver {
+    pub(crate) local: Arc<Local>,
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) samples: Arc<Samples>,
     pub(crate) upstreams: Arc<Upstreams>,
@@ -45,10 +49,18 @@ pub(crate) struct Resolver {
 
 /// The sources that a node has while it is in a cluster.
 pub(crate) struct ClusterSources {
+    pub(crate) view: DirectoryView,
     pub(crate) peers: Arc<PeerSource>,
     pub(crate) bucket: Option<Arc<BucketSource>>,
     pub(crate) nix_stores: Arc<NixStores>,
     pub(crate) far_members: FarMembers,
+}
+
+/// Whether this machine's Nix store is a source for a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OwnPaths {
+    Hidden,
+    Served,
 }
 
 /// A source and its place in the order.
@@ -82,7 +94,12 @@ impl Resolver {
     ///
     /// For a `path` that only Nix stores are known to have, these come before the peers, where it
     /// would cost a query to each.
-    async fn sources(&self, cache: &Cache, path: Option<StorePathHash>) -> Vec<RankedSource> {
+    async fn sources(
+        &self,
+        cache: &Cache,
+        path: Option<StorePathHash>,
+        own: OwnPaths,
+    ) -> Vec<RankedSource> {
         let ranked = |source, head_start, has_own_paths| RankedSource {
             source,
             head_start,
@@ -93,8 +110,19 @@ impl Resolver {
             NO_DELAY,
             false,
         )];
+        let cluster = match cache.settings.shared_as {
+            Some(_) => self.cluster.started().await,
+            None => None,
+        };
+        if own == OwnPaths::Served {
+            let own_store = OwnStore {
+                local: Arc::clone(&self.local),
+                view: cluster.as_ref().map(|cluster| cluster.view.clone()),
+            };
+            sources.push(ranked(Arc::new(own_store), NO_DELAY, false));
+        }
         if let Some(id) = cache.settings.shared_as
-            && let Some(cluster) = self.cluster.started().await
+            && let Some(cluster) = cluster
         {
             let head_start = path.and_then(|hash| cluster.nix_stores.head_start(id, &hash));
             let before_peers = sources.len();
@@ -121,14 +149,20 @@ impl Resolver {
     }
 
     async fn cache_sources(&self, cache: &Cache) -> Vec<RankedSource> {
-        let mut sources = self.sources(cache, None).await;
+        let mut sources = self.sources(cache, None, OwnPaths::Hidden).await;
         sources.retain(|ranked| ranked.has_own_paths);
         sources
     }
 
     /// Finds a path for its narinfo.
-    pub(crate) async fn path(&self, cache: &Arc<Cache>, hash: StorePathHash) -> Option<RemotePath> {
-        let mut path = find_path(&self.sources(cache, Some(hash)).await, cache, hash).await?;
+    pub(crate) async fn path(
+        &self,
+        cache: &Arc<Cache>,
+        hash: StorePathHash,
+        own: OwnPaths,
+    ) -> Option<RemotePath> {
+        let sources = self.sources(cache, Some(hash), own).await;
+        let mut path = find_path(&sources, cache, hash).await?;
         if let Some(upstream) = self.bypass(cache, &path).await {
             path.nar = upstream.nar;
         }
@@ -160,6 +194,7 @@ impl Resolver {
     pub(crate) async fn nar<T>(
         &self,
         query: &NarQuery,
+        own: OwnPaths,
         started: Option<StartedDownload>,
         select: impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
     ) -> Option<ResolvedNar<T>> {
@@ -177,7 +212,7 @@ impl Resolver {
             }
             failed = Some(nar.spec().key);
         }
-        let sources = self.sources(&query.cache, None).await;
+        let sources = self.sources(&query.cache, None, own).await;
         let mut has_tried_cache = false;
         let mut busy = None;
         for scope in [SearchScope::Likely, SearchScope::LastResort] {
@@ -267,7 +302,7 @@ impl Resolver {
     pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<Handle> {
         // Gossip may not have brought the record yet.
         self.published_path(&query.cache, query.path?).await;
-        for ranked in self.sources(&query.cache, None).await {
+        for ranked in self.sources(&query.cache, None, OwnPaths::Hidden).await {
             if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await
                 && let Some(handle) = self.store_path(path).await
             {

@@ -112,6 +112,7 @@ impl Services {
         let local = Arc::new(Local::new(config, identity, store, caches, metrics));
         let config = &local.config;
         let resolver = Arc::new(Resolver {
+            local: Arc::clone(&local),
             downloads: Downloads::new(local.store.clone(), config.data_dir.clone()),
             samples: Arc::default(),
             upstreams: Arc::new(Upstreams::new(&local, upstream_metrics)),

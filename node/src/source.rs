@@ -3,6 +3,7 @@
 //! | source | finds a path | its bytes are trusted |
 //! |---|---|---|
 //! | [`samples`] | in memory | as this node made them |
+//! | [`own_store`] | in Nix's database | after the path is hashed |
 //! | [`peers`] | in the cluster's directory, or by a query | chunk by chunk, by a signed manifest |
 //! | [`bucket`] | in the directory and the bucket's index | like those of peers |
 //! | [`nix_stores`] | by the filters of the members' Nix stores | not before the NAR is verified |
@@ -27,6 +28,7 @@ pub(crate) mod cluster_path;
 pub(crate) mod deltas;
 pub(crate) mod far_members;
 pub(crate) mod nix_stores;
+pub(crate) mod own_store;
 pub(crate) mod peers;
 pub(crate) mod samples;
 pub(crate) mod upstream;

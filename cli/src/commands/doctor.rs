@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use attic_store::StorePath;
 use attic_store::cache_name::CacheName;
 
 use crate::args::PathName;
 use crate::args::setup::DoctorArgs;
 use crate::context::Context;
+use crate::doctor::path::Wanted;
 use crate::doctor::report::Report;
 use crate::exit::{CliError, Result};
 use crate::nix::LocalStore;
@@ -46,21 +46,27 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
 
 enum Subject {
     Cache(CacheName),
-    Paths(Vec<StorePath>),
+    Paths(Vec<Wanted>),
 }
 
 fn parse_subject(text: &str) -> Result<Subject> {
+    let (name, outputs) = match text.rsplit_once(['!', '^']) {
+        Some((name, outputs)) if name.ends_with(".drv") => {
+            (name, outputs.split(',').map(str::to_owned).collect())
+        }
+        Some(_) | None => (text, Vec::new()),
+    };
     // A link is more likely meant than a cache called `result`.
-    if let Some(path) = text.parse::<PathName>().ok().and_then(|name| name.path) {
-        return Ok(Subject::Paths(vec![path]));
+    if let Some(path) = name.parse::<PathName>().ok().and_then(|name| name.path) {
+        return Ok(Subject::Paths(vec![Wanted { path, outputs }]));
     }
     if let Ok(name) = text.parse() {
         return Ok(Subject::Cache(name));
     }
     if let Some(output) = FlakeOutput::parse(Path::new(text)) {
-        return Ok(Subject::Paths(
-            LocalStore::system().derivations_of_output(output)?,
-        ));
+        let derivations = LocalStore::system().wanted_outputs(output)?.into_iter();
+        let wanted = derivations.map(|(path, outputs)| Wanted { path, outputs });
+        return Ok(Subject::Paths(wanted.collect()));
     }
     Err(CliError::Usage(format!(
         "{text} is not a cache, a store path, a link to one, or an output of a flake. For a Nix file, pass the derivation that `nix-instantiate` prints"

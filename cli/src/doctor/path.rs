@@ -1,9 +1,9 @@
 //! Finds out why Nix builds a path instead of fetching it.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, mem};
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
@@ -34,18 +34,40 @@ pub(crate) struct Search<'a> {
     pub(crate) settings: Option<&'a Settings>,
 }
 
-/// The outputs of a derivation, or else the path itself.
-pub(crate) fn outputs(path: &StorePath) -> Result<Vec<StorePath>> {
-    if !is_derivation(path) {
-        return Ok(vec![path.clone()]);
+/// A path, or a derivation with the outputs that Nix wants of it.
+pub(crate) struct Wanted {
+    pub(crate) path: StorePath,
+    /// `out` if there are none, as `nix-instantiate` prints it. `*` stands for all.
+    pub(crate) outputs: Vec<String>,
+}
+
+impl Wanted {
+    /// The wanted outputs of a derivation, or else the path itself.
+    pub(crate) fn paths(&self) -> Result<Vec<StorePath>> {
+        let Wanted { path, outputs } = self;
+        if !is_derivation(path) {
+            return Ok(vec![path.clone()]);
+        }
+        let known = LocalStore::system().named_outputs(path).unwrap_or_default();
+        if known.is_empty() {
+            return Err(CliError::Incomplete(format!(
+                "Nix does not know the outputs of {path}: name one of them instead"
+            )));
+        }
+        if outputs.is_empty()
+            && let Some(default) = known.get("out")
+        {
+            return Ok(vec![default.clone()]);
+        }
+        if outputs.iter().all(|name| name == "*") {
+            return Ok(known.into_values().collect());
+        }
+        let find = |name: &String| {
+            let missing = || CliError::Usage(format!("{path} has no output \"{name}\""));
+            known.get(name).cloned().ok_or_else(missing)
+        };
+        outputs.iter().map(find).collect()
     }
-    let outputs = query("--outputs", path);
-    if outputs.is_empty() {
-        return Err(CliError::Incomplete(format!(
-            "Nix does not know the outputs of {path}: name one of them instead"
-        )));
-    }
-    Ok(outputs)
 }
 
 impl Search<'_> {
@@ -61,7 +83,11 @@ impl Search<'_> {
             Ok(found) => found,
             Err(diagnoses) => {
                 let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
-                if let Some(cache) = self.offered_here(&diagnoses) {
+                if let Some(cache) = self.offering_cache(&diagnoses) {
+                    if !is_here(path) {
+                        problems.push(kept_from_this_client(path));
+                        return Ok((None, problems));
+                    }
                     problems.extend(self.missing_references(path, references(path)).await?);
                     let place = format!(
                         "This machine offers {} to other members, through \"{}\"",
@@ -77,7 +103,9 @@ impl Search<'_> {
                 return Ok((None, problems));
             }
         };
-        if let Err(error) = self.client.probe_nar(&cache.name, path.hash()).await {
+        if !served.is_in_own_store
+            && let Err(error) = self.client.probe_nar(&cache.name, path.hash()).await
+        {
             let title = format!(
                 "\"{}\" lists {}, but cannot fetch it from {}",
                 cache.name,
@@ -134,12 +162,20 @@ impl Search<'_> {
                 diagnosis.own_store = StoreOffer::NotShared;
             }
         }
+        if !self.client.endpoint().is_loopback() {
+            for diagnosis in &mut diagnoses {
+                if why_withheld(&diagnosis.own_store).is_some() {
+                    let offer = mem::take(&mut diagnosis.own_store);
+                    diagnosis.stores.push((NODES_MACHINE.to_owned(), offer));
+                }
+            }
+        }
         Ok(Err(diagnoses))
     }
 
-    /// The cache through which members get a path from this machine's Nix store. The node does not
-    /// serve that store to its own Nix.
-    fn offered_here(&self, diagnoses: &[Diagnosis]) -> Option<&CacheView> {
+    /// The cache through which members get a path from the Nix store of the node's machine. The node
+    /// does not serve that store to its own Nix.
+    fn offering_cache(&self, diagnoses: &[Diagnosis]) -> Option<&CacheView> {
         let place = diagnoses
             .iter()
             .position(|diagnosis| matches!(diagnosis.own_store, StoreOffer::Offered(_)))?;
@@ -315,8 +351,12 @@ impl Search<'_> {
             }
             match self.find(&path).await? {
                 Ok((_, served)) => todo.extend(served.info.references),
-                Err(diagnoses) if self.offered_here(&diagnoses).is_some() => {
-                    todo.extend(references(&path))
+                Err(diagnoses) if self.offering_cache(&diagnoses).is_some() => {
+                    if is_here(&path) {
+                        todo.extend(references(&path));
+                    } else {
+                        problems.push(kept_from_this_client(&path));
+                    }
                 }
                 Err(diagnoses) if diagnoses.iter().any(is_source) => sources.push(path.to_string()),
                 Err(mut diagnoses) => {
@@ -401,6 +441,17 @@ impl Search<'_> {
             )
         })
     }
+}
+
+/// For a container that shares its host's network.
+fn kept_from_this_client(path: &StorePath) -> Problem {
+    let title = format!(
+        "The node has {} in its own Nix store, but does not serve it here",
+        path.name()
+    );
+    let why = "it takes a client that asks for localhost to be its own machine";
+    let remedy = "Reach the node by another name or address, as \"Containers and virtual machines\" in docs/guides/store-sharing.md shows. A node of an earlier release needs an upgrade too.";
+    Error.of(title, why, remedy)
 }
 
 fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
@@ -576,6 +627,7 @@ fn full(path: &StorePath) -> String {
     path.full(&StoreDir::default())
 }
 
+const NODES_MACHINE: &str = "the node's machine";
 const NEEDS_SOURCES: &str = "It needs sources or downloads that are not offered";
 const NAMED_MAX: usize = 5;
 const PLAN_TIMEOUT: Duration = Duration::from_secs(45);

@@ -2,12 +2,11 @@
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::insight::{Problem, Severity};
-use attic_store::StorePath;
 use attic_store::cache_name::CacheName;
 use serde::Serialize;
 
 use crate::client::Client;
-use crate::doctor::path::{Search, outputs};
+use crate::doctor::path::{Search, Wanted};
 use crate::doctor::settings::out_of_date;
 use crate::doctor::{
     build_once, describe, examine, prove, remembered_misses, unchecked, unreachable, unused,
@@ -84,11 +83,11 @@ impl Report {
         report
     }
 
-    /// Checks the node and Nix's settings, and then looks for each output of `paths`.
+    /// Checks the node and Nix's settings, and then looks for each path that is wanted.
     pub(crate) async fn of_paths(
         client: &Client,
         viewer: &Client,
-        paths: &[StorePath],
+        subjects: &[Wanted],
     ) -> Result<Report> {
         let mut report = Report::make(client, None, true).await;
         report.is_of_path = true;
@@ -113,9 +112,9 @@ impl Report {
             caches: &caches,
             settings: settings.as_ref(),
         };
-        for path in paths {
-            for output in outputs(path)? {
-                let (place, problems) = search.explain(path, &output).await?;
+        for subject in subjects {
+            for path in subject.paths()? {
+                let (place, problems) = search.explain(&subject.path, &path).await?;
                 report.passed.extend(place);
                 report.problems.extend(problems);
             }

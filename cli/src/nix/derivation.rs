@@ -11,6 +11,30 @@ pub(crate) fn outputs(derivation: &str) -> Vec<String> {
         .collect()
 }
 
+/// The name of each output, with its path if that was known before the build.
+pub(crate) fn named_outputs(derivation: &str) -> Vec<(&str, &str)> {
+    let fields = output_fields(derivation).into_iter();
+    fields.map(|[name, path, ..]| (name, path)).collect()
+}
+
+/// The derivations that this one needs, each with the names of the outputs that it uses.
+///
+/// **Shape**: the second list, as in `[("/nix/store/a.drv",["dev","out"])]`.
+pub(crate) fn inputs(derivation: &str) -> Vec<(&str, Vec<&str>)> {
+    let mut inputs = Vec::new();
+    let (_, mut rest) = derivation.split_once("],[").unwrap_or_default();
+    while rest.starts_with('(')
+        && let Some((input, after)) = rest.split_once("])")
+    {
+        let mut texts = quoted(input);
+        if let Some(path) = texts.next() {
+            inputs.push((path, texts.collect()));
+        }
+        rest = after.trim_start_matches(',');
+    }
+    inputs
+}
+
 /// Whether its inputs fix all output paths, and Nix may substitute them.
 pub(crate) fn is_substitutable_by_inputs(derivation: &str) -> bool {
     let is_plain = |[_, path, algorithm, _]: [&str; 4]| !path.is_empty() && algorithm.is_empty();
@@ -30,11 +54,15 @@ pub(crate) fn allows_substitutes(derivation: &str) -> bool {
 /// fields has a quotation mark in it.
 fn output_fields(derivation: &str) -> Vec<[&str; 4]> {
     let list = derivation.split(']').next().unwrap_or_default();
-    let texts: Vec<&str> = list.split('"').skip(1).step_by(2).collect();
+    let texts: Vec<&str> = quoted(list).collect();
     texts
         .chunks_exact(4)
         .filter_map(|fields| fields.try_into().ok())
         .collect()
+}
+
+fn quoted(text: &str) -> impl Iterator<Item = &str> {
+    text.split('"').skip(1).step_by(2)
 }
 
 #[cfg(test)]
@@ -54,6 +82,18 @@ mod tests {
         check(r#"Derive([("out","","r:sha256","")],[],[])"#, &[]);
         check("", &[]);
         check("Derive([(\"out", &[]);
+    }
+
+    #[test]
+    fn each_input_has_the_outputs_that_are_used() {
+        let text = |list: &str| {
+            format!(r#"Derive([("out","/b","","")],[{list}],["/src"],"s","b",["])"],[("a","b")])"#)
+        };
+        let two = text(r#"("/a.drv",["dev","out"]),("/b.drv",["out"])"#);
+        let expected = [("/a.drv", vec!["dev", "out"]), ("/b.drv", vec!["out"])];
+        assert_eq!(inputs(&two), expected);
+        assert_eq!(inputs(&text("")), []);
+        assert_eq!(inputs(""), []);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Builds flake outputs, and finds what somebody else needs to build them again.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -7,6 +8,7 @@ use std::process::{Command, Stdio};
 use attic_store::StorePath;
 use serde_json::Value;
 
+use crate::nix::derivation::{inputs, named_outputs};
 use crate::nix::program::{nix, nix_command};
 use crate::nix::{ARGUMENTS_MAX, LocalStore, NixError, parse_paths, printed_by};
 
@@ -108,6 +110,24 @@ impl LocalStore {
         )
     }
 
+    /// The derivations that `nix build` would realise, each with the names of the outputs that it wants.
+    pub(crate) fn wanted_outputs(
+        &self,
+        output: FlakeOutput<'_>,
+    ) -> Result<Vec<(StorePath, Vec<String>)>, NixError> {
+        let words = ["build", "--dry-run", "--json"];
+        let plans = run_json("nix build", &mut self.flake_command(&words, output.text))?;
+        let parse = |plan: &Value| {
+            let derivation = StorePath::parse_full(&self.store_dir, plan["drvPath"].as_str()?);
+            let names = plan["outputs"].as_object()?.keys().cloned().collect();
+            Some((derivation.ok()?, names))
+        };
+        let wanted = plans
+            .as_array()
+            .and_then(|plans| plans.iter().map(parse).collect());
+        wanted.ok_or_else(|| unknown_shape("nix build"))
+    }
+
     /// The derivations that built `paths`, or are among them. A source has none.
     pub(crate) fn derivations_of(&self, paths: &[StorePath]) -> Result<Vec<StorePath>, NixError> {
         let (mut derivations, outputs): (Vec<_>, Vec<_>) =
@@ -126,22 +146,74 @@ impl LocalStore {
         }
     }
 
-    /// The derivations with their sources and the outputs of all their inputs that are in the store.
-    /// Unless it is a `dry_run`, the direct inputs are fetched or built first.
+    /// The derivations with their sources, and those outputs in the store that some build among them
+    /// uses. Unless it is a `dry_run`, the direct inputs are fetched or built first.
     pub(crate) fn build_closure(
         &self,
         derivations: &[StorePath],
         dry_run: bool,
     ) -> Result<Vec<StorePath>, NixError> {
         if !dry_run {
-            let mut inputs = self.nix_store(&["--query", "--references"], derivations)?;
-            inputs.retain(is_derivation);
-            self.nix_store(&["--realise"], &inputs)?;
+            let mut wanted = Vec::new();
+            for derivation in derivations {
+                for (input, outputs) in inputs(&self.read_derivation(derivation)?) {
+                    wanted.push(format!("{input}!{}", outputs.join(",")));
+                }
+            }
+            self.nix_store_with(&["--realise"], &wanted)?;
         }
-        self.nix_store(
+        let mut paths = self.nix_store(
             &["--query", "--requisites", "--include-outputs"],
             derivations,
-        )
+        )?;
+        let unused = self.unused_outputs(derivations)?;
+        paths.retain(|path| !unused.contains(&path.full(&self.store_dir)));
+        // An output that no build names may be a reference of another.
+        self.nix_store(&["--query", "--requisites"], &paths)
+    }
+
+    /// The outputs of direct and indirect inputs that no build of `roots` uses, as full paths.
+    fn unused_outputs(&self, roots: &[StorePath]) -> Result<BTreeSet<String>, NixError> {
+        let mut outputs = BTreeMap::new();
+        let mut used = Vec::new();
+        let mut derivations = self.nix_store(&["--query", "--requisites"], roots)?;
+        derivations.retain(is_derivation);
+        for derivation in derivations {
+            let text = self.read_derivation(&derivation)?;
+            for (input, names) in inputs(&text) {
+                used.extend(names.iter().map(|name| format!("{input}!{name}")));
+            }
+            let full = derivation.full(&self.store_dir);
+            for (name, path) in named_outputs(&text) {
+                outputs.insert(format!("{full}!{name}"), path.to_owned());
+                if roots.contains(&derivation) {
+                    used.push(format!("{full}!{name}"));
+                }
+            }
+        }
+        // Several downloads may have one output.
+        let used: BTreeSet<&String> = used.iter().filter_map(|name| outputs.get(name)).collect();
+        let unused = outputs.values().filter(|path| !used.contains(path));
+        Ok(unused.cloned().collect())
+    }
+
+    /// The outputs of a derivation by their names, as far as they are known before the build.
+    pub(crate) fn named_outputs(
+        &self,
+        derivation: &StorePath,
+    ) -> Result<BTreeMap<String, StorePath>, NixError> {
+        let text = self.read_derivation(derivation)?;
+        let parse = |(name, path): (&str, &str)| {
+            let path = StorePath::parse_full(&self.store_dir, path).ok()?;
+            Some((name.to_owned(), path))
+        };
+        Ok(named_outputs(&text).into_iter().filter_map(parse).collect())
+    }
+
+    fn read_derivation(&self, derivation: &StorePath) -> Result<String, NixError> {
+        let file = self.physical_dir.join(derivation.to_string());
+        let bytes = fs::read(&file).map_err(|error| NixError::Read(file, error))?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     fn flake_command(&self, words: &[&str], flake: &str) -> Command {
@@ -152,13 +224,22 @@ impl LocalStore {
 
     /// The paths that `nix-store` prints.
     fn nix_store(&self, words: &[&str], paths: &[StorePath]) -> Result<Vec<StorePath>, NixError> {
+        let paths: Vec<String> = paths
+            .iter()
+            .map(|path| path.full(&self.store_dir))
+            .collect();
+        self.nix_store_with(words, &paths)
+    }
+
+    fn nix_store_with(
+        &self,
+        words: &[&str],
+        arguments: &[String],
+    ) -> Result<Vec<StorePath>, NixError> {
         let mut printed = String::new();
-        for group in paths.chunks(ARGUMENTS_MAX) {
+        for group in arguments.chunks(ARGUMENTS_MAX) {
             let mut command = nix_command("nix-store");
-            command
-                .args(words)
-                .args(&self.options)
-                .args(group.iter().map(|path| path.full(&self.store_dir)));
+            command.args(words).args(&self.options).args(group);
             printed += &run("nix-store", &mut command)?;
         }
         parse_paths(printed.lines().filter(|line| *line != "unknown-deriver"))

@@ -85,20 +85,79 @@ pub(crate) fn run_within(command: &mut Command, limit: Duration) -> Result<Outpu
     output.map_err(RunError::Start)
 }
 
-/// Warnings and errors, without the debugging output before them or the pointer to `--help`.
-fn messages(output: &Output) -> String {
+/// Nix's errors in one line. The first has the cause, and later ones name what has failed for it.
+pub(super) fn error_message(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
-    let is_message = |line: &&str| line.starts_with("error") || line.starts_with("warning");
-    let lines: Vec<&str> = text
-        .lines()
-        .skip_while(|line| !is_message(line))
-        .filter(|line| !line.starts_with("Try '") && !line.trim().is_empty())
-        .map(str::trim)
-        .collect();
-    redact(&lines.join("\n"))
+    let mut lines = lines_from(&text, &["error"]);
+    // A trace of the evaluation stands between a bare `error:` and the cause.
+    if lines.first() == Some(&"error:")
+        && let Some(cause) = lines[1..]
+            .iter()
+            .position(|line| line.starts_with("error:"))
+    {
+        lines.drain(..=cause);
+    }
+    if lines.is_empty() {
+        lines.extend(lines_from(&text, &[""]).pop());
+    }
+    if lines.is_empty() {
+        return output.status.to_string();
+    }
+    lines.truncate(ERROR_LINES_MAX);
+    let message = lines.join(" ");
+    redact(message.strip_prefix("error: ").unwrap_or(&message))
 }
 
+/// Warnings and errors, without the debugging output before them.
+fn messages(output: &Output) -> String {
+    let text = String::from_utf8_lossy(&output.stderr);
+    redact(&lines_from(&text, &["error", "warning"]).join("\n"))
+}
+
+/// The lines from the first that begins with one of `starts`, without the pointer to `--help`.
+fn lines_from<'a>(text: &'a str, starts: &[&str]) -> Vec<&'a str> {
+    text.lines()
+        .skip_while(|line| !starts.iter().any(|start| line.starts_with(start)))
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with("Try '"))
+        .collect()
+}
+
+/// Room for the 25 lines of a build's log that Nix quotes.
+const ERROR_LINES_MAX: usize = 40;
 /// For a question that needs no network.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// A child of the killed process may keep its output open.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::ExitStatus;
+
+    use super::*;
+
+    #[test]
+    fn an_error_of_nix_keeps_its_cause() {
+        for (printed, expected) in [
+            ("error: no flag\nTry 'nix --help'.\n", "no flag"),
+            (
+                "building 'a'...\nerror: builder for 'a' failed;\n   > no compiler\nerror: 1 dependencies of 'b' failed\n",
+                "builder for 'a' failed; > no compiler error: 1 dependencies of 'b' failed",
+            ),
+            (
+                "warning: dirty\nerror:\n  … while calling 'f'\n\n  error: undefined variable 'x'\n  at a.nix:1:2:\n",
+                "undefined variable 'x' at a.nix:1:2:",
+            ),
+            ("starting\nKilled\n", "Killed"),
+            ("", "exit status: 1"),
+        ] {
+            let output = Output {
+                status: ExitStatus::from_raw(1 << 8),
+                stdout: Vec::new(),
+                stderr: printed.into(),
+            };
+            assert_eq!(error_message(&output), expected);
+        }
+    }
+}

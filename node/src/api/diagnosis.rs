@@ -35,6 +35,9 @@ pub struct Served {
     /// Whether the cache itself has it, and not only an upstream or a Nix store.
     #[serde(default)]
     pub is_in_cache: bool,
+    /// Whether it comes from the Nix store of the node's machine, which a client that may push is not shown.
+    #[serde(default)]
+    pub is_in_own_store: bool,
     /// Its narinfo.
     pub info: PathInfo,
 }

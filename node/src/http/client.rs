@@ -4,12 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use hyper::Version;
-use hyper::header::{FORWARDED, HeaderMap, USER_AGENT, VIA};
+use hyper::header::{FORWARDED, HOST, HeaderMap, USER_AGENT, VIA};
 use hyper::http::request::Parts;
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
 use crate::fetch_ahead::{FetchAhead, Session, SessionKey};
+use crate::http::host::is_loopback;
+use crate::resolve::OwnPaths;
 
 /// The client of one connection. Its requests carry it as an extension.
 pub(super) struct Client {
@@ -62,19 +64,9 @@ impl<'a> NixRequest<'a> {
         })
     }
 
-    /// Whether Nix runs on this machine. A proxy shows by its headers, or as nginx by HTTP/1.0.
+    /// Whether Nix runs on this machine.
     pub(super) fn is_local(&self) -> bool {
-        let proxy_headers = [
-            "x-forwarded-for",
-            "x-real-ip",
-            FORWARDED.as_str(),
-            VIA.as_str(),
-        ];
-        let is_proxied = proxy_headers
-            .iter()
-            .any(|name| self.head.headers.contains_key(*name))
-            || self.head.version < Version::HTTP_11;
-        !is_proxied && self.client.ip.is_none_or(|ip| ip.is_loopback())
+        is_from_loopback(self.head)
     }
 
     /// The client's session, which begins with its first request.
@@ -100,6 +92,34 @@ impl<'a> NixRequest<'a> {
         }
         Some(session)
     }
+}
+
+/// The machine's own Nix has its store already, and wants another copy for a repair. Docker Desktop
+/// and QEMU also connect from the loopback address, but their guests ask for another host.
+pub(super) fn own_paths(head: &Parts) -> OwnPaths {
+    let host = head.headers.get(HOST);
+    if is_from_loopback(head) && host.is_none_or(|host| is_loopback(host.as_bytes())) {
+        OwnPaths::Hidden
+    } else {
+        OwnPaths::Served
+    }
+}
+
+/// A proxy shows by its headers, or as nginx by HTTP/1.0.
+fn is_from_loopback(head: &Parts) -> bool {
+    let proxy_headers = [
+        "x-forwarded-for",
+        "x-real-ip",
+        FORWARDED.as_str(),
+        VIA.as_str(),
+    ];
+    let is_proxied = proxy_headers
+        .iter()
+        .any(|name| head.headers.contains_key(*name))
+        || head.version < Version::HTTP_11;
+    let client = head.extensions.get::<Arc<Client>>();
+    let ip = client.and_then(|client| client.ip);
+    !is_proxied && ip.is_none_or(|ip| ip.is_loopback())
 }
 
 /// Whether the client supports zstd, going by its `User-Agent`. Nix does since 2.4.
@@ -148,6 +168,25 @@ mod tests {
         assert!(!is_local("127.0.0.1:1", "curl/8.4.0", "accept", http));
         assert!(!is_local("127.0.0.1:1", nix, "x-forwarded-for", http));
         assert!(!is_local("127.0.0.1:1", nix, "accept", Version::HTTP_10));
+    }
+
+    #[test]
+    fn the_nix_store_is_hidden_only_from_loopback_clients_that_ask_for_loopback() {
+        for (address, host, expected) in [
+            ("127.0.0.1:1", "127.0.0.1:7745", OwnPaths::Hidden),
+            ("127.0.0.1:1", "LocalHost", OwnPaths::Hidden),
+            ("127.0.0.1:1", "0.0.0.0:7745", OwnPaths::Hidden),
+            ("[::1]:1", "[::1]:7745", OwnPaths::Hidden),
+            ("127.0.0.1:1", "host.docker.internal:7745", OwnPaths::Served),
+            ("127.0.0.1:1", "10.0.2.2:7745", OwnPaths::Served),
+            ("172.17.0.2:1", "172.17.0.1:7745", OwnPaths::Served),
+            ("172.17.0.2:1", "localhost:7745", OwnPaths::Served),
+        ] {
+            let client = Arc::new(Client::new(&address.parse::<SocketAddr>().unwrap()));
+            let request = Request::get("/").extension(client).header(HOST, host);
+            let (head, ()) = request.body(()).unwrap().into_parts();
+            assert_eq!(own_paths(&head), expected, "{address} asks for {host}");
+        }
     }
 
     #[test]

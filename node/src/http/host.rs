@@ -4,7 +4,7 @@
 //! and then reach the node as its own origin. Those requests carry the page's name; an IP address
 //! or `localhost` cannot be rebound.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Lower-case names that are allowed besides IP addresses and `localhost`.
 pub(crate) struct AllowedHosts(pub(crate) Vec<String>);
@@ -16,11 +16,20 @@ impl AllowedHosts {
             return false;
         };
         let host = without_port(authority);
-        if is_address(host) || host.eq_ignore_ascii_case("localhost") {
+        if address(host).is_some() || host.eq_ignore_ascii_case("localhost") {
             return true;
         }
         let host = host.strip_suffix('.').unwrap_or(host);
         self.0.iter().any(|name| name.eq_ignore_ascii_case(host))
+    }
+}
+
+/// Whether the value of a `Host` header means the client's own machine.
+pub(super) fn is_loopback(authority: &[u8]) -> bool {
+    let host = without_port(str::from_utf8(authority.trim_ascii()).unwrap_or_default());
+    match address(host) {
+        Some(ip) => ip.to_canonical().is_loopback() || ip.is_unspecified(),
+        None => host.eq_ignore_ascii_case("localhost"),
     }
 }
 
@@ -30,13 +39,13 @@ fn without_port(authority: &str) -> &str {
     before_digits.strip_suffix(':').unwrap_or(authority)
 }
 
-fn is_address(host: &str) -> bool {
+fn address(host: &str) -> Option<IpAddr> {
     match host
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))
     {
-        Some(host) => host.parse::<Ipv6Addr>().is_ok(),
-        None => host.parse::<Ipv4Addr>().is_ok(),
+        Some(host) => host.parse::<Ipv6Addr>().ok().map(IpAddr::V6),
+        None => host.parse::<Ipv4Addr>().ok().map(IpAddr::V4),
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use attic_store::{StorePath, StorePathHash};
 use axum::extract::{Path, Query};
+use axum::http::request::Parts;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use serde::Deserialize;
@@ -13,6 +14,7 @@ use crate::api::diagnosis::Diagnosis;
 use crate::api::failure::Failure;
 use crate::api::insight::{About, Matches, PathReport, Progress, RecentPush, SentInHour};
 use crate::auth::Caller;
+use crate::http::client::own_paths;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
 use crate::service::caches::browse;
@@ -89,8 +91,10 @@ async fn diagnosis(
     server: Shared,
     caller: Extension<Caller>,
     Path((name, hash)): Path<(String, StorePathHash)>,
+    head: Parts,
 ) -> Reply<Diagnosis> {
-    diagnose(&server.services, &caller, server.cache(&name)?, hash)
+    let cache = server.cache(&name)?;
+    diagnose(&server.services, &caller, cache, hash, own_paths(&head))
         .await
         .map(Json)
 }

@@ -28,7 +28,7 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::http::body::{Body, NarBody};
-use crate::http::client::NixRequest;
+use crate::http::client::{NixRequest, own_paths};
 use crate::http::condition::{Selection, select};
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, etag, is_known, object};
@@ -188,7 +188,7 @@ impl NarRequest<'_> {
             .server
             .services
             .resolver
-            .nar(&query, started, select)
+            .nar(&query, own_paths(self.head), started, select)
             .await?
         {
             ResolvedNar::Remote((response, _), None) => Some(response),

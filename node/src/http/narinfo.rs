@@ -16,13 +16,14 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::narinfo_memory::Rendered;
 use crate::http::body::Body;
-use crate::http::client::{NixRequest, reads_zstd};
+use crate::http::client::{NixRequest, own_paths, reads_zstd};
 use crate::http::error::not_found;
 use crate::http::headers::revalidated;
 use crate::http::state::Server;
 use crate::http::target::{Object, Target};
 use crate::http::{Socket, check_request};
 use crate::metrics::{Origin, Route};
+use crate::resolve::OwnPaths;
 use crate::sys::clock::unix_now;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
@@ -87,7 +88,13 @@ async fn from_source(
     hash: &StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
-    let Some(path) = server.services.resolver.path(cache, *hash).await else {
+    let may_push = || server.rights(&head.headers, cache.name.as_str()).push;
+    let own = match own_paths(head) {
+        // `nix copy --to` sends nothing for a path whose narinfo it gets.
+        OwnPaths::Served if may_push() => OwnPaths::Hidden,
+        own => own,
+    };
+    let Some(path) = server.services.resolver.path(cache, *hash, own).await else {
         server.local.metrics.narinfo_misses.inc();
         return not_found();
     };
@@ -110,7 +117,7 @@ async fn from_source(
     if let Some(session) = nix.and_then(|nix| nix.session(&server.services.fetch_ahead, cache)) {
         session.narinfo_served(&path);
     }
-    if origin == Origin::Upstream && server.rights(&head.headers, cache.name.as_str()).push {
+    if origin == Origin::Upstream && may_push() {
         server.services.pusher_downloads.start(cache, path);
     }
     let rendered = Rendered::new(narinfo.print(&cache.settings.store_dir));

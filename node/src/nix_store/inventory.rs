@@ -69,6 +69,11 @@ impl Inventory {
         Ok(Inventory { sets, paths })
     }
 
+    pub(crate) fn may_have(&self, hash: &StorePathHash) -> bool {
+        self.sets()
+            .any(|(_, set)| set.may_contain(short_hash(hash)))
+    }
+
     pub(crate) fn sets(&self) -> impl Iterator<Item = (Scope, &PathSet)> {
         self.sets.iter().map(|(scope, (set, _))| (*scope, set))
     }

@@ -411,6 +411,7 @@ fn sources(
     );
     let finder = Arc::clone(finder);
     let sources = ClusterSources {
+        view: context.view.clone(),
         peers: Arc::new(PeerSource { finder, paths }),
         bucket: bucket.map(Arc::new),
         nix_stores,

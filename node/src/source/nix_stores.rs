@@ -6,8 +6,7 @@
 //! asked again.
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A
-//! lookup asks at most [`MEMBERS_MAX`] members whose filter has the path, and never this machine's
-//! own store: a repair would get its damaged copy back. NARs are kept only with
+//! lookup asks at most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with
 //! `nix-store.keep-copies`.
 
 use std::collections::BTreeMap;
@@ -367,10 +366,7 @@ impl RemoteNar for NixStoreNar {
             nar_size: self.info.nar_size,
             file: None,
             keep_as: is_kept.then_some((self.cache.serial, *self.info.path.hash())),
-            holdback: match self.info.nar_size {
-                ..=VERIFIED_FIRST_MAX => Holdback::Everything,
-                _ => Holdback::RangeEnd,
-            },
+            holdback: holdback(self.info.nar_size),
             timeout: FIRST_BYTES_MAX,
             linger: LINGER,
         }
@@ -408,12 +404,19 @@ impl RemoteNar for NixStoreNar {
     }
 }
 
+pub(super) fn holdback(nar_size: u64) -> Holdback {
+    match nar_size {
+        ..=VERIFIED_FIRST_MAX => Holdback::Everything,
+        _ => Holdback::RangeEnd,
+    }
+}
+
 /// Up to this size, a wrong NAR is a clean miss, and another member can be tried.
 const VERIFIED_FIRST_MAX: u64 = 64 << 20;
 /// Each of them reads the whole NAR to check it.
 const MEMBERS_MAX: usize = 4;
 /// A member checks a large path before it sends it. Nix gives up after five minutes.
-const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
+pub(super) const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
 /// An offer takes two round trips or more.
 const SYNC_DEADLINE_MIN: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(2);

@@ -30,6 +30,7 @@ use crate::download::error::DownloadError;
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
+use crate::resolve::OwnPaths;
 use crate::service::cluster::Cluster;
 use crate::service::members::reactor::apply_changes;
 use crate::source::RemotePath;
@@ -321,7 +322,7 @@ pub(super) async fn fetch(member: &Member, wanted: &AnnouncedNar) -> Result<(), 
 async fn find(member: &Member, path: StorePathHash) -> Option<RemotePath> {
     let resolver = &member.services.resolver;
     let cache = member.cache("main");
-    resolver.path(&cache, path).await
+    resolver.path(&cache, path, OwnPaths::Hidden).await
 }
 
 /// Damages one byte of an object.

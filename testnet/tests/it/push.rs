@@ -1,5 +1,6 @@
 //! `attic-node push`: traffic, fault tolerance and output.
 
+mod derivations;
 mod exclude;
 mod faults;
 mod limits;

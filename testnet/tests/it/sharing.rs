@@ -3,6 +3,7 @@
 use testnet::seed::Seed;
 
 mod choice;
+mod guests;
 mod lookups;
 mod search;
 mod transfer;

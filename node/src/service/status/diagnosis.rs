@@ -14,6 +14,7 @@ use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::query::{Query, Reply};
 use crate::metrics::Origin;
+use crate::resolve::OwnPaths;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::sys::random::random;
@@ -24,6 +25,7 @@ pub(crate) async fn diagnose(
     caller: &Caller,
     cache: Arc<Cache>,
     hash: StorePathHash,
+    own: OwnPaths,
 ) -> Result<Diagnosis, Failure> {
     let local = Arc::clone(&services.local);
     let here = Arc::clone(&cache);
@@ -38,19 +40,23 @@ pub(crate) async fn diagnose(
     {
         own_store = StoreOffer::Absent;
     }
-    let found = match row? {
-        Some(row) => Some((Origin::Local, row.info)),
-        None => services
-            .resolver
-            .path(&cache, hash)
-            .await
-            .map(|path| (path.origin, path.info)),
+    let served = match row? {
+        Some(row) => Some(Served {
+            from: "this node's disk".to_owned(),
+            is_in_cache: true,
+            is_in_own_store: false,
+            info: row.info,
+        }),
+        None => {
+            let found = services.resolver.path(&cache, hash, own).await;
+            found.map(|path| Served {
+                from: in_words(path.origin).to_owned(),
+                is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
+                is_in_own_store: path.origin == Origin::Local,
+                info: path.info,
+            })
+        }
     };
-    let served = found.map(|(origin, info)| Served {
-        from: in_words(origin).to_owned(),
-        is_in_cache: matches!(origin, Origin::Local | Origin::Peer | Origin::S3),
-        info,
-    });
     let mut diagnosis = Diagnosis {
         served,
         own_store,
@@ -156,7 +162,7 @@ fn out_of_reach(cluster: &Cluster, node: NodeId) -> Option<String> {
 
 fn in_words(origin: Origin) -> &'static str {
     match origin {
-        Origin::Local => "this node's disk",
+        Origin::Local => "the Nix store of the node's machine",
         Origin::Peer => "another member",
         Origin::NixStore => "the Nix store of a member",
         Origin::S3 => "the bucket",

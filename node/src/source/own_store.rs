@@ -1,0 +1,153 @@
+//! This machine's Nix store, for clients that have another one: containers and virtual machines.
+//!
+//! **Trust**: the paths are those that members are offered, and each is checked against its NarHash
+//! before it is read. A damaged one is a miss, so the next source supplies it.
+//!
+//! **Limits**: NARs are never kept.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_store::{PathInfo, StorePathHash};
+use futures::future::BoxFuture;
+use tokio::time::sleep;
+
+use crate::caches::Cache;
+use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::requests::nix_store_request::is_removed;
+use crate::download::active::Download;
+use crate::download::block::{Block, Received};
+use crate::download::error::DownloadError;
+use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::spec::{DownloadSpec, Key, NarEncoding};
+use crate::local::Local;
+use crate::metrics::Origin;
+use crate::nix_store::archive::PIECE_LEN;
+use crate::nix_store::checked::Outcome;
+use crate::source::nix_stores::{FIRST_BYTES_MAX, holdback};
+use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
+use crate::sys::task::blocking;
+
+#[derive(Clone)]
+pub(crate) struct OwnStore {
+    pub(crate) local: Arc<Local>,
+    /// `None` outside a cluster.
+    pub(crate) view: Option<DirectoryView>,
+}
+
+impl Source for OwnStore {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+        Box::pin(async move {
+            if !self.local.nix_store.inventory().may_have(&hash) {
+                return None;
+            }
+            let store = self.clone();
+            let cache = Arc::clone(cache);
+            blocking(move || store.find(&cache, &hash)).await
+        })
+    }
+
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
+        Box::pin(async move {
+            if query.encoding != NarEncoding::Plain || scope != SearchScope::Likely {
+                return None;
+            }
+            let found = self.find_path(&query.cache, query.path?).await;
+            found.filter(|found| found.info.nar_hash == query.nar)
+        })
+    }
+}
+
+impl OwnStore {
+    /// Blocks.
+    fn find(&self, cache: &Cache, hash: &StorePathHash) -> Option<RemotePath> {
+        let local = &self.local;
+        let info = local.nix_store.offered(&local.caches, cache, hash)?;
+        let was_removed = match cache.settings.shared_as {
+            Some(id) => is_removed(self.view.as_ref()?, id, hash),
+            None => local.removals.of(&cache.name).ok()?.contains(hash),
+        };
+        if was_removed {
+            return None;
+        }
+        let nar = OwnNar {
+            local: Arc::clone(local),
+            info: info.clone(),
+        };
+        Some(RemotePath {
+            info,
+            origin: Origin::Local,
+            nar: Arc::new(nar),
+            is_confirmed: true,
+        })
+    }
+}
+
+struct OwnNar {
+    local: Arc<Local>,
+    info: PathInfo,
+}
+
+impl RemoteNar for OwnNar {
+    fn spec(&self) -> DownloadSpec {
+        DownloadSpec {
+            key: Key::new(Origin::Local, self.info.nar_hash),
+            nar_size: self.info.nar_size,
+            file: None,
+            keep_as: None,
+            holdback: holdback(self.info.nar_size),
+            timeout: FIRST_BYTES_MAX,
+            linger: Duration::ZERO,
+        }
+    }
+
+    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+        Box::new(self)
+    }
+}
+
+impl Transfer for Arc<OwnNar> {
+    fn run<'a>(
+        &'a mut self,
+        download: &'a Arc<Download>,
+    ) -> BoxFuture<'a, Result<(), DownloadError>> {
+        Box::pin(async move {
+            let mut number = 0;
+            while number < self.info.nar_size.div_ceil(PIECE_LEN) {
+                let nar = Arc::clone(self);
+                let buffers = Arc::clone(download);
+                match blocking(move || nar.read(number, &buffers)).await? {
+                    Some(block) => {
+                        download.append(block).await;
+                        number += 1;
+                    }
+                    None => sleep(CHECK_PAUSE).await,
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+impl OwnNar {
+    /// `None` while other threads check paths. Blocks.
+    fn read(&self, number: u64, download: &Download) -> Result<Option<Block>, DownloadError> {
+        let nix_store = &self.local.nix_store;
+        let plain = match nix_store.check(&self.info) {
+            Outcome::Good(checked) => nix_store.piece(&checked, number),
+            Outcome::Later => return Ok(None),
+            Outcome::Unusable => None,
+        };
+        let Some(plain) = plain else {
+            return Err(DownloadError::unavailable("the path is damaged or gone"));
+        };
+        let received = Received {
+            origin: Origin::Local,
+            plain,
+            frame: None,
+        };
+        download.buffer(received).map(Some)
+    }
+}
+
+const CHECK_PAUSE: Duration = Duration::from_millis(20);
