@@ -284,6 +284,8 @@ impl Adviser {
 
 /// `None` for a derivation that every machine builds itself. A download may be a private source,
 /// and the paths of a content-addressed derivation are not known yet.
+///
+/// The file is there, even on a remote builder: `tryBuildHook` of Nix calls no hook without it.
 fn shared_outputs(request: &Request) -> Option<Outputs> {
     let text = fs::read(&request.derivation).ok()?;
     let text = String::from_utf8_lossy(&text);

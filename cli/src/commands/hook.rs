@@ -3,10 +3,11 @@
 //! Nix waits for its hook and stops building if the hook fails, so this command does minimal work
 //! and always exits with 0.
 
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
-use std::{env, fs, panic, process, thread};
+use std::{env, panic, process, thread};
 
 use attic_store::store_path::StorePath;
 use clap::Parser;
@@ -18,7 +19,6 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::nix::LocalStore;
-use crate::nix::derivation::outputs;
 use crate::nix::roots::add_root;
 use crate::queue::backlog::{Batch, Entry};
 use crate::queue::claims::Claims;
@@ -170,26 +170,22 @@ fn become_user(user: u32, group: u32) -> io::Result<()> {
 /// The paths that Nix reports as built.
 fn built() -> Result<Batch, HookError> {
     let text = |name| env::var_os(name).map(|value| value.to_string_lossy().into_owned());
-    let mut paths: Vec<String> = text("OUT_PATHS")
-        .ok_or(HookError::NoPaths)?
+    let named = text("OUT_PATHS").ok_or(HookError::NoPaths)?;
+    let parse = |path: &str| store_path(path).ok_or_else(|| HookError::NoPath(path.to_owned()));
+    let mut paths: Vec<StorePath> = named
         .split_whitespace()
-        .map(str::to_owned)
-        .collect();
+        .map(parse)
+        .collect::<Result<_, _>>()?;
     let derivation = text("DRV_PATH");
     if paths.is_empty()
         && let Some(derivation) = &derivation
     {
         // Nix 2.8 (Debian 12) leaves `OUT_PATHS` empty.
-        let read = fs::read_to_string(derivation)
-            .map_err(|source| HookError::Derivation(derivation.clone(), source))?;
-        paths = outputs(&read);
-        if paths.is_empty() {
-            let built = LocalStore::assumed().outputs_just_built(derivation);
-            paths = built
-                .unwrap_or_default()
-                .iter()
-                .map(ToString::to_string)
-                .collect();
+        paths = LocalStore::assumed().outputs_just_built(derivation);
+        if paths.is_empty()
+            && let Err(source) = File::open(derivation)
+        {
+            return Err(HookError::Derivation(derivation.clone(), source));
         }
     }
     if paths.is_empty() {
@@ -199,11 +195,10 @@ fn built() -> Result<Batch, HookError> {
         derivation: derivation.and_then(|path| store_path(&path)),
         ..Entry::new(unix_now())
     };
-    let parse = |path: String| {
-        let parsed = store_path(&path).ok_or(HookError::NoPath(path))?;
-        Ok((parsed, entry.clone()))
-    };
-    paths.into_iter().map(parse).collect()
+    Ok(paths
+        .into_iter()
+        .map(|path| (path, entry.clone()))
+        .collect())
 }
 
 fn store_path(path: &str) -> Option<StorePath> {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LocalStore, NixError};
 use crate::format::chain;
+use crate::nix::derivation::outputs;
 
 /// A moment in the history of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,12 +80,23 @@ impl LocalStore {
         derivations
     }
 
-    /// The new outputs of a derivation that was built a moment ago. Nothing else knows those of a
-    /// content-addressed one.
-    pub(crate) fn outputs_just_built(&self, derivation: &str) -> Result<Vec<StorePath>, NixError> {
+    /// The outputs of a derivation that was built a moment ago; none if they are not known.
+    ///
+    /// Only the database knows those of a content-addressed derivation, and of one that another
+    /// machine has sent: a remote builder does not store its file.
+    pub(crate) fn outputs_just_built(&self, derivation: &str) -> Vec<StorePath> {
+        let text = fs::read(derivation).unwrap_or_default();
+        let named: Vec<StorePath> = outputs(&String::from_utf8_lossy(&text))
+            .iter()
+            .filter_map(|path| base_name(path).parse().ok())
+            .collect();
+        if !named.is_empty() {
+            return named;
+        }
         // No index has the deriver.
         let query = "SELECT path FROM ValidPaths WHERE id > (SELECT max(id) FROM ValidPaths) - ?1 AND deriver = ?2";
         self.select_paths(query, (RECENT_PATHS, derivation))
+            .unwrap_or_default()
     }
 
     /// The valid paths that were built here or by a remote builder; no sources, and none that were

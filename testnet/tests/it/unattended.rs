@@ -49,6 +49,38 @@ fn built_paths_are_queued_and_flushed() {
     assert_eq!(narinfo_status(&node, &path), 200);
 }
 
+/// Another store sends the text of the derivation, and the builder does not keep it as a file.
+#[test]
+fn a_remote_builder_queues_what_it_builds_for_others() {
+    let node = TestNode::start();
+    let dir = temp_dir();
+    let builder = nix_with_hook(dir.path(), &node.data_dir().join("queue"));
+    // Writes the builder's nix.conf.
+    let serve = builder.command("nix-store", &[]);
+    let (_, conf_dir) = serve
+        .get_envs()
+        .find(|(name, _)| *name == "NIX_CONF_DIR")
+        .unwrap();
+    let conf_dir = conf_dir.unwrap().display();
+    for (scheme, program) in [("ssh", "nix-store"), ("ssh-ng", "nix-daemon")] {
+        let remote = dir.path().join(program);
+        let script = format!(
+            "#!/bin/sh\nexec env -i PATH=\"$PATH\" NIX_CONF_DIR={conf_dir} {program} \"$@\"\n"
+        );
+        fs::write(&remote, script).unwrap();
+        fs::set_permissions(&remote, Permissions::from_mode(0o755)).unwrap();
+        // For the host `localhost`, Nix runs the program without ssh.
+        let builders = format!("{scheme}://localhost?remote-program={}", remote.display());
+        let laptop = NixClient::empty()
+            .set("max-jobs", "0")
+            .set("builders", &builders);
+        let path = fresh_path(&laptop, "remote");
+        assert!(!Path::new(&laptop.query("--deriver", &[&path])[0]).exists());
+        node.run_ok(&["queue", "flush", "main"]);
+        assert_eq!(narinfo_status(&node, &path), 200, "{scheme}");
+    }
+}
+
 /// Runs the recipe in `docs/guides/ci.md` verbatim on a fresh host.
 #[test]
 fn a_build_machine_joins_builds_pushes_and_leaves() {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
-use std::{env, fs, mem};
+use std::{env, mem};
 
 use attic_store::StorePath;
 use tokio::net::UnixListener;
@@ -23,7 +23,6 @@ use crate::format::chain;
 use crate::machine::daemon;
 use crate::machine::hook::{self, RunHook};
 use crate::nix::daemon_proxy::{self, EndedBuild, Reports};
-use crate::nix::derivation::outputs;
 use crate::nix::effect::Settings;
 use crate::nix::{Extent, LocalStore};
 use crate::queue::backlog::{Batch, Entry};
@@ -246,20 +245,14 @@ impl Queuer {
 }
 
 fn outputs_of(store: &LocalStore, derivation: &str) -> Vec<StorePath> {
-    let known = outputs(&fs::read_to_string(derivation).unwrap_or_default());
-    if known.is_empty() {
-        // Only Nix knows the outputs of a content-addressed derivation, and none after a failure.
-        return match store.outputs_just_built(derivation) {
-            Ok(outputs) if !outputs.is_empty() => outputs,
-            Ok(_) | Err(_) => store
-                .find(format!("{derivation}^*").as_ref())
-                .unwrap_or_default(),
-        };
+    let known = store.outputs_just_built(derivation);
+    if !known.is_empty() {
+        return known;
     }
-    known
-        .iter()
-        .filter_map(|path| StorePath::parse_full(&store.store_dir, path).ok())
-        .collect()
+    // A content-addressed derivation may have built a path that was valid already.
+    store
+        .find(format!("{derivation}^*").as_ref())
+        .unwrap_or_default()
 }
 
 const SOCKET: &str = "socket";
