@@ -73,10 +73,10 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: cachix/install-nix-action@v31
-      - run: nix build --no-write-lock-file --print-build-logs
+      - run: nix build --print-build-logs
       - name: Boot two NixOS machines
         if: runner.os == 'Linux'
-        run: nix flake check --no-write-lock-file --print-build-logs
+        run: nix flake check --print-build-logs
 
   macos:
     runs-on: macos-latest
@@ -101,7 +101,7 @@ jobs:
       contents: write
     steps:
       - uses: actions/checkout@v4
-      - run: sudo apt-get update && cli/packaging/dist.sh
+      - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu && cli/packaging/dist.sh
       - run: gh release create "$GITHUB_REF_NAME" --generate-notes target/dist/*
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,13 +1,26 @@
 #!/usr/bin/env bash
-# Runs cargo for another system, with zig as its C compiler and linker. Installs missing tools.
+# Runs cargo for another system. Installs missing tools, except for GCC.
 #
-#   cli/packaging/cross.sh check|zigbuild TARGET [arguments for cargo]
+#   cli/packaging/cross.sh check|zigbuild|static|has-static TARGET [arguments for cargo]
+#
+# `check` and `zigbuild` use zig as the C compiler and linker. zig has no static glibc, so `static`
+# uses Debian's GCC for the target, with a glibc of 2.34 or later: older ones load their resolver at
+# run time. `has-static` only tells whether that is installed.
 #
 # The standard libraries come from conda-forge if micromamba is installed, and else from rustup.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 verb=$1 target=$2
 shift 2
+
+gcc=${target/-unknown/}-gcc
+if [[ $verb = *static ]]; then
+  if ! glibc_minor=$(echo __GLIBC_MINOR__ | "$gcc" -E -P -include features.h - | tail -n 1) || [ "$glibc_minor" -lt 34 ]; then
+    echo "a static program for $target needs $gcc with glibc 2.34 or later, as in Debian 12 and Ubuntu 22.04" >&2
+    exit 1
+  fi
+  [ "$verb" = static ] || exit 0
+fi
 
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-cross
 if [ ! -x "$tools/zig/bin/cargo-zigbuild" ]; then
@@ -16,14 +29,27 @@ if [ ! -x "$tools/zig/bin/cargo-zigbuild" ]; then
 fi
 PATH=$tools/zig/bin:$PATH
 
+# A check uses the oldest compiler that Cargo.toml promises.
+version=1.94.0
+[ "$verb" != check ] || version=$(sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
 if command -v micromamba >/dev/null; then
-  [ -x "$tools/rust/bin/cargo" ] ||
-    micromamba create --quiet --yes --no-deps --prefix "$tools/rust" --channel conda-forge rust=1.94.0 \
-      rust-std-{x86_64-unknown-linux-gnu,aarch64-unknown-linux-gnu,aarch64-apple-darwin}=1.94.0
-  PATH=$tools/rust/bin:$PATH
+  [ -x "$tools/rust-$version/bin/cargo" ] ||
+    micromamba create --quiet --yes --no-deps --prefix "$tools/rust-$version" --channel conda-forge "rust=$version" \
+      rust-std-{x86_64-unknown-linux-gnu,aarch64-unknown-linux-gnu,aarch64-apple-darwin}="$version"
+  PATH=$tools/rust-$version/bin:$PATH
 else
+  if [ "$verb" = check ]; then
+    rustup toolchain install --profile minimal "$version"
+    export RUSTUP_TOOLCHAIN=$version
+  fi
   # A Linux target may end in the oldest glibc to run on.
   rustup target add "${target%%.*}"
 fi
 
-exec cargo-zigbuild "$verb" --locked --target "$target" --target-dir "${CARGO_TARGET_DIR:-target}/cross" "$@"
+target_dir=${CARGO_TARGET_DIR:-target}/cross
+if [ "$verb" != static ]; then
+  exec cargo-zigbuild "$verb" --locked --target "$target" --target-dir "$target_dir" "$@"
+fi
+
+export TARGET_CC=$gcc RUSTFLAGS="-C target-feature=+crt-static -C linker=$gcc"
+exec cargo build --locked --target "$target" --target-dir "$target_dir/static" "$@"

@@ -3,7 +3,8 @@
 #
 #   cli/packaging/dist.sh
 #
-# Needs Debian or Ubuntu with a C compiler, python3-venv and ca-certificates, and no root.
+# Needs Debian or Ubuntu with a C compiler, python3-venv and ca-certificates, and no root. The static
+# program for the other processor needs gcc-aarch64-linux-gnu or gcc-x86-64-linux-gnu.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -15,6 +16,13 @@ for cpu in x86_64 aarch64; do
   # RHEL 8 and Debian 10, both of 2019, have glibc 2.28.
   cli/packaging/cross.sh zigbuild $cpu-unknown-linux-gnu.2.28 --profile dist
   cp "${CARGO_TARGET_DIR:-target}/cross/$cpu-unknown-linux-gnu/dist/attic-node" $dist/attic-node-$cpu-linux
+
+  if cli/packaging/cross.sh has-static $cpu-unknown-linux-gnu; then
+    cli/packaging/cross.sh static $cpu-unknown-linux-gnu --profile dist
+    cp "${CARGO_TARGET_DIR:-target}/cross/static/$cpu-unknown-linux-gnu/dist/attic-node" $dist/attic-node-$cpu-linux-static
+  else
+    echo "NOT BUILT: attic-node-$cpu-linux-static" >&2
+  fi
 done
 
 for names in x86_64:amd64 aarch64:arm64; do

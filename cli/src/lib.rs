@@ -57,6 +57,8 @@ pub mod fuzz;
 mod import;
 mod input;
 mod machine;
+#[cfg(target_env = "gnu")]
+mod name_service;
 pub mod nix;
 pub mod nix_conf;
 mod path_filter;
@@ -74,6 +76,10 @@ mod unattended;
 
 /// Parses the command line, runs the subcommand and prints any error.
 pub fn main() -> ExitCode {
+    #[cfg(target_env = "gnu")]
+    if cfg!(target_feature = "crt-static") {
+        name_service::use_built_in();
+    }
     if hook::is_called() {
         hook::main();
         return ExitCode::SUCCESS;

@@ -6,7 +6,7 @@
 use std::fs::Permissions;
 use std::io::{self, IsTerminal};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{env, fmt};
 
@@ -37,7 +37,8 @@ pub(super) async fn run(ui: &Ui, args: DemoArgs) -> Result<()> {
         return node::serve(name).await;
     }
     let mut stopped = Box::pin(stop_signal());
-    let dir = private_dir().map_err(CliError::file("create a folder in", env::temp_dir()))?;
+    let parent = temp_dir();
+    let dir = private_dir(&parent).map_err(CliError::file("create a folder in", parent))?;
     let [_bob, ci] = tokio::select! {
         biased;
         () = &mut stopped => return Err(CliError::DemoInterrupted),
@@ -145,11 +146,20 @@ fn say(ui: &Ui, verb: &str, rest: impl fmt::Display) {
     let _ = ui.data(format_args!("{verb:<8}{rest}"));
 }
 
-fn private_dir() -> io::Result<TempDir> {
+/// A container image may have no /tmp.
+fn temp_dir() -> PathBuf {
+    let usual = env::temp_dir();
+    if usual.exists() || env::var_os("TMPDIR").is_some() {
+        return usual;
+    }
+    env::current_dir().unwrap_or(usual)
+}
+
+fn private_dir(parent: &Path) -> io::Result<TempDir> {
     tempfile::Builder::new()
         .prefix("attic-node-demo-")
         .permissions(Permissions::from_mode(0o700))
-        .tempdir()
+        .tempdir_in(parent)
 }
 
 /// Catches the signals from this call on, and not only from the first poll.

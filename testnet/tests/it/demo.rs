@@ -94,6 +94,29 @@ fn assert_nix_fetches(demo: &mut Command) -> Outcome {
 }
 
 #[test]
+fn it_needs_no_file_but_the_program_and_its_libraries() {
+    let root = temp_dir();
+    let listed = program::run(Command::new("ldd").arg(program::attic_node())).succeeds();
+    for library in listed
+        .stdout
+        .split_whitespace()
+        .filter(|word| word.starts_with('/'))
+    {
+        let copy = root.path().join(&library[1..]);
+        fs::create_dir_all(copy.parent().unwrap()).unwrap();
+        fs::copy(library, copy).unwrap();
+    }
+    fs::copy(program::attic_node(), root.path().join("attic-node")).unwrap();
+    let mut demo = Command::new("chroot");
+    demo.arg(root.path())
+        .args(["/attic-node", "demo"])
+        .env_remove("TMPDIR");
+    let outcome = program::run(&mut demo).succeeds();
+    assert_eq!(outcome.stderr, "");
+    outcome.prints("without Nix (it is not installed)");
+}
+
+#[test]
 fn it_prints_the_lines_of_the_readme_and_leaves_nothing() {
     let user = User::new();
     let outcome = assert_nix_fetches(&mut user.demo());

@@ -1,6 +1,5 @@
 //! A running node of the demo, and the requests to it. All futures may be dropped.
 
-use std::env;
 use std::num::NonZeroUsize;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,7 +10,7 @@ use attic_node_core::api::{CopiesLack, InviteRequest, Role};
 use attic_node_core::sys::data_dir::DataDir;
 use attic_store::CacheName;
 
-use super::process::{Process, until};
+use super::process::{Process, own_program, until};
 use crate::client::{Client, serving_address};
 use crate::context::{endpoint_at, read_token};
 use crate::exit::{CliError, Result, fail_with};
@@ -33,7 +32,7 @@ pub(super) struct Pushed {
 
 impl Member {
     pub(super) async fn start(dir: &Path, name: &str) -> Result<Member> {
-        let program = env::current_exe().map_err(CliError::file("find", "attic-node"))?;
+        let program = own_program().map_err(CliError::file("find", "attic-node"))?;
         let mut command = Command::new(&program);
         command.args(["demo", "--node", name]).current_dir(dir);
         command.env_clear().stdin(Stdio::piped());

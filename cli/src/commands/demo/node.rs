@@ -1,12 +1,13 @@
 //! The process of one node, which the demo starts as `demo --node NAME`.
 
-use std::io;
+use std::path::PathBuf;
+use std::{fs, io};
 
 use attic_node_core::config::{Config, Sources};
 use attic_node_core::node::Node;
 use tokio::task::spawn_blocking;
 
-use crate::exit::Result;
+use crate::exit::{CliError, Result};
 
 /// Serves from the folder `name` until standard input ends. The demo holds the other end of that
 /// pipe, so the node does not outlive even a demo that was killed.
@@ -25,9 +26,11 @@ pub(super) async fn serve(name: String) -> Result<()> {
         ("nix-store.root", &name),
         ("nix-store.share", "false"),
     ];
+    // Without a named file, the one in /etc would count.
+    let file = PathBuf::from(format!("{name}.toml"));
+    fs::write(&file, "").map_err(CliError::file("write", &file))?;
     let sources = Sources {
-        // Without a named file, the one in /etc would count.
-        file: Some("/dev/null".into()),
+        file: Some(file),
         ..Sources::only(settings.map(|(key, value)| (key, value.to_owned())).into())
     };
     let _node = Node::start(Config::load(&sources)?).await?;

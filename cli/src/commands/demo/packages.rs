@@ -3,16 +3,17 @@
 //! Their contents are pieces of this program: the one large file that every machine has. Each path
 //! is a single file, so Nix makes no read-only folder that would resist removal.
 
+use std::array;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::{array, env};
 
 use attic_node_core::nix_store::dump::dump;
 use attic_store::{NarHash, PathInfo, Sha256, StoreDir, StorePath, StorePathHash};
 
+use super::process::own_program;
 use crate::nix::{Closure, LocalPath};
 
 /// Two versions of an application, with the same library.
@@ -24,7 +25,7 @@ pub(super) struct Packages {
 impl Packages {
     pub(super) fn write(dir: &Path) -> io::Result<Packages> {
         let mut contents = Vec::new();
-        let program = File::open(env::current_exe()?)?;
+        let program = File::open(own_program()?)?;
         program.take(CONTENTS_LEN_MAX).read_to_end(&mut contents)?;
         let (library, app) = contents.split_at(contents.len() / 3);
         let library = write_path(dir, "library-1.0", library)?;

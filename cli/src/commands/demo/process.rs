@@ -1,9 +1,10 @@
 //! Child processes, and waiting for their work.
 
-use std::io;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
+use std::{env, fs, io};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::{sleep, timeout};
@@ -38,6 +39,14 @@ impl Drop for Process {
             let _ = self.0.wait();
         }
     }
+}
+
+/// This program's file. Without /proc, as in an empty root, only the command line names it.
+pub(super) fn own_program() -> io::Result<PathBuf> {
+    env::current_exe().or_else(|error| {
+        let called = env::args_os().next().ok_or(error)?;
+        fs::canonicalize(called)
+    })
 }
 
 /// Polls until a condition holds. Fails after [`WAIT_MAX`]. Cancel safe.
