@@ -2,8 +2,10 @@
 //! module and prints the result.
 
 use crate::args::Verb;
+use crate::args::unattended::{CiVerb, QueueVerb};
 use crate::context::Context;
 use crate::exit::Result;
+use crate::path_filter::FilterArgs;
 use crate::signals::interruptible;
 use crate::unattended::job::{Access, of_job};
 
@@ -49,6 +51,12 @@ mod verify;
 mod watch_store;
 
 pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
+    for pattern in filter_of(&verb)
+        .iter()
+        .flat_map(|filter| filter.regex_like())
+    {
+        context.ui.warn(format_args!("--exclude {pattern}"));
+    }
     match verb {
         Verb::Install(args) => install::run(&context, &args).await,
         Verb::Uninstall(args) => uninstall::run(&context, &args).await,
@@ -101,4 +109,17 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Config(verb) => config::run(&context, &verb),
         Verb::Completions { shell } => completions::run(&context, shell),
     }
+}
+
+fn filter_of(verb: &Verb) -> Option<&FilterArgs> {
+    Some(match verb {
+        Verb::Install(args) => &args.filter,
+        Verb::Push(args) => &args.send.filter,
+        Verb::Exec(args) => &args.send.filter,
+        Verb::WatchStore(args) => &args.send.filter,
+        Verb::Ci(CiVerb::Start(args)) => &args.filter,
+        Verb::Queue(QueueVerb::Run(args)) => &args.send.filter,
+        Verb::Queue(QueueVerb::Flush(args)) => &args.run.send.filter,
+        _ => return None,
+    })
 }

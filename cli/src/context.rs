@@ -1,6 +1,5 @@
 //! State shared by all commands: configuration, data directory and node client.
 
-use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -24,6 +23,8 @@ pub(crate) struct Context {
     pub(crate) sources: Sources,
     args: GlobalArgs,
     reads_token_variable: bool,
+    /// Whether these are the service's settings, even if it is not installed yet.
+    is_service: bool,
 }
 
 impl Context {
@@ -45,6 +46,7 @@ impl Context {
             sources,
             args: args.clone(),
             reads_token_variable: true,
+            is_service: false,
         }
     }
 
@@ -56,12 +58,21 @@ impl Context {
                 service::CONFIG
             )));
         }
-        Ok(Context {
+        Ok(self.service())
+    }
+
+    fn service(&self) -> Context {
+        Context {
             ui: self.ui.clone(),
-            sources: service_sources(),
+            sources: Sources {
+                // systemd sets HOME like this.
+                env: [("HOME".into(), service::DATA_DIR.into())].into(),
+                ..Sources::default()
+            },
             args: GlobalArgs::default(),
             reads_token_variable: false,
-        })
+            is_service: true,
+        }
     }
 
     pub(crate) fn ignoring_token_variable(self) -> Context {
@@ -104,7 +115,27 @@ impl Context {
     }
 
     pub(crate) fn config(&self) -> Result<Config> {
-        Ok(Config::load(&self.sources)?)
+        Ok(self.layers()?.config()?)
+    }
+
+    /// The service's configuration leads every reader to the service's data, whatever its `HOME`.
+    pub(crate) fn layers(&self) -> Result<Layers> {
+        let mut layers = Layers::read(&self.sources)?;
+        if layers.file().is_some_and(service::is_config)
+            && (self.is_service || service::is_set_up())
+        {
+            let dir = service::data_dir();
+            // A unit of the owner's may run the node with another home, where its data is then.
+            let has_own_data = || {
+                layers
+                    .config()
+                    .is_ok_and(|own| service::has_node(&own.data_dir))
+            };
+            if service::has_node(&dir) || service::is_closed(&dir) || !has_own_data() {
+                layers.replace_data_dir(&dir);
+            }
+        }
+        Ok(layers)
     }
 
     /// A node client with the given token, or else the data directory's admin token, if any.
@@ -175,23 +206,22 @@ impl Context {
 
     /// Whether commands go to the machine's service.
     pub(crate) fn is_for_service(&self) -> bool {
-        let is_set_up = service::is_installed() || service::is_from_module();
-        if self.names_endpoint() || !is_set_up {
+        if self.names_endpoint() || !service::is_set_up() {
             return false;
         }
-        let data_dir = |sources: &Sources| Config::load(sources).ok().map(|config| config.data_dir);
-        data_dir(&self.sources) == data_dir(&service_sources())
+        let data_dir = |context: &Context| context.config().ok().map(|config| config.data_dir);
+        data_dir(self) == data_dir(&self.service())
     }
 
     /// Other users of the machine reach its service like clients from elsewhere.
     fn is_guest(&self, data: &DataDir) -> Result<bool> {
-        let listing = data.root().read_dir();
-        let is_closed = listing.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
-        Ok(is_closed && self.has_service_settings()?)
+        Ok(service::is_closed(data.root()) && self.has_service_settings()?)
     }
 
     fn has_service_settings(&self) -> Result<bool> {
-        Ok(Layers::read(&self.sources)?.file() == Some(Path::new(service::CONFIG)))
+        Ok(Layers::read(&self.sources)?
+            .file()
+            .is_some_and(service::is_config))
     }
 
     pub(crate) fn authorities(&self) -> Result<Authorities> {
@@ -213,14 +243,6 @@ impl Context {
         token_in_environment()
             .map(|text| parse_token(&pasted::token(&text), Path::new(TOKEN_VARIABLE)))
             .transpose()
-    }
-}
-
-fn service_sources() -> Sources {
-    Sources {
-        // systemd sets HOME like this, which counts if the file names no data directory.
-        env: [("HOME".into(), service::DATA_DIR.into())].into(),
-        ..Sources::default()
     }
 }
 

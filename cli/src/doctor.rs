@@ -36,6 +36,10 @@ pub(crate) fn examine(
     problems.extend(version(about));
     problems.extend(machine::proxy(client.endpoint()));
     problems.extend(machine::store_disk());
+    problems.extend(settings.iter().flat_map(nix::missing_hooks));
+    if client.endpoint().is_loopback() {
+        problems.extend(machine::service_problems());
+    }
     let substituter_of =
         |cache: &&CacheView| Some((cache.name.clone(), substituter(client.endpoint(), cache)?));
     if !caches.is_empty() {

@@ -1,7 +1,7 @@
 //! `--exclude` and `--size-max`, which all commands that push have in common. What they leave out is
 //! decided by [`PathFilter`].
 
-use attic_node_core::api::name_pattern::NamePattern;
+use attic_node_core::api::name_pattern::{NamePattern, RegexLike};
 use attic_node_core::api::path_filter::{Exclusion, Match, PathFilter};
 use attic_node_core::config::size;
 use attic_store::StorePath;
@@ -32,6 +32,10 @@ impl FilterArgs {
             exclude: self.exclude.clone(),
             size_max: self.size_max,
         }
+    }
+
+    pub(crate) fn regex_like(&self) -> impl Iterator<Item = RegexLike> {
+        self.exclude.iter().filter_map(NamePattern::regex_like)
     }
 
     /// Takes each option that was not given from `earlier`.

@@ -1,12 +1,13 @@
 //! A node in this process, as `up` and `join` run one.
 
+use attic_node_core::config::Config;
 use attic_node_core::node::Node;
 use tokio::task::spawn_blocking;
 
 use crate::client::reachable;
 use crate::context::{Context, endpoint_at};
 use crate::exit::{CliError, Result};
-use crate::machine::data::check_access;
+use crate::machine::data::{check_access, warn_of_other_nodes};
 use crate::machine::narinfo_cache;
 use crate::machine::service::refuse_root_in;
 use crate::nix_conf::Substituter;
@@ -31,6 +32,8 @@ impl RunningNode {
         let config = context.config()?;
         refuse_root_in(&config.data_dir)?;
         check_access(&config.data_dir)?;
+        warn_of_patterns(ui, &config);
+        warn_of_other_nodes(ui, &config.data_dir);
         let logging = Logging::start(ui, &config)?;
         let signals = Signals::new();
         let data_dir = config.data_dir.display().to_string();
@@ -98,5 +101,11 @@ impl RunningNode {
             }
             () = self.signals.next() => Err(CliError::Interrupted),
         }
+    }
+}
+
+pub(crate) fn warn_of_patterns(ui: &Ui, config: &Config) {
+    for (key, pattern) in &config.regex_like {
+        ui.warn(format_args!("{key}: {pattern}"));
     }
 }

@@ -16,7 +16,7 @@ use attic_store::bucket::s3::Credentials;
 use attic_store::http_client::Proxies;
 use url::Url;
 
-use crate::api::name_pattern::NamePattern;
+use crate::api::name_pattern::{NamePattern, RegexLike};
 use crate::api::token::{CachePattern, CacheRights, Rights};
 use crate::config::error::Origin;
 use crate::config::table::{Setting, Table};
@@ -55,6 +55,8 @@ pub struct Config {
     /// A pattern of `nix-store.exclude` that matches no name. The node then offers no path, since
     /// it cannot tell which were meant, but it starts: Nix relies on it.
     pub(crate) exclude_fault: Option<ConfigError>,
+    /// The patterns that look like regular expressions, each with its key.
+    pub regex_like: Vec<(&'static str, RegexLike)>,
     pub(crate) build_once: BuildOnceConfig,
     pub(crate) s3: Option<S3Config>,
     pub(crate) pull_through: PullThroughConfig,
@@ -255,6 +257,18 @@ impl Layers {
         self.file.as_deref()
     }
 
+    /// Takes `dir` for the data directory, unless a variable or a flag names one. An invalid value in
+    /// the file stays.
+    pub fn replace_data_dir(&mut self, dir: &Path) {
+        match self.top.set.get_mut("data-dir") {
+            None => self.default_data_dir = Some(dir.to_owned()),
+            Some((Setting::Text(text), Origin::Line(..))) if path(text, Some(dir)).is_ok() => {
+                *text = dir.display().to_string();
+            }
+            Some(_) => {}
+        }
+    }
+
     /// Checks every value, and that the values agree with each other.
     pub fn config(&self) -> Result<Config, ConfigError> {
         let mut config = self.each_value()?;
@@ -281,6 +295,19 @@ impl Layers {
             None
         };
 
+        for pattern in nix.exclude.clone() {
+            if let Some(found) = RegexLike::find(&pattern) {
+                // Both readings are withheld, as the wrong one could offer a secret.
+                nix.exclude.push(format!("*{}*", found.meant));
+                config.regex_like.push(("nix-store.exclude", found));
+            }
+        }
+        for (_, pattern) in config.oidc.iter().flat_map(|oidc| &oidc.claims) {
+            let found = RegexLike::find(pattern);
+            config
+                .regex_like
+                .extend(found.map(|found| ("oidc.claims", found)));
+        }
         if config.exclude_fault.is_some() {
             nix.exclude = vec!["*".to_owned()];
         }
@@ -306,6 +333,7 @@ impl Layers {
             gc: GcConfig::read(top)?,
             cluster: ClusterConfig::read(top)?,
             exclude_fault: exclude_fault(top, &nix_store.exclude),
+            regex_like: Vec::new(),
             nix_store,
             build_once: BuildOnceConfig::read(top)?,
             s3: bucket(top)?,

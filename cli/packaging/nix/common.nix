@@ -40,6 +40,8 @@ let
   flags = flag: lib.concatMapStrings (name: " '--${flag}=${name}'");
   filterFlags = flags "exclude" cfg.pushExclude
     + flags "size-max" (lib.optional (cfg.pushSizeMax != null) (lib.replaceStrings [ " " ] [ "" ] (toString cfg.pushSizeMax)));
+  # The plain cases. `attic-node doctor` knows more.
+  looksLikeRegex = pattern: pattern != ".*" && builtins.match "-.*|.*[.][+].*|([^*]*[-_])?[.][*].*|[^*.]*[A-Za-z][.][*]" pattern != null;
   # The program's own rule. It leaves nothing that a shell or systemd would expand in quotes.
   canMatchAName = pattern: builtins.match "[A-Za-z0-9+._?=*-]{1,211}" pattern != null
     && builtins.match "[0-9a-df-np-sv-z]{32}([*-].*)?|[.][.]?(-.*)?" pattern == null;
@@ -211,6 +213,8 @@ in
       "services.attic-node.push replaces determinateNix.customSettings.post-build-hook, since Nix runs only one such hook: remove one of the two."
     ++ lib.optional (cfg.privateCaches != [ ] && lacksNetrcSource)
       "services.attic-node.privateCaches cannot give Nix its token, since /etc/determinate/config.json is generated: when ${determinateNetrc} exists, add it to authentication.additionalNetrcSources."
+    ++ map (pattern: "services.attic-node has the pattern '${pattern}', which looks like a regular expression: only * is special, and stands for any characters.")
+      (lib.filter looksLikeRegex (cfg.pushExclude ++ lib.toList (cfg.settings.nix-store.exclude or [ ])))
     ++ lib.optional (hasPassword (cfg.settings.pull-through.proxy or ""))
       "services.attic-node.settings puts the password of the proxy into the Nix store: set https_proxy in an environment file of the service."
     ++ map (name: "services.attic-node.push may push nothing, since nix.extraOptions overrides ${name}: remove that line, or move it to nix.settings.")

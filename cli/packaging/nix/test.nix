@@ -173,6 +173,9 @@ lib.runTests {
   testBuildOnceIsOff = is ((nixos { }).systemd.services ? nix-daemon || (nixos { }).nix.settings or { } ? build-hook) false;
   testBuildOnceSetsTheHookTwice = let config = nixosWith (managed "nix" "2.26.3") { buildOnce = true; }; in
     is config.systemd.services.nix-daemon.environment.NIX_CONFIG "build-hook = ${config.nix.settings.build-hook}";
+  testRegularExpressionsGetAWarning = is
+    (map (pattern: lib.length (darwin { push = "main"; pushExclude = [ pattern ]; }).warnings) [ ".*-vendor" "image-.*" "secret.*" "*.tar.*" "python3.*" "secret.**" ])
+    [ 1 1 1 0 0 0 ];
   testNoWarning = is (darwin { followCaches = [ "main" ]; }).warnings [ ];
 
   testNixOSWithNix = gets nixosWith (managed "nix" "2.34.8") "on" "nix.settings" 0;

@@ -8,13 +8,14 @@ use attic_node_core::sys::data_dir::DataDir;
 use crate::args::ConfigVerb;
 use crate::context::Context;
 use crate::exit::Result;
+use crate::running_node::warn_of_patterns;
 use crate::ui::Ui;
 
 pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<()> {
     let ui = &context.ui;
     match verb {
         ConfigVerb::Show { defaults: true } => ui.text(&defaults_text()),
-        ConfigVerb::Show { defaults: false } => ui.text(&Layers::read(&context.sources)?.show()?),
+        ConfigVerb::Show { defaults: false } => ui.text(&context.layers()?.show()?),
         ConfigVerb::Check => {
             let mut faults = Layers::faults(&context.sources);
             let last = faults.pop();
@@ -22,8 +23,10 @@ pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<()> {
                 ui.fail(&fault.into());
             }
             last.map_or(Ok(()), Err)?;
-            let layers = Layers::read(&context.sources)?;
-            warn_of_unknown_caches(ui, &layers.config()?);
+            let layers = context.layers()?;
+            let config = layers.config()?;
+            warn_of_unknown_caches(ui, &config);
+            warn_of_patterns(ui, &config);
             match layers.file() {
                 Some(file) => ui.note(format_args!("✅ {} is valid", file.display())),
                 None => ui.note("✅ no configuration file; the defaults are valid"),

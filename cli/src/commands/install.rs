@@ -21,7 +21,8 @@ use crate::machine::apply::Restart;
 use crate::machine::build_hook::BuildHook;
 use crate::machine::caches::{NodeCaches, is_abandoned, store_dir};
 use crate::machine::changes::Changes;
-use crate::machine::conf::{Scope, SystemConf, sudo_user};
+use crate::machine::conf::{Scope, sudo_user};
+use crate::machine::data::warn_of_other_nodes;
 use crate::machine::hook::{self, Hook};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::setup::{Service, Setup};
@@ -43,7 +44,7 @@ mod summary;
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
     let ticket = read_ticket(ui, args)?;
-    let SystemConf::File(file) = SystemConf::find() else {
+    let Scope::System(file) = Scope::of_service() else {
         print_module(ui, args)?;
         return Err(CliError::Incomplete(GENERATED.to_owned()));
     };
@@ -240,7 +241,7 @@ fn note_node_by_hand(ui: &Ui) {
     homes.extend(sudo_user().and_then(|user| service::home_of(&user)));
     for home in homes {
         let data = DataDir::new(home.join(".local/share/attic-node"));
-        if data.admin_token().exists() {
+        if service::has_node(data.root()) {
             ui.warn(format_args!(
                 "the service is a new node: the paths, keys and membership of `attic-node up` stay behind in {}",
                 data.root().display()
@@ -254,12 +255,8 @@ fn note_node_by_hand(ui: &Ui) {
 fn note_left_behind(ui: &Ui) {
     let old = DataDir::new(service::DATA_DIR);
     let new = DataDir::new(service::data_dir());
-    if old.admin_token().exists() && !new.admin_token().exists() {
-        ui.warn(format_args!(
-            "the service is a new node in {}: its paths, keys and membership stay behind in {}",
-            new.root().display(),
-            old.root().display()
-        ));
+    if !service::has_node(new.root()) {
+        warn_of_other_nodes(ui, new.root());
     }
     if old.queue().canonicalize().ok() != new.queue().canonicalize().ok()
         && let Ok(queue) = Queue::new(old.queue()).read()

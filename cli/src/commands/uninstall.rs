@@ -17,7 +17,7 @@ use crate::steps::pushing;
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
-    let scope = Scope::of_system();
+    let scope = Scope::of_service();
     if matches!(scope, Scope::Generated) {
         return Err(CliError::Incomplete(GENERATED.to_owned()));
     }

@@ -144,6 +144,7 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
             format!("sudo attic-node unuse {cache} --system")
         }
         SystemConf::Managed => generated_advice(cache),
+        SystemConf::File(_) if service::is_from_module() => generated_advice(cache),
         SystemConf::File(_) => {
             "remove its URL and keys there; restart nix-daemon after a change to the system's file"
                 .to_owned()

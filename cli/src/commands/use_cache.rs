@@ -73,7 +73,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             "this system's nix.conf is built from a configuration: {remedy}"
         )));
     };
-    if args.system && !service::is_installed() && !service::is_from_module() {
+    if args.system && !service::is_set_up() {
         ui.note(
             "While the node is down, Nix before 2.32 can fail builds; `unuse --system` ends that.",
         );

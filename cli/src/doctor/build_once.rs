@@ -8,7 +8,7 @@ use attic_node_core::api::sharing::ShareState;
 
 use crate::build_hook::{CHECK_PASSED, CHECK_SYSTEM};
 use crate::client::Client;
-use crate::machine::conf::SystemConf;
+use crate::machine::conf::Scope;
 use crate::machine::unit::pushed_cache;
 use crate::machine::{build_hook, service};
 use crate::nix::effect::Settings;
@@ -25,7 +25,7 @@ pub(crate) fn misconfigured() -> Option<Problem> {
         ));
     }
     let is_ignored = !build_hook::has_variable()
-        && matches!(SystemConf::find(), SystemConf::File(_))
+        && matches!(Scope::of_service(), Scope::System(_))
         && Settings::of_system()
             .is_ok_and(|settings| settings.get(build_hook::SETTING) != Some(&script));
     is_ignored.then(|| Error.of(NOT_CALLED, "it ignores that line of nix.conf", remedy()))
@@ -80,13 +80,10 @@ pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
 }
 
 fn remedy() -> &'static str {
-    match SystemConf::find() {
-        SystemConf::Managed => {
-            "Set `services.attic-node.buildOnce`, rebuild, and restart nix-daemon."
-        }
-        SystemConf::File(_) => {
-            "Run `sudo attic-node build-once on` again, or `sudo attic-node build-once off`."
-        }
+    if matches!(Scope::of_service(), Scope::Generated) {
+        "Set `services.attic-node.buildOnce`, rebuild, and restart nix-daemon."
+    } else {
+        "Run `sudo attic-node build-once on` again, or `sudo attic-node build-once off`."
     }
 }
 

@@ -132,8 +132,11 @@ fn override_hint() -> &'static str {
 
 /// Instructions for adding the substituter system-wide.
 fn for_all_users(cache: &CacheName, substituter: &Substituter) -> String {
+    if let Some(command) = service::missing_include() {
+        return command;
+    }
     match SystemConf::find() {
-        SystemConf::Managed if service::is_from_module() => service::follow_advice(cache, true),
+        _ if service::is_from_module() => service::follow_advice(cache, true),
         SystemConf::Managed => format!(
             "attic-node use {cache} --nixos prints a module for the configuration of this machine"
         ),

@@ -1,4 +1,4 @@
-//! Checks of this machine: proxy variables, and room in the Nix store.
+//! Checks of this machine: proxy variables, room in the Nix store, and the set-up of the service.
 
 use std::env;
 
@@ -7,7 +7,9 @@ use attic_node_core::api::insight::Severity::Warning;
 
 use crate::client::Endpoint;
 use crate::format::bytes;
-use crate::machine::{daemon, proxy};
+use crate::machine::data::other_nodes;
+use crate::machine::unit::push_filter;
+use crate::machine::{daemon, proxy, service};
 
 /// Nix downloads with curl, which sends even requests for localhost to a proxy.
 pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
@@ -46,4 +48,26 @@ pub(super) fn store_disk() -> Option<Problem> {
     let title = "The disk of /nix/store is nearly full";
     let detail = format!("{} are free", bytes(free));
     (free < 256 << 20).then(|| Warning.of(title, detail, "Run `nix-collect-garbage`."))
+}
+
+pub(super) fn service_problems() -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if let Some(command) = service::missing_include() {
+        let title = "Nix does not read the lines of the module, since `nix.enable` is false";
+        problems.push(Warning.of(title, "", format!("Run: {command}")));
+    }
+    for other in other_nodes(&service::data_dir()) {
+        let title = "The service was another node before, whose paths and keys it does not use";
+        let remedy = format!(
+            "Name that directory as `data-dir` in {}, and run `sudo attic-node install`. Or delete that node's files.",
+            service::CONFIG
+        );
+        problems.push(Warning.of(title, other.display().to_string(), remedy));
+    }
+    for pattern in push_filter().regex_like() {
+        let title = "The service may push paths that were meant to be excluded";
+        let remedy = "Correct `install --push CACHE --exclude`, or the module's `pushExclude`.";
+        problems.push(Warning.of(title, pattern.to_string(), remedy));
+    }
+    problems
 }

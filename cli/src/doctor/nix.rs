@@ -10,7 +10,7 @@ use attic_store::cache_name::CacheName;
 
 use crate::doctor::overrides;
 use crate::machine::conf::SystemConf;
-use crate::machine::{daemon, service};
+use crate::machine::{build_hook, daemon, hook, service};
 use crate::nix::effect::{Effect, Settings, effect};
 use crate::nix::program::{RunError, nix_command, output_within, version_text};
 use crate::nix_conf::Substituter;
@@ -48,6 +48,32 @@ pub(super) fn examine(
             }
             // The substitution that follows shows other errors, with their remedy.
             problem => problems.extend(problem.ok().flatten()),
+        }
+    }
+    problems
+}
+
+/// Nix fails every build whose hook it cannot run.
+pub(super) fn missing_hooks(settings: &Settings) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for setting in ["pre-build-hook", hook::SETTING, build_hook::SETTING] {
+        let value = settings.get(setting).unwrap_or_default();
+        // Only the build hook takes arguments, and attic-node's own has a check with its remedy.
+        let program = match setting {
+            build_hook::SETTING if build_hook::script_in_use().is_some() => continue,
+            build_hook::SETTING => value.split(' ').next().unwrap_or(value),
+            _ => value,
+        };
+        if program.starts_with('/')
+            && Path::new(program).try_exists().is_ok_and(|exists| !exists)
+            && let Some(line) = assignments(&[setting]).pop()
+        {
+            let title = format!("Nix fails every build, as its {setting} is missing");
+            let remedy = format!(
+                "Correct or remove that setting in {}, and restart nix-daemon.",
+                line.place
+            );
+            problems.push(Error.of(title, program, remedy));
         }
     }
     problems
@@ -173,8 +199,11 @@ pub(super) fn put_in_force(cache: &CacheName, substituter: &Substituter) -> Stri
 }
 
 fn set_up(cache: &CacheName) -> String {
+    if let Some(command) = service::missing_include() {
+        return format!("Have Nix read the lines of the module: {command}");
+    }
     match SystemConf::find() {
-        SystemConf::Managed if service::is_from_module() => {
+        _ if service::is_from_module() => {
             format!(
                 "In the system's configuration, {}.",
                 service::follow_advice(cache, true)

@@ -11,10 +11,7 @@ use crate::nix_conf::sources::{assignments, user_files};
 
 /// One problem for each file whose plan is not empty, with the command that applies it.
 pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
-    let mut scopes = vec![match Scope::of_system() {
-        Scope::Generated => Scope::Included(FOLLOWED_FILE.into()),
-        scope => scope,
-    }];
+    let mut scopes = vec![Scope::Included(FOLLOWED_FILE.into()), Scope::of_system()];
     scopes.extend(user_files().into_iter().next().map(Scope::User));
     let mut problems = Vec::new();
     for scope in scopes {
@@ -68,7 +65,9 @@ fn remedy(scope: &Scope, node: &NodeCaches) -> String {
     let cache = cache.map_or("CACHE".to_owned(), |cache| cache.to_string());
     match scope {
         Scope::User(_) => format!("Run `attic-node {verb} {cache}`."),
-        Scope::System(_) if service::is_installed() => "Run `sudo attic-node install`.".to_owned(),
+        Scope::System(_) if service::is_installed() && !service::is_from_module() => {
+            "Run `sudo attic-node install`.".to_owned()
+        }
         Scope::System(_) => format!("Run `sudo attic-node {verb} {cache} --system`."),
         Scope::Included(_) | Scope::Generated => {
             "Restart the service attic-node-follow, and see its log.".to_owned()

@@ -14,6 +14,7 @@ use crate::machine::changes::output_of;
 use crate::machine::config_text;
 use crate::machine::service::{self, ACCOUNT, CONFIG, DATA_DIR};
 use crate::shell::quote;
+use crate::ui::Ui;
 
 #[derive(Clone, Debug)]
 pub(super) struct DataFacts {
@@ -82,6 +83,30 @@ pub(crate) fn check_access(dir: &Path) -> Result<()> {
     Err(CliError::Incomplete(format!(
         "the service cannot write {name}: {remedy} `sudo attic-node install`, which adds it to the unit's ReadWritePaths"
     )))
+}
+
+/// The directories with another node that the service has been, if `dir` is the service's.
+pub(crate) fn other_nodes(dir: &Path) -> Vec<PathBuf> {
+    let identity = |dir: &Path| fs::read(DataDir::new(dir).identity()).ok();
+    if dir != service::data_dir() {
+        return Vec::new();
+    }
+    let mut others = service::former_data_dirs();
+    others.retain(|other| identity(other) != identity(dir));
+    others
+}
+
+pub(crate) fn warn_of_other_nodes(ui: &Ui, dir: &Path) {
+    for other in other_nodes(dir) {
+        ui.warn(format_args!(
+            "the service is a new node in {}: its paths, keys and membership stay behind in {}",
+            dir.display(),
+            other.display()
+        ));
+        ui.hint(format_args!(
+            "to go on with them, name that directory as `data-dir` in {CONFIG}"
+        ));
+    }
 }
 
 /// Makes a directory that only the service can enter.

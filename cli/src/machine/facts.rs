@@ -1,10 +1,13 @@
 //! What a plan must know of the machine besides the contents of its files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use attic_store::StorePath;
 use rustix::process::geteuid;
 
 use crate::files::{self, is_newer};
@@ -191,13 +194,21 @@ fn is_copy_current() -> bool {
     compare().unwrap_or(false)
 }
 
-/// The store paths with this program, its loader and its libraries. Only Linux lists the last two.
+/// The store paths with this program, its loader and its libraries. Linux lists the files that are
+/// loaded. On macOS, the header of the program names them, and a copy keeps that.
 fn needed_paths() -> BTreeSet<String> {
-    let program = env::current_exe().unwrap_or_default();
-    let mapped = fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    let files = mapped.split_whitespace().chain(program.to_str());
-    files
-        .filter_map(|file| file.strip_prefix("/nix/store/")?.split('/').next())
+    let program = env::current_exe()
+        .and_then(fs::canonicalize)
+        .unwrap_or_default();
+    let mut text = fs::read("/proc/self/maps").unwrap_or_default();
+    let _ = File::open(&program).and_then(|file| file.take(HEADER_LEN).read_to_end(&mut text));
+    let text = format!("{} {}", program.display(), String::from_utf8_lossy(&text));
+    text.split("/nix/store/")
+        .skip(1)
+        .filter_map(|rest| rest.split(['/', ' ', '\0', ':']).next())
+        .filter(|name| name.parse::<StorePath>().is_ok())
         .map(str::to_owned)
         .collect()
 }
+
+const HEADER_LEN: u64 = 16 << 10;

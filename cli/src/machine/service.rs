@@ -1,18 +1,22 @@
 //! Where the service has its files, and how it was set up.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::config;
 use attic_node_core::sys::data_dir::DataDir;
+use attic_node_core::sys::text::decode;
 use attic_store::CacheName;
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
-use crate::machine::conf::SystemConf;
-use crate::machine::config_text;
+use crate::machine::conf::{SystemConf, is_generated};
+use crate::machine::{config_text, unit};
+use crate::nix_conf::sources::system_conf_dir;
+use crate::nix_conf::syntax::lines;
 
 /// The program that the services run.
 pub(crate) fn program() -> &'static str {
@@ -28,8 +32,20 @@ pub(crate) fn is_installed() -> bool {
 }
 
 /// Whether the module for NixOS or nix-darwin has set the service up, so that `install` cannot.
+/// With `nix.enable = false`, the module generates its own configuration but not Nix's.
 pub(crate) fn is_from_module() -> bool {
-    exists(CONFIG) && matches!(SystemConf::find(), SystemConf::Managed)
+    is_generated(CONFIG.as_ref())
+        || (exists(CONFIG) && matches!(SystemConf::find(), SystemConf::Managed))
+}
+
+pub(crate) fn is_set_up() -> bool {
+    is_installed() || is_from_module()
+}
+
+/// Whether `file` is the service's configuration, by any of its names.
+pub(crate) fn is_config(file: &Path) -> bool {
+    let real = |file: &Path| file.canonicalize().ok();
+    file == Path::new(CONFIG) || real(file).is_some_and(|file| real(CONFIG.as_ref()) == Some(file))
 }
 
 /// How the module has Nix use a cache. A key in the configuration would stay after its end.
@@ -42,13 +58,57 @@ pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
     format!("add \"{cache}\" to `services.attic-node.followCaches`{other}, and rebuild")
 }
 
-/// The data directory that the service's configuration names.
-pub(crate) fn data_dir() -> PathBuf {
-    let Ok(text) = fs::read_to_string(CONFIG) else {
-        return DATA_DIR.into();
+/// The command after which Nix reads the lines of the module, if it does not yet.
+pub(crate) fn missing_include() -> Option<String> {
+    let SystemConf::File(conf) = SystemConf::find() else {
+        return None;
     };
-    let named = config_text::data_dir(&text).and_then(|dir| configured_path(&dir));
-    named.unwrap_or_else(|| Path::new(DATA_DIR).join(".local/share/attic-node"))
+    let includes = |file: &Path| {
+        let text = fs::read(file).unwrap_or_default();
+        lines(&text).any(|line| {
+            line.included()
+                .is_some_and(|file| file == Path::new(MODULE_LINES))
+        })
+    };
+    let is_included = includes(conf.path()) || includes(&system_conf_dir().join("nix.conf"));
+    let is_missing = is_from_module() && exists(MODULE_LINES) && !is_included;
+    is_missing.then(|| conf.command(&format!("!include {MODULE_LINES}")))
+}
+
+/// The data directory that the service's configuration names, or else the one that it used last.
+pub(crate) fn data_dir() -> PathBuf {
+    let bytes = fs::read(CONFIG).unwrap_or_default();
+    let named = config_text::data_dir(&decode(&bytes).unwrap_or_default());
+    if let Some(dir) = named.and_then(|dir| configured_path(&dir)) {
+        return dir;
+    }
+    // Each start writes the address.
+    let started = |dir: &PathBuf| DataDir::new(dir).address().metadata()?.modified();
+    let last = former_data_dirs()
+        .into_iter()
+        .max_by_key(|dir| started(dir).ok());
+    last.unwrap_or_else(|| DATA_DIR.into())
+}
+
+/// The directories in which the service has run, as far as they can be known.
+pub(super) fn former_data_dirs() -> Vec<PathBuf> {
+    let mut dirs = Vec::new();
+    dirs.extend(unit::dir_in_drop_in());
+    // Released versions took this one if the configuration named none.
+    dirs.push(Path::new(DATA_DIR).join(".local/share/attic-node"));
+    dirs.push(DATA_DIR.into());
+    dirs.retain(|dir| has_node(dir));
+    dirs
+}
+
+pub(crate) fn has_node(dir: &Path) -> bool {
+    DataDir::new(dir).admin_token().exists()
+}
+
+/// Whether this user may not look into the directory.
+pub(crate) fn is_closed(dir: &Path) -> bool {
+    dir.read_dir()
+        .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
 /// A path of the configuration as the service reads it, which runs in `/`.
@@ -100,7 +160,9 @@ fn exists(path: &str) -> bool {
 }
 
 pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
-/// The service's home, and its data directory unless [`CONFIG`] names another.
+/// The lines for Nix that the module writes, for a nix.conf that it does not generate.
+const MODULE_LINES: &str = "/etc/attic-node/nix.conf";
+/// The service's home, and its usual data directory.
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
 /// The unit and the plist name it to the node.
 pub(crate) const GUEST_SOCKET: &str = if cfg!(target_os = "macos") {

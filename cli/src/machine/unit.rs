@@ -86,6 +86,22 @@ pub(super) fn data_drop_in(data: &DataFacts) -> Option<String> {
     Some(text)
 }
 
+/// The directory for which [`DATA_DROP_IN`] was written.
+pub(super) fn dir_in_drop_in() -> Option<PathBuf> {
+    dir_in(&fs::read_to_string(DATA_DROP_IN).ok()?)
+}
+
+fn dir_in(drop_in: &str) -> Option<PathBuf> {
+    let word = drop_in
+        .lines()
+        .find_map(|line| line.strip_prefix("ReadWritePaths="))?;
+    let Some(quoted) = word.strip_prefix('"') else {
+        return Some(word.into());
+    };
+    let text = quoted.strip_suffix('"')?.replace("%%", "%");
+    Some(text.replace("\\\"", "\"").replace("\\\\", "\\").into())
+}
+
 /// The sections that let a unit wait for this directory and write it, and nothing more.
 fn access_to(dir: &Path) -> String {
     let name = word(dir);

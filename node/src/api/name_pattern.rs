@@ -18,14 +18,73 @@ pub struct NamePattern(String);
 /// The text matches no name, or begins with the hash of a path.
 #[derive(Debug, Error)]
 #[error(
-    "it can match no path: wanted one name without /nix/store/ and hash, of letters, digits, +-._?= and *"
+    "it can match no path: wanted one name without /nix/store/ and hash, of letters, digits, +-._?= and *; a pattern is no regular expression"
 )]
 pub struct NamePatternError;
 
 impl NamePattern {
+    /// `Some` if it was probably written as a regular expression.
+    pub fn regex_like(&self) -> Option<RegexLike> {
+        RegexLike::find(&self.0)
+    }
+
     /// Whether it matches the whole name of the path.
     pub fn matches(&self, path: &StorePath) -> bool {
         glob(self.0.as_bytes(), path.name().as_bytes())
+    }
+}
+
+/// A pattern that was probably written as a regular expression. It stays valid, since it may be meant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RegexLike {
+    written: String,
+    /// The pattern that does what the regular expression would.
+    pub(crate) meant: String,
+}
+
+impl RegexLike {
+    /// `None` for a plain pattern. In `*.tar.*`, `app.tar.*` and `python3.*` the dot is part of a name.
+    pub fn find(pattern: &str) -> Option<RegexLike> {
+        // That would exclude everything, so it stands for names that begin with a dot.
+        if pattern == ".*" {
+            return None;
+        }
+        let mut meant = pattern
+            .trim_start_matches('^')
+            .trim_end_matches('$')
+            .replace("\\.", ".");
+        let has_own_star = pattern.replace(".*", "").contains('*');
+        let (before, _) = pattern.split_once(".*").unwrap_or_default();
+        let last_word = before.rsplit(['-', '_', '/', ':']).next().unwrap_or(before);
+        let is_part_of_name =
+            last_word.contains('.') || last_word.ends_with(|c: char| c.is_ascii_digit());
+        if !has_own_star && (!is_part_of_name || pattern.matches(".*").count() > 1) {
+            meant = meant.replace(".*", "*");
+        }
+        meant = meant.replace(".+", "*").replace(".?", "*");
+        // `?` makes the character before it optional. In the name of a download it begins a query.
+        while !meant.contains('=')
+            && let Some((before, after)) = meant.split_once('?')
+        {
+            let before = before.strip_suffix(char::is_alphanumeric).unwrap_or(before);
+            meant = format!("{before}*{after}");
+        }
+        // No name begins like this, but a regular expression also matches inside a name.
+        if meant.starts_with('-') {
+            meant.insert(0, '*');
+        }
+        let written = pattern.to_owned();
+        (meant != written).then_some(RegexLike { written, meant })
+    }
+}
+
+impl fmt::Display for RegexLike {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let RegexLike { written, meant } = self;
+        write!(
+            f,
+            "'{written}' looks like a regular expression, but only * is special in a pattern: write '{meant}'"
+        )
     }
 }
 
@@ -54,5 +113,45 @@ impl TryFrom<String> for NamePattern {
 impl fmt::Display for NamePattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_regular_expression_is_told_from_a_pattern() {
+        for (written, meant) in [
+            (".*-vendor", "*-vendor"),
+            (".*docker-image.*", "*docker-image*"),
+            ("docker-image-.*", "docker-image-*"),
+            ("secret.*", "secret*"),
+            ("python3.*-env.*", "python3*-env*"),
+            ("secret-.+", "secret-*"),
+            (".*.iso", "*.iso"),
+            ("secrets?", "secret*"),
+            ("-source", "*-source"),
+            ("refs/heads/.*", "refs/heads/*"),
+            ("^v1\\.0$", "v1.0"),
+        ] {
+            let found = RegexLike::find(written).map(|found| found.meant);
+            assert_eq!(found.as_deref(), Some(meant), "{written}");
+            assert_eq!(RegexLike::find(meant), None, "{meant}");
+        }
+        for plain in [
+            "*",
+            ".*",
+            "*.tar.*",
+            "app.tar.*",
+            "python3.*",
+            "linux-6.*-modules",
+            "secret.**",
+            "gtk+3-*",
+            "get?id=*",
+            "source",
+        ] {
+            assert_eq!(RegexLike::find(plain), None, "{plain}");
+        }
     }
 }

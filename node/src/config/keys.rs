@@ -61,7 +61,8 @@ sections! {
     struct TopConfig in "" {
         /// Directory for all of the node's data. Here and in all other paths a leading ~/ is the
         /// home folder; variables are not expanded. Unset means $XDG_DATA_HOME/attic-node, and
-        /// ~/.local/share/attic-node without that variable.
+        /// ~/.local/share/attic-node without that variable. For the service it means the directory
+        /// that it used last, and at first /var/lib/attic-node.
         data_dir: Option<PathBuf> = Unset("/var/lib/attic-node") => data_dir();
     }
 

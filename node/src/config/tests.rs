@@ -506,6 +506,6 @@ fn a_pattern_that_matches_no_name_is_a_fault_and_excludes_everything() {
     let config = load("", &[(variable, "secret-*\r\n*.key, g++-?\t.*")]).unwrap();
     assert_eq!(
         config.nix_store.exclude,
-        ["secret-*", "*.key", "g++-?", ".*"]
+        ["secret-*", "*.key", "g++-?", ".*", "*g++-**"]
     );
 }

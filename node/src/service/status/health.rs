@@ -6,6 +6,7 @@ use crate::api::bucket::BucketView;
 use crate::api::cluster::{CopiesLack, RenamedCache};
 use crate::api::insight::Problem;
 use crate::api::insight::Severity::{Error, Notice, Warning};
+use crate::api::name_pattern::RegexLike;
 use crate::api::sharing::{OfferStatus, ShareState};
 use crate::api::{
     ClusterStatus, GcStatus, PeerState, PeerView, Status, StoreUsage, UpstreamStatus,
@@ -392,6 +393,12 @@ pub(crate) fn exclude(fault: &ConfigError) -> Problem {
     let title = "Nothing of the Nix store is offered, because an excluded name can match no path";
     let remedy = "Correct `nix-store.exclude`, and restart the node.";
     Warning.of(title, fault.to_string(), remedy)
+}
+
+pub(crate) fn regex_like(key: &str, pattern: &RegexLike) -> Problem {
+    let title = format!("A pattern in `{key}` may not do what was meant");
+    let remedy = "Correct it, and restart the node.";
+    Warning.of(title, pattern.to_string(), remedy)
 }
 
 const FREE_MIN: u64 = 1 << 30;

@@ -73,6 +73,9 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     status.problems.extend(stalls.problems());
     let exclude_fault = services.local.config.exclude_fault.as_ref();
     status.problems.extend(exclude_fault.map(health::exclude));
+    for (key, pattern) in &services.local.config.regex_like {
+        status.problems.push(health::regex_like(key, pattern));
+    }
     let mut failures = services.worker_failures.list();
     if let Some(cluster) = services.cluster.get() {
         failures.extend(cluster.tasks.failures.list());

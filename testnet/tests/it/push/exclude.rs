@@ -145,3 +145,12 @@ fn a_pattern_that_can_match_nothing_is_refused() {
             .prints("can match no path");
     }
 }
+
+#[test]
+fn a_regular_expression_gets_a_warning_and_a_pattern_gets_none() {
+    let node = TestNode::start();
+    let store = chain();
+    push(&store, &node, 0, &["--exclude=.*-vendor"]).prints("write '*-vendor'");
+    let plain = push(&store, &node, 0, &["--exclude=*.tar.*"]);
+    assert!(!plain.stderr.contains("regular expression"));
+}

@@ -1,6 +1,6 @@
 //! The service's data in another place, and what a purge leaves.
 
-use super::{Lab, await_path, build, printed};
+use super::{Lab, await_path, build, printed, shows};
 
 #[test]
 fn install_follows_the_data_to_another_place() {
@@ -43,6 +43,41 @@ r#"systemctl stop attic-node; mv '{old}' '{new}'; sed -i 's|^data-dir.*|data-dir
         "ls /var/backups/attic-node-*; test ! -e /etc/systemd/system/attic-node.service.d",
     );
     machine.root_ok("rm -r /home/cache; attic-node install");
+}
+
+#[test]
+fn a_configuration_without_a_data_directory_leads_to_the_data_of_the_service() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    let restart_with = |text: &str| {
+        machine.root_ok(&format!(
+            "echo '{text}' > {CONFIG}; systemctl restart attic-node"
+        ));
+        machine.user("attic-node status").succeeds();
+        printed(machine.root("attic-node key show main"))
+    };
+    machine.root_ok(&format!("echo '[mesh]' > {CONFIG}; attic-node install"));
+    let key =
+        printed(machine.root("test -e /var/lib/attic-node/admin-token; attic-node key show main"));
+    assert_eq!(restart_with(r#"data-dir = "~/""#), key);
+    assert_eq!(restart_with(""), key);
+
+    // The place that released versions took.
+    let nested = "/var/lib/attic-node/.local/share/attic-node";
+    machine.root_ok(&format!(
+        "systemctl stop attic-node; mv /var/lib/attic-node /tmp/data; mkdir -p {nested}; mv -T /tmp/data {nested}
+        chown -R attic-node: /var/lib/attic-node"
+    ));
+    assert_eq!(restart_with(""), key);
+
+    machine.root_ok(&format!(
+        r#"systemctl stop attic-node; mv {nested} /srv/data; echo 'data-dir = "/srv/data"' > {CONFIG}; attic-node install"#
+    ));
+    assert_eq!(restart_with(""), key);
+
+    assert_ne!(restart_with(r#"data-dir = "/var/lib/attic-node""#), key);
+    machine.root_ok("journalctl -u attic-node | grep 'new node.*stay behind in /srv/data'");
+    shows(machine.root("attic-node doctor"), "another node before");
 }
 
 #[test]

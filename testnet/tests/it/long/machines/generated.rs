@@ -94,4 +94,42 @@ fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed() 
     assert!(trusts(&nixos, &new));
 }
 
+/// With `nix.enable = false`, the module generates its own files, and nix.conf stays the owner's.
+#[test]
+fn a_module_that_does_not_manage_nix_is_recognised() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok(&format!(
+        r#"generate() {{ cat > /tmp/text; ln -sf "$(nix-store --add /tmp/text)" "$1"; }}
+        echo 'data-dir = "/var/lib/attic-node"' | generate /etc/attic-node/config.toml
+        echo '!include {FOLLOWED}' | generate /etc/attic-node/nix.conf
+        sed 's|^ExecStart=.*|& --file {FOLLOWED} --cache=main|' /lib/systemd/system/attic-node-follow.service |
+          generate /etc/systemd/system/attic-node-follow.service
+        echo 'substituters =' >> /etc/nix/nix.conf
+        systemctl daemon-reload; systemctl start attic-node"#
+    ));
+    machine.user("attic-node status").succeeds();
+    for command in ["install", "uninstall", "build-once on"] {
+        let refused = machine.root(&format!("attic-node {command} 2>&1"));
+        shows(refused.exits_with(1), "services.attic-node");
+    }
+
+    let advice = machine.root("attic-node doctor").fails().stdout;
+    let (_, command) = advice.split_once("Run: ").expect("a command to paste");
+    until("the follower", || {
+        machine
+            .root(&format!("test -s {FOLLOWED}"))
+            .status
+            .success()
+    });
+    machine.root_ok(command.lines().next().unwrap());
+    shows(machine.user("attic-node doctor"), PROVEN);
+
+    machine.root_ok("echo 'post-build-hook = /nix/store/gone-hook' >> /etc/nix/nix.conf");
+    shows(
+        machine.user("attic-node doctor").fails(),
+        "its post-build-hook is missing: /nix/store/gone-hook",
+    );
+}
+
 const FOLLOWED: &str = "/var/lib/attic-node-follow/nix.conf";
