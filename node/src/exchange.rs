@@ -18,18 +18,19 @@ use tokio::sync::Semaphore;
 
 use crate::exchange::link::{Call, Link, LinkParts, Listener, MEMORY_UNIT, Request};
 use crate::exchange::link_speed::LinkSpeed;
-use crate::exchange::rate_limit::RateLimit;
 use crate::exchange::stream::LinkError;
 use crate::exchange::traffic::Traffic;
+use crate::exchange::uploads::Uploads;
 use crate::sys::log::chain;
 use crate::sys::task::Tasks;
 
 pub(crate) mod announced;
 pub(crate) mod link;
 pub(crate) mod link_speed;
-pub(crate) mod rate_limit;
+mod rate_limit;
 pub(crate) mod stream;
 pub(crate) mod traffic;
+pub(crate) mod uploads;
 
 /// Bytes of chunks that all downloads together hold in memory.
 pub(crate) const MEMORY_LEN_MAX: usize = 256 << 20;
@@ -47,7 +48,7 @@ struct Inner {
     streams: Mutex<BTreeMap<NodeId, PeerLink>>,
     bans: [AtomicU64; BanCause::ALL.len()],
     tasks: Mutex<Tasks>,
-    upload_limit: RateLimit,
+    uploads: Uploads,
 }
 
 /// A peer's link and backoff state.
@@ -86,7 +87,7 @@ impl Exchange {
         network: Network,
         me: NodeId,
         cluster: ClusterId,
-        upload_limit: RateLimit,
+        uploads: Uploads,
     ) -> Exchange {
         Exchange(Arc::new(Inner {
             me,
@@ -101,7 +102,7 @@ impl Exchange {
             streams: Mutex::default(),
             bans: Default::default(),
             tasks: Mutex::default(),
-            upload_limit,
+            uploads,
         }))
     }
 
@@ -110,9 +111,8 @@ impl Exchange {
         Arc::clone(&self.0.parts.memory)
     }
 
-    /// Covers all ways in which NARs are sent to peers.
-    pub(crate) fn upload_limit(&self) -> &RateLimit {
-        &self.0.upload_limit
+    pub(crate) fn uploads(&self) -> &Uploads {
+        &self.0.uploads
     }
 
     pub(crate) fn me(&self) -> NodeId {

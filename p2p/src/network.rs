@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use libp2p::Multiaddr;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::bulk::{BulkStream, OpenError};
@@ -27,6 +27,7 @@ use crate::member_list::MemberList;
 use crate::network::command::{Command, Request};
 use crate::network::supervisor::Supervisor;
 use crate::network::swarm::state::NetworkState;
+use crate::request_queue::Slot;
 
 pub use crate::network::error::{DialError, PublishError, RequestError, StartError};
 pub use crate::network::event::{Direction, GossipToken, Misbehaviour, NetworkEvent};
@@ -123,33 +124,23 @@ impl Network {
     /// link makes progress. It is sent again if its connection is replaced.
     ///
     /// **Errors**: [`RequestError`]; the peer may have seen the request.
-    pub async fn request(&self, node: NodeId, bytes: Bytes) -> Result<Bytes, RequestError> {
-        let link = self.link(node);
-        self.request_in_turn(node, bytes, link.requests().turn())
-            .await
-    }
-
-    /// Like [`Network::request`], for a question that is not worth a place in the queue.
-    pub async fn try_request(&self, node: NodeId, bytes: Bytes) -> Result<Bytes, RequestError> {
-        let turn = self
-            .link(node)
-            .requests()
-            .free_turn()
-            .ok_or(RequestError::TooMany)?;
-        self.request_in_turn(node, bytes, async { turn }).await
-    }
-
-    async fn request_in_turn(
+    pub async fn request(
         &self,
         node: NodeId,
+        slot: Slot,
         bytes: Bytes,
-        turn: impl Future<Output = OwnedSemaphorePermit>,
     ) -> Result<Bytes, RequestError> {
         if bytes.len() > REQUEST_LEN_MAX {
             return Err(RequestError::Length(bytes.len()));
         }
+        let link = self.link(node);
+        let _share = link.requests().share(slot).await;
         let response = async {
-            let turn = turn.await;
+            let turn = link
+                .requests()
+                .turn(slot)
+                .await
+                .ok_or(RequestError::TooMany)?;
             let response = self.call(|reply| {
                 Command::Request(Request {
                     node,
@@ -160,7 +151,7 @@ impl Network {
             });
             response.await.unwrap_or(Err(RequestError::Unavailable))
         };
-        let response = self.link(node).wait(REQUEST_DEADLINE, response).await;
+        let response = link.wait(REQUEST_DEADLINE, response).await;
         response.unwrap_or(Err(RequestError::Deadline))
     }
 

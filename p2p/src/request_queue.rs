@@ -4,16 +4,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
 /// Requests in flight to one peer. Further ones wait for their turn.
 pub const REQUESTS_PER_PEER_MAX: usize = 16;
 
+/// The slots that transfers may take together. Look-ups and logs always have the others.
+pub const TRANSFERS_PER_PEER_MAX: usize = 12;
+
+/// How a request gets one of the peer's slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Slot {
+    /// Takes a free one, or fails at once.
+    IfFree,
+    /// Waits for any.
+    Any,
+    /// Waits for one of the [`TRANSFERS_PER_PEER_MAX`].
+    Transfer,
+    /// Like `Transfer`, for a peer that may hold the request until it has bytes. These leave some
+    /// slots to other transfers.
+    Poll,
+}
+
 /// The turns of the requests to one peer, in the order of their arrival.
 #[derive(Debug)]
 pub(crate) struct RequestQueue {
     slots: Arc<Semaphore>,
+    transfers: Semaphore,
+    polls: Semaphore,
     /// When all requests so far would have left, at one every [`INTERVAL`].
     paced_until: Mutex<Instant>,
 }
@@ -22,24 +41,44 @@ impl Default for RequestQueue {
     fn default() -> RequestQueue {
         RequestQueue {
             slots: Arc::new(Semaphore::new(REQUESTS_PER_PEER_MAX)),
+            transfers: Semaphore::new(TRANSFERS_PER_PEER_MAX),
+            polls: Semaphore::new(POLLS_PER_PEER_MAX),
             paced_until: Mutex::new(Instant::now()),
         }
     }
 }
 
 impl RequestQueue {
-    /// Waits for a turn, which the request keeps while its stream is open. Cancel safe.
-    pub(crate) async fn turn(&self) -> OwnedSemaphorePermit {
-        let slot = Arc::clone(&self.slots).acquire_owned().await;
+    /// Waits until requests of this kind are below their share of the slots. Cancel safe.
+    pub(crate) async fn share(&self, slot: Slot) -> Vec<SemaphorePermit<'_>> {
+        let limits = match slot {
+            Slot::IfFree | Slot::Any => &[][..],
+            Slot::Transfer => &[&self.transfers],
+            Slot::Poll => &[&self.polls, &self.transfers],
+        };
+        let mut permits = Vec::new();
+        for limit in limits {
+            permits.push(limit.acquire().await.expect("the semaphore stays open"));
+        }
+        permits
+    }
+
+    /// Waits for a turn, which the request keeps while its stream is open. `None` for a request
+    /// that does not wait. Cancel safe.
+    pub(crate) async fn turn(&self, slot: Slot) -> Option<OwnedSemaphorePermit> {
+        if slot == Slot::IfFree {
+            return self.free_turn();
+        }
+        let turn = Arc::clone(&self.slots).acquire_owned().await;
         let paced_until = self.count();
         if paced_until > Instant::now() + BURST {
             sleep_until(paced_until - BURST).await;
         }
-        slot.expect("the semaphore stays open")
+        turn.ok()
     }
 
-    /// A turn, if one is free. Leaves a part of the burst to the requests that would wait.
-    pub(crate) fn free_turn(&self) -> Option<OwnedSemaphorePermit> {
+    /// Leaves a part of the burst to the requests that would wait.
+    fn free_turn(&self) -> Option<OwnedSemaphorePermit> {
         if *self.paced_until.lock() > Instant::now() + BURST * 3 / 4 {
             return None;
         }
@@ -55,6 +94,37 @@ impl RequestQueue {
     }
 }
 
+const POLLS_PER_PEER_MAX: usize = 8;
 /// A peer takes 1,024 requests a second, after a burst of 2,048.
 const INTERVAL: Duration = Duration::from_millis(1);
 const BURST: Duration = INTERVAL.saturating_mul(2_000);
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    /// Sends as many requests of each kind as need not wait, and counts them.
+    fn admitted<const N: usize>(kinds: [Slot; N]) -> [usize; N] {
+        let queue = RequestQueue::default();
+        let mut open = Vec::new();
+        kinds.map(|slot| {
+            let before = open.len();
+            while let Some(share) = queue.share(slot).now_or_never()
+                && let Some(Some(turn)) = queue.turn(slot).now_or_never()
+            {
+                open.push((share, turn));
+            }
+            open.len() - before
+        })
+    }
+
+    #[tokio::test]
+    async fn transfers_of_all_kinds_leave_slots_to_look_ups() {
+        use Slot::{IfFree, Poll, Transfer};
+        assert_eq!(admitted([Transfer, Poll, IfFree]), [12, 0, 4]);
+        assert_eq!(admitted([Poll, Transfer, IfFree]), [8, 4, 4]);
+        assert_eq!(admitted([IfFree]), [16]);
+    }
+}

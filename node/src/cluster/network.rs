@@ -1,6 +1,7 @@
 //! The connected members, their names and addresses, and the messages between them.
 
 pub(crate) mod addresses;
+pub(crate) mod call;
 pub(crate) mod context;
 pub(crate) mod member_list;
 pub(crate) mod names;
@@ -8,3 +9,4 @@ pub(crate) mod nix_store_query;
 pub(crate) mod path_build;
 pub(crate) mod peer_exchange;
 pub(crate) mod query;
+pub(crate) mod request;

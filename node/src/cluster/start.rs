@@ -43,7 +43,7 @@ use crate::cluster::requests::startup_sync::{StartupSync, sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::config::ClusterConfig;
 use crate::exchange::Exchange;
-use crate::exchange::rate_limit::RateLimit;
+use crate::exchange::uploads::Uploads;
 use crate::local::Local;
 use crate::sys::clock::unix_now;
 use crate::sys::random::random;
@@ -196,8 +196,8 @@ pub(crate) async fn start(
     if !is_newcomer {
         owners.applier.settle();
     }
-    let upload_limit = RateLimit::new(config.upload_rate_max.and_then(NonZeroU64::new));
-    let exchange = Exchange::new(network.clone(), context.me, cluster, upload_limit);
+    let uploads = Uploads::new(config.upload_rate_max.and_then(NonZeroU64::new));
+    let exchange = Exchange::new(network.clone(), context.me, cluster, uploads);
 
     let (news_sender, in_order) = mpsc::channel(NEWS_MAX);
     let (read_sender, reads) = mpsc::channel(PENDING_MAX);

@@ -22,7 +22,7 @@ use crate::bucket::damage::PACKS_MAX;
 use crate::bucket::examine::Examined;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::request::ReportDamage;
 use crate::durable::collect::BucketCollector;
 use crate::durable::write_behind::WriteBehind;
 use crate::sys::log::chain;
@@ -155,9 +155,12 @@ async fn report(shared: &SharedBucket, context: &ClusterContext) -> bool {
     if packs.is_empty() {
         return true;
     }
-    let query = Query::Damaged(packs.clone());
-    for keeper in context.connected_keepers() {
-        if query.send(&context.network, keeper).await == Some(Reply::Damaged) {
+    for keeper in context.connected_first(context.view.keepers()) {
+        if context
+            .call(keeper, ReportDamage(packs.clone()))
+            .await
+            .is_ok()
+        {
             let mut damage = shared.damage();
             damage.unreported.retain(|pack| !packs.contains(pack));
             damage.suspects.retain(|pack, _| !packs.contains(pack));

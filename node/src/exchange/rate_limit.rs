@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// Senders reserve time slices in arrival order. Unused time accumulates up to [`BURST`].
-pub(crate) struct RateLimit {
+pub(super) struct RateLimit {
     rate: Option<NonZeroU64>,
     /// When the next bytes may leave.
     free_at: Mutex<Instant>,
@@ -15,28 +15,28 @@ pub(crate) struct RateLimit {
 
 impl RateLimit {
     /// Limits sending to `rate` bytes per second. `None` is unlimited.
-    pub(crate) fn new(rate: Option<NonZeroU64>) -> RateLimit {
+    pub(super) fn new(rate: Option<NonZeroU64>) -> RateLimit {
         let free_at = Mutex::new(Instant::now());
         RateLimit { rate, free_at }
     }
 
     /// The limit in bytes per second.
-    pub(crate) fn per_second(&self) -> u64 {
+    pub(super) fn per_second(&self) -> u64 {
         self.rate.map_or(u64::MAX, NonZeroU64::get)
     }
 
     /// The bytes to send at a time: those of 20 ms, and a packet at least.
-    pub(crate) fn slice_len(&self) -> u64 {
+    pub(super) fn slice_len(&self) -> u64 {
         (self.per_second() / 50).max(1024)
     }
 
     /// The time that the next call of [`RateLimit::wait`] would take.
-    pub(crate) fn backlog(&self) -> Duration {
+    pub(super) fn backlog(&self) -> Duration {
         self.free_at.lock().duration_since(Instant::now())
     }
 
     /// Waits until `bytes` may be sent. Cancelling wastes the slice.
-    pub(crate) async fn wait(&self, bytes: u64) {
+    pub(super) async fn wait(&self, bytes: u64) {
         if let Some(rate) = self.rate {
             sleep_until(self.slice(Instant::now(), bytes, rate)).await;
         }

@@ -16,7 +16,7 @@ use crate::api::diagnosis::StoreOffer;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::requests::nix_store_request::{is_removed, send_store_query};
+use crate::cluster::requests::nix_store_request::is_removed;
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::local::base::NoBase;
@@ -153,9 +153,9 @@ impl NixStoreProvider {
                 None if offer.is_empty() => continue,
                 Some((known, at)) if known == offer && is_fresh(at) => at,
                 Some(_) | None => {
-                    let network = self.context.network.clone();
+                    let context = self.context.clone();
                     requests.spawn(async move {
-                        drop(send_store_query(&network, peer.node, StoreQuery::Changed).await);
+                        drop(context.call(peer.node, StoreQuery::Changed).await);
                     });
                     Instant::now()
                 }
@@ -206,19 +206,15 @@ impl NixStoreProvider {
     }
 
     async fn send_piece(self: &Arc<Self>, member: NodeId, request: PieceRequest) -> StoreReply {
-        let limit = self.exchange.upload_limit();
-        if limit.backlog() > ANSWER_WITHIN {
-            return StoreReply::Later;
-        }
-        // A long check goes on in its thread, while the member sees that this node is awake.
-        let Ok(reply) = timeout(ANSWER_WITHIN, self.piece_reply(request)).await else {
-            return StoreReply::Later;
+        let prepare = async {
+            // A long check goes on in its thread, while the member sees that this node is awake.
+            let reply = timeout(ANSWER_WITHIN, self.piece_reply(request)).await;
+            reply.unwrap_or(StoreReply::Later)
         };
-        if let StoreReply::Bytes(frame) | StoreReply::Delta(frame) = &reply {
-            if limit.backlog() > ANSWER_WITHIN {
-                return StoreReply::Later;
-            }
-            limit.wait(frame.len() as u64).await;
+        let frame_len = |reply: &StoreReply| reply.frame().map_or(0, |frame| frame.len() as u64);
+        let admitted = self.exchange.uploads().admit(prepare, frame_len).await;
+        let reply = admitted.unwrap_or(StoreReply::Later);
+        if let Some(frame) = reply.frame() {
             self.exchange.traffic().sent(member, frame.len() as u64);
             if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
                 self.local.metrics.nix_store.served_bytes.inc_by(plain_len);

@@ -21,6 +21,7 @@ use crate::download::handle::Handle;
 use crate::download::reader::Reader;
 use crate::download::spec::{NarEncoding, Purpose};
 use crate::exchange::Exchange;
+use crate::exchange::uploads::Busy;
 use crate::local::Local;
 use crate::source::NarQuery;
 use crate::source::upstream::Upstreams;
@@ -40,15 +41,20 @@ pub(crate) struct UpstreamProvider {
 impl UpstreamProvider {
     /// The chunks that are stored or arrive within [`WAIT_MAX`]. Starts the download if needed.
     pub(crate) async fn respond(&self, from: NodeId, pull: Pull) -> Pulled {
-        let pulled = self.chunks(from, pull).await.unwrap_or(Pulled::Nothing);
-        self.exchange.upload_limit().wait(pulled.bytes()).await;
+        let prepare = async { self.chunks(from, pull).await.unwrap_or(Pulled::Nothing) };
+        let pulled = match self.exchange.uploads().admit(prepare, Pulled::bytes).await {
+            Ok(pulled) => pulled,
+            // A signer has no other source, and goes on waiting after this reply.
+            Err(Busy) if self.signings.is_granted(from, &pull.nar) => Pulled::AllSoFar(Vec::new()),
+            Err(Busy) => Pulled::Chunks(Vec::new()),
+        };
         self.exchange.traffic().sent(from, pulled.bytes());
         pulled
     }
 
     async fn chunks(&self, from: NodeId, pull: Pull) -> Option<Pulled> {
         let deadline = Instant::now() + WAIT_MAX;
-        let room = self.exchange.upload_limit().per_second();
+        let room = self.exchange.uploads().reply_len_max();
         let store = self.local.store.clone();
         let room = room.min(CHUNKS_LEN_MAX as u64);
         if self.signings.is_granted(from, &pull.nar) {

@@ -186,7 +186,10 @@ impl Cluster {
             )),
             finder: started.finder,
             addresses: started.addresses,
-            pulls: Arc::new(PullClient::new(context.network.clone(), exchange.clone())),
+            pulls: Arc::new(PullClient {
+                context: context.clone(),
+                exchange: exchange.clone(),
+            }),
             counters: started.counters,
             only_cache: OnceLock::new(),
             #[cfg(test)]

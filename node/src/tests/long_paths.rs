@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::request::{LookUpPath, Request};
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::tests::bucket::{Keeper, fetch};
@@ -72,7 +73,10 @@ async fn a_holder_answers_a_query_for_a_long_path() {
     let cache = wanted.cache;
     let hashes = vec![hash; 3];
     let reply = two.ask(&one, Query::Paths { cache, hashes }).await;
-    let record = Reply::decode(&reply).and_then(Reply::first_path).unwrap();
+    let record = Reply::decode(&reply)
+        .and_then(LookUpPath::response)
+        .flatten()
+        .unwrap();
     assert!(record.info.references == references(15_000));
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::Record;
+use attic_p2p::request_queue::Slot;
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, StorePathHash};
 use bytes::Bytes;
@@ -230,14 +231,14 @@ impl Member {
     }
 
     pub(super) async fn ask(&self, other: &Member, query: Query) -> Bytes {
-        let cluster = self.cluster();
-        let peer = other.cluster().context.me;
-        cluster
-            .context
-            .network
-            .request(peer, query.encode())
-            .await
-            .unwrap()
+        self.try_ask(other, &query).await.unwrap()
+    }
+
+    /// The bytes of the reply to any query, also one that no honest member sends.
+    pub(super) async fn try_ask(&self, other: &Member, query: &Query) -> Option<Bytes> {
+        let network = &self.cluster().context.network;
+        let reply = network.request(other.id(), Slot::Any, query.encode());
+        reply.await.ok()
     }
 
     /// Whether `other` withholds a NAR. A refusal is silent, so this waits only briefly.

@@ -517,8 +517,8 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
         let mut answers = Vec::new();
         for cache in [main, vault] {
             for query in queries(cache, &secret, outsider.node.token()) {
-                let network = &outsider.cluster().context.network;
-                let reply = query.send(network, founder.cluster().context.me).await;
+                let reply = outsider.try_ask(&founder, &query).await;
+                let reply = reply.and_then(|bytes| Reply::decode(&bytes));
                 answers.push((query, reply));
             }
         }

@@ -28,8 +28,11 @@ use crate::tests::world::{noise, until};
 
 /// A member with the key of `main`, a read-only member, and a caller allowed to push to the latter.
 async fn cluster() -> (Member, Member, Caller) {
+    cluster_with(Member::start().await).await
+}
+
+async fn cluster_with(reader: Member) -> (Member, Member, Caller) {
     let signer = Member::start().await;
-    let reader = Member::start().await;
     signer.admit(&reader, "*", &[]).await;
     let rights = json!({"main": {"r": 1, "w": 1}});
     let create = json!({"subject": "ci", "validity_seconds": 600, "caches": rights});
@@ -61,6 +64,32 @@ async fn push_referring(to: &Member, caller: &Caller, count: u32) -> (StorePathH
     });
     let (hash, _) = publish.await;
     (hash, receiver.await.unwrap())
+}
+
+/// Replies used to wait for the limit until the network dropped them, so the signer never got a NAR.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_push_ends_although_its_nars_queue_behind_the_upload_limit() {
+    let limited = Member::with(&[("mesh.upload-rate-max", "64 KiB")]).await;
+    let (signer, reader, caller) = cluster_with(limited).await;
+    let mut publications = Vec::new();
+    for number in 1..=3 {
+        let services = Arc::clone(&reader.services);
+        let caller = caller.clone();
+        let (sender, receiver) = oneshot::channel();
+        let contents = noise(&number.to_string(), 350_000);
+        let publish = reader.publish_by("main", number, contents, move |_, _, info| {
+            let cache = services.local.caches.find("main").unwrap();
+            let publication = services.publish(&caller, &cache, vec![info], Arrival::Pushed);
+            assert!(sender.send(publication).is_ok());
+        });
+        publications.push((publish.await.0, receiver.await.unwrap()));
+    }
+    for (hash, publication) in publications {
+        assert!(publication.results().await.iter().all(Result::is_ok));
+        assert!(signer.row("main", &hash).is_some());
+    }
+    let sent = reader.cluster().exchange.traffic().all().sent;
+    assert!(sent < 4 * 350_000, "{sent} bytes: replies were sent twice");
 }
 
 #[tokio::test(flavor = "multi_thread")]

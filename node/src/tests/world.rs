@@ -38,7 +38,7 @@ use crate::download::table::Stats;
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link_speed::Answer;
-use crate::exchange::rate_limit::RateLimit;
+use crate::exchange::uploads::Uploads;
 use crate::local::base::{Base, NoBase};
 use crate::metrics::Origin;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
@@ -91,7 +91,7 @@ impl Peer {
             Serving::Slowly(rate) => NonZeroU64::new(rate),
             Serving::Honestly | Serving::By(_) => None,
         };
-        let exchange = Exchange::new(network.clone(), node, CLUSTER, RateLimit::new(rate));
+        let exchange = Exchange::new(network.clone(), node, CLUSTER, Uploads::new(rate));
         let holders = Arc::new(ListedHolders::default());
         let access = Arc::new(Switch::default());
         let (fetcher, gained) = Fetcher::new(&store, dir.path(), &exchange, holders.clone());

@@ -14,6 +14,7 @@ use attic_p2p::network::{
     DialError, GOSSIP_LEN_MAX, GossipToken, Network, NetworkEvent, NetworkOptions, PublishError,
     RequestError, StartError, Topic, Verdict,
 };
+use attic_p2p::request_queue::Slot;
 use attic_p2p::upgrade::with_streams;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -168,7 +169,7 @@ impl Node {
         other: &mut Node,
         answer: Option<Bytes>,
     ) -> Result<Bytes, RequestError> {
-        let asked = self.network.request(other.id, "hello".into());
+        let asked = self.network.request(other.id, Slot::Any, "hello".into());
         let answering = async {
             let (from, bytes, reply) = other.request().await;
             assert_eq!((from, bytes), (self.id, "hello".into()));
@@ -480,7 +481,8 @@ async fn nodes_that_dial_each_other_at_once_keep_one_connection() {
     tokio::spawn(b.echo());
     let question = Bytes::from_static(b"still there?");
     // A request in flight on the closing connection fails and may be retried.
-    let echoes = async || a_network.request(b_id, question.clone()).await == Ok(question.clone());
+    let echoes =
+        async || a_network.request(b_id, Slot::Any, question.clone()).await == Ok(question.clone());
     eventually(&echoes).await;
     let one = |network: &Network| matches!(&network.peers()[..], [peer] if peer.connections == 1);
     eventually(async || one(&a_network) && one(&b_network)).await;
@@ -592,12 +594,12 @@ async fn a_bulk_stream_passes_a_full_queue_of_events() {
 async fn requests_are_answered_or_fail_in_time() {
     let mut a = Node::start(1).await;
     let mut b = Node::start(2).await;
-    let nobody = a.network.request(b.id, "hello".into()).await;
+    let nobody = a.network.request(b.id, Slot::Any, "hello".into()).await;
     assert_eq!(nobody, Err(RequestError::NotConnected));
     a.meet(&mut b).await;
 
     let long = vec![0; REQUEST_LEN_MAX + 1];
-    let asked = a.network.request(b.id, long.into()).await;
+    let asked = a.network.request(b.id, Slot::Any, long.into()).await;
     assert_eq!(asked, Err(RequestError::Length(REQUEST_LEN_MAX + 1)));
 
     let answer = Bytes::from(vec![9; RESPONSE_LEN_MAX]);
@@ -612,7 +614,10 @@ async fn requests_are_answered_or_fail_in_time() {
 #[tokio::test]
 async fn requests_to_one_peer_are_bounded_and_time_out() {
     let (a, b) = pair().await;
-    let asks = (0..20).map(|_| a.network.try_request(b.id, Bytes::from_static(b"well?")));
+    let asks = (0..20).map(|_| {
+        a.network
+            .request(b.id, Slot::IfFree, Bytes::from_static(b"well?"))
+    });
     let outcomes = futures::future::join_all(asks).await;
     let count = |error| outcomes.iter().filter(|got| **got == Err(error)).count();
     assert_eq!(count(RequestError::TooMany), 4, "{outcomes:?}");
@@ -625,7 +630,7 @@ async fn requests_to_one_peer_are_bounded_and_time_out() {
 async fn requests_beyond_the_limits_of_a_peer_wait_for_their_turn() {
     let (a, b) = pair().await;
     let asks: Vec<_> = (0..5_000)
-        .map(|_| a.network.request(b.id, "well?".into()))
+        .map(|_| a.network.request(b.id, Slot::Any, "well?".into()))
         .collect();
     tokio::spawn(b.echo());
     for outcome in futures::future::join_all(asks).await {
@@ -665,7 +670,7 @@ async fn on_a_slow_line_a_long_answer_arrives_and_short_ones_overtake_it() {
     let mut b = Node::start(2).await;
     a.network.dial(slow_way_to(&b.address).await).await.unwrap();
     let network = a.network.clone();
-    let long = tokio::spawn(async move { network.request(b.id, "long".into()).await });
+    let long = tokio::spawn(async move { network.request(b.id, Slot::Any, "long".into()).await });
     let answer = Bytes::from(vec![9; 800_000]);
     b.request().await.2.send(answer.clone()).unwrap();
     let mut overtaken = 0;

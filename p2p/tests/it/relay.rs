@@ -8,6 +8,7 @@ use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{DialError, NetworkEvent, NetworkOptions, PeerInfo};
+use attic_p2p::request_queue::Slot;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
 use libp2p::Multiaddr;
@@ -160,7 +161,7 @@ async fn a_spared_relay_is_left_but_carries_a_request_on_when_the_other_ends() {
         let has_moved = |info: &PeerInfo| info.relay == Some(second.id) && info.connections == 1;
         eventually(async || node.network.status().peer(&peer).is_some_and(has_moved)).await;
     }
-    let asking = b.network.request(a.id, "hello".into());
+    let asking = b.network.request(a.id, Slot::Any, "hello".into());
     let answering = async {
         let _unanswered = a.request().await;
         second.network.shutdown().await;

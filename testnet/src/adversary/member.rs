@@ -14,6 +14,7 @@ use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{Inbox, Network, NetworkEvent, Topic, Verdict};
 use attic_p2p::record::{NarTag, Record};
 use attic_p2p::replica::{Action, Event, Replica, Setup};
+use attic_p2p::request_queue::Slot;
 use attic_p2p::signed::Signed;
 use attic_p2p::time::Millis;
 use bytes::Bytes;
@@ -231,7 +232,7 @@ impl Member {
         let answers = self.answers.0.clone();
         let query = sync::wrap(bytes);
         tokio::spawn(async move {
-            let answer = network.request(to, query).await.ok();
+            let answer = network.request(to, Slot::Any, query).await.ok();
             let bytes = answer.and_then(|answer| sync::unwrap(&answer));
             let from = to;
             let _ = answers.send(Event::Response { from, id, bytes }).await;
@@ -248,7 +249,7 @@ impl Member {
             Mode::WrongStore | Mode::EmptyStore => {
                 for peer in others {
                     let changed = Bytes::from_static(&store::CHANGED);
-                    let _ = self.network.request(peer.node, changed).await;
+                    let _ = self.network.request(peer.node, Slot::Any, changed).await;
                 }
             }
             Mode::FloodGossip => {
@@ -264,7 +265,7 @@ impl Member {
                         let query = query.clone();
                         tokio::spawn(async move {
                             for _ in 0..FLOOD {
-                                let _ = network.request(peer.node, query.clone()).await;
+                                let _ = network.request(peer.node, Slot::Any, query.clone()).await;
                             }
                         });
                     }
@@ -275,7 +276,9 @@ impl Member {
                 for peer in others {
                     let query = sync::wrap(&sync::hello());
                     let network = self.network.clone();
-                    tokio::spawn(async move { drop(network.request(peer.node, query).await) });
+                    tokio::spawn(async move {
+                        drop(network.request(peer.node, Slot::Any, query).await)
+                    });
                 }
             }
             Mode::ForgedPath => {

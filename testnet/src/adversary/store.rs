@@ -2,6 +2,7 @@
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::Network;
+use attic_p2p::request_queue::Slot;
 use bytes::Bytes;
 
 use super::mode::Mode;
@@ -21,7 +22,11 @@ pub(super) async fn relay(
         return Some(Bytes::from_static(&[STORE, NOTHING]));
     }
     let owner = network.peers().into_iter().find(|peer| peer.node != from)?;
-    let mut reply = network.request(owner.node, query).await.ok()?.to_vec();
+    let mut reply = network
+        .request(owner.node, Slot::Any, query)
+        .await
+        .ok()?
+        .to_vec();
     // zstd stores random bytes as they are, so the frame stays valid.
     if kind == NAR
         && let Some(byte) = reply.get_mut(1000)

@@ -54,6 +54,19 @@ pub(crate) enum StoreReply {
     Delta(Bytes),
 }
 
+impl StoreReply {
+    /// The bytes of a piece, if this answers [`StoreQuery::Nar`] with one.
+    pub(crate) fn frame(&self) -> Option<&Bytes> {
+        match self {
+            StoreReply::Bytes(frame) | StoreReply::Delta(frame) => Some(frame),
+            StoreReply::Nothing
+            | StoreReply::Later
+            | StoreReply::Offer(_)
+            | StoreReply::Explanation(_) => None,
+        }
+    }
+}
+
 /// A JSON list in one zstd frame. `None` if that is too long for a reply.
 pub(crate) fn encode_paths(paths: &[&PathInfo]) -> Option<Bytes> {
     let json = serde_json::to_vec(paths).ok()?;

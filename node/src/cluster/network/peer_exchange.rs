@@ -21,7 +21,8 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::addresses::{Reach, addresses_of};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses, Query, Reply};
+use crate::cluster::network::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses};
+use crate::cluster::network::request::ListPeers;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
@@ -73,7 +74,7 @@ async fn ask(context: &ClusterContext, peer: &PeerInfo, received: &mut Received)
         return Vec::new();
     }
     // A node of an earlier version does not answer.
-    let Some(Reply::Peers(listed)) = Query::Peers.send(&context.network, peer.node).await else {
+    let Ok(listed) = context.call(peer.node, ListPeers).await else {
         return Vec::new();
     };
     let seen: Vec<NodeId> = listed

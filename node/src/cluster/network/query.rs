@@ -1,4 +1,4 @@
-//! Small requests between nodes, and their replies.
+//! The bytes of the requests between members, and of their replies.
 //!
 //! **Shape**: postcard. An unknown request gets no reply, which the sender treats as a failure.
 
@@ -10,12 +10,10 @@ use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::copies::Answer;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::hello::Refusal;
-use attic_p2p::network::{Network, is_node_address};
+use attic_p2p::network::is_node_address;
 use attic_p2p::record::{Frontier, PathRecord};
 use attic_store::{NarHash, PackId, PublicKey, StorePathHash};
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::token::TokenText;
@@ -230,27 +228,6 @@ impl Query {
         };
         fits.then_some(query)
     }
-
-    /// `None` if the request fails or the reply is malformed.
-    pub(crate) async fn send(&self, network: &Network, to: NodeId) -> Option<Reply> {
-        Reply::decode(&network.request(to, self.encode()).await.ok()?)
-    }
-
-    /// Asks all `nodes` at once, and returns the first reply that `accept` takes.
-    pub(crate) async fn race<T>(
-        self,
-        network: &Network,
-        nodes: Vec<NodeId>,
-        accept: impl Fn(Reply) -> Option<T>,
-    ) -> Option<T> {
-        let ask = |node| self.send(network, node);
-        let mut replies: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
-        loop {
-            if let Some(accepted) = replies.next().await?.and_then(&accept) {
-                return Some(accepted);
-            }
-        }
-    }
 }
 
 impl Reply {
@@ -267,21 +244,6 @@ impl Reply {
             Some(message.into())
         };
         Reply::Paths(records.map(message).collect())
-    }
-
-    /// The record for the first path of a `Paths` reply.
-    pub(crate) fn first_path(self) -> Option<PathRecord> {
-        match self {
-            Reply::Paths(paths) => PathRecord::from_message(paths.first()?.as_ref()?),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn blob(self) -> Option<Bytes> {
-        match self {
-            Reply::Blob(blob) => blob,
-            _ => None,
-        }
     }
 
     /// Returns `None` for malformed input or an overlong list.
@@ -314,7 +276,8 @@ pub(crate) enum Pulled {
     Nothing,
     /// Consecutive chunks. Empty if no chunk is ready yet.
     Chunks(Vec<PulledChunk>),
-    /// Like `Chunks`, but the peer has no more yet and is still fetching for its own clients.
+    /// Like `Chunks`, but the peer has no more yet and is worth waiting for: it is still fetching for its
+    /// own clients, or its upload limit holds back a NAR that only it has.
     AllSoFar(Vec<PulledChunk>),
 }
 
@@ -393,9 +356,11 @@ mod tests {
     use attic_p2p::identity::Identity;
     use attic_p2p::ids::BuildId;
     use attic_p2p::network::ADDRESS_LEN_MAX;
+    use attic_p2p::record::NarTag;
     use data_encoding::HEXLOWER;
 
     use super::*;
+    use crate::api::diagnosis::StoreOffer;
 
     #[test]
     fn questions_survive_the_wire_and_long_lists_do_not() {
@@ -512,6 +477,94 @@ mod tests {
             &format!("140101{two}02636901{one}00"),
         );
         reply(Reply::Claims(report), &format!("12{claims}"));
+    }
+
+    #[test]
+    fn golden_messages_about_rights_copies_and_nix_stores() {
+        let cache = CacheId::from_bytes([1; 16]);
+        let hash = StorePathHash::from_bytes([2; 20]);
+        let nar = NarHash::from_bytes([3; 32]);
+        let [one, two, three] = ["01".repeat(16), "02".repeat(20), "03".repeat(32)];
+        let ab = || "ab".to_owned();
+        let keep = KeepRequest {
+            cache,
+            builds: vec![Build {
+                hash,
+                nar: NarTag::of(&nar),
+            }],
+            is_handover: true,
+            frontiers: Vec::new(),
+        };
+        let attachments = AttachmentRequest {
+            cache,
+            attachments: vec![(hash, ab())],
+            is_parting: true,
+        };
+        let filter = StoreQuery::Filter {
+            name: [3; 32],
+            piece: 5,
+        };
+        let piece = StoreQuery::Nar {
+            cache,
+            hash,
+            nar,
+            piece: 5,
+            base: None,
+        };
+        let paths = StoreQuery::Paths {
+            cache,
+            hashes: vec![hash],
+        };
+        for (query, golden) in [
+            (Query::Blob { cache, key: ab() }, format!("0c{one}026162")),
+            (Query::Store(StoreQuery::Changed), "0d00".into()),
+            (Query::Store(StoreQuery::Offer), "0d01".into()),
+            (Query::Store(filter), format!("0d02{three}05")),
+            (
+                Query::Store(StoreQuery::Path { cache, hash }),
+                format!("0d03{one}{two}"),
+            ),
+            (Query::Store(piece), format!("0d04{one}{two}{three}0500")),
+            (
+                Query::Store(StoreQuery::Explain { cache, hash }),
+                format!("0d05{one}{two}"),
+            ),
+            (Query::Store(paths), format!("0d06{one}01{two}")),
+            (Query::PathToSign([3; 32]), format!("0e{three}")),
+            (Query::ClusterKey, "0f".into()),
+            (Query::IsAdmin, "10".into()),
+            (Query::Redeem(SecretText(ab())), "11026162".into()),
+            (Query::IsLeaving, "12".into()),
+            (
+                Query::Keep(keep),
+                format!("14{one}01{two}{}0100", &three[..16]),
+            ),
+            (
+                Query::KeepAttachments(attachments),
+                format!("15{one}01{two}02616201"),
+            ),
+        ] {
+            assert_eq!(HEXLOWER.encode(&query.encode()), golden, "{query:?}");
+            assert_eq!(Query::decode(&query.encode()), Some(query));
+        }
+        let explanation = StoreReply::Explanation(StoreOffer::NotShared);
+        for (reply, golden) in [
+            (Reply::Blob(Some(ab().into())), "0c01026162"),
+            (Reply::Store(StoreReply::Nothing), "0d00"),
+            (Reply::Store(StoreReply::Later), "0d01"),
+            (Reply::Store(StoreReply::Offer(Vec::new())), "0d0200"),
+            (Reply::Store(StoreReply::Bytes(ab().into())), "0d03026162"),
+            (Reply::Store(explanation), "0d0401"),
+            (Reply::Store(StoreReply::Delta(ab().into())), "0d05026162"),
+            (Reply::ClusterKey(Some(SecretText(ab()))), "0e01026162"),
+            (Reply::IsAdmin(true), "0f01"),
+            (Reply::Redeem(Ok(true)), "100001"),
+            (Reply::IsLeaving(true), "1101"),
+            (Reply::Keep(vec![Answer::Promised]), "130100"),
+        ] {
+            assert_eq!(HEXLOWER.encode(&reply.encode()), golden, "{reply:?}");
+            assert_eq!(Reply::decode(&reply.encode()), Some(reply));
+        }
     }
 
     fn peer() -> PeerAddresses {

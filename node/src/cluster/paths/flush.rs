@@ -14,7 +14,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::request::SyncLogs;
 use crate::cluster::paths::eviction::is_alone;
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::{LogWriter, Writes};
@@ -70,14 +70,14 @@ fn confirmations(
 /// no further within `patience` and over several answers.
 async fn log_reaches(context: &ClusterContext, peer: NodeId, seq: u64, patience: Duration) -> bool {
     let buckets = bucket_of(&context.me);
-    let query = Query::Sync(SyncRequest::Tips { buckets }.encode());
+    let request = SyncLogs(SyncRequest::Tips { buckets }.encode());
     let link = context.network.link(peer);
     let mut reached = 0;
     let mut advanced_at = Instant::now();
     let mut polls = 0;
     while (polls < POLLS_MIN || advanced_at.elapsed() < patience)
-        && let Ok(Some(Reply::Sync(bytes))) = link
-            .wait(patience, query.send(&context.network, peer))
+        && let Ok(Ok(bytes)) = link
+            .wait(patience, context.call(peer, request.clone()))
             .await
         && let Ok(SyncResponse::Tips { tips, .. }) = SyncResponse::decode(&bytes)
     {

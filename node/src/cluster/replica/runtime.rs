@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::directory::Change;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{
-    GossipToken, Network, NetworkEvent, PublishError, Topic, Verdict as GossipVerdict,
+    GossipToken, NetworkEvent, PublishError, Topic, Verdict as GossipVerdict,
 };
 use attic_p2p::record::Record;
 use attic_p2p::replica::{Action, Backlog, Event, Repairs, Verdict};
@@ -25,6 +25,7 @@ use crate::cluster::directory::events::{ClusterEvent, Events};
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::request::SyncLogs;
 use crate::exchange::{BanCause, Exchange};
 
 use crate::sys::log::chain;
@@ -76,7 +77,7 @@ pub(crate) struct FoundSegments {
 /// Drives a replica until it is dropped.
 pub(crate) struct Runtime {
     view: DirectoryView,
-    network: Network,
+    context: ClusterContext,
     exchange: Exchange,
     topic: Topic,
     pending: Pending,
@@ -149,7 +150,7 @@ impl Runtime {
     ) -> Runtime {
         Runtime {
             view: context.view.clone(),
-            network: context.network.clone(),
+            context: context.clone(),
             exchange,
             topic,
             pending: Pending::default(),
@@ -331,7 +332,10 @@ impl Runtime {
             self.act(action, &mut token).await;
         }
         if let Some(token) = token {
-            self.network.report(token, GossipVerdict::Ignore).await;
+            self.context
+                .network
+                .report(token, GossipVerdict::Ignore)
+                .await;
         }
         if self.was_starting && !is_starting {
             self.was_starting = false;
@@ -358,18 +362,20 @@ impl Runtime {
 
     async fn act(&mut self, action: Action, token: &mut Option<GossipToken>) {
         match action {
-            Action::Publish(bytes) => match self.network.publish(&self.topic, bytes).await {
-                Ok(()) => self.count(|counters| counters.gossip_sent += 1),
-                // Anti-entropy delivers it to peers that connect later.
-                Err(PublishError::NoPeers | PublishError::Duplicate) => {}
-                Err(error) => tracing::debug!(%error, "gossip not sent"),
-            },
+            Action::Publish(bytes) => {
+                match self.context.network.publish(&self.topic, bytes).await {
+                    Ok(()) => self.count(|counters| counters.gossip_sent += 1),
+                    // Anti-entropy delivers it to peers that connect later.
+                    Err(PublishError::NoPeers | PublishError::Duplicate) => {}
+                    Err(error) => tracing::debug!(%error, "gossip not sent"),
+                }
+            }
             Action::Report(verdict) => {
                 if verdict == Verdict::Reject {
                     self.count(|counters| counters.gossip_rejected += 1);
                 }
                 if let Some(token) = token.take() {
-                    self.network.report(token, verdict).await;
+                    self.context.network.report(token, verdict).await;
                 }
             }
             Action::Request { to, id, bytes } => self.send(to, id, bytes),
@@ -418,13 +424,10 @@ impl Runtime {
     /// Sends a request of the replica; the answer comes back as an event.
     fn send(&mut self, to: NodeId, id: u64, bytes: Bytes) {
         self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
-        let network = self.network.clone();
+        let context = self.context.clone();
         let counters = self.counters.clone();
         self.requests.spawn(async move {
-            let bytes = match Query::Sync(bytes).send(&network, to).await {
-                Some(Reply::Sync(bytes)) => Some(bytes),
-                _ => None,
-            };
+            let bytes = context.call(to, SyncLogs(bytes)).await.ok();
             let from = to;
             let len = bytes.as_ref().map_or(0, Bytes::len);
             counters.send_modify(|counters| counters.sync_received_bytes += len as u64);

@@ -7,10 +7,11 @@ use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::BuildTag;
 use bytes::Bytes;
+use futures::StreamExt;
 use tokio::time::timeout;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::request::FetchBlob;
 use crate::cluster::replica::share_error::log_failure;
 use crate::sys::task::blocking;
 
@@ -39,19 +40,17 @@ impl ClusterContext {
         });
         let (records, writers, readers) = looked_up.await;
         let asked = [&writers[..], &readers].concat();
-        let query = Query::Blob { cache, key };
-        let from_writers = query.clone().race(&self.network, writers, Reply::blob);
-        let from_readers = query.race(&self.network, readers, |reply| {
-            reply
-                .blob()
-                .filter(|blob| records.iter().any(|record| record.matches(blob)))
-        });
         let first = async {
-            tokio::select! {
-                Some(blob) = from_writers => Some(blob),
-                Some(blob) = from_readers => Some(blob),
-                else => None,
+            let mut replies = self.call_each(&asked, FetchBlob { cache, key });
+            while let Some((node, reply)) = replies.next().await {
+                if let Ok(Some(blob)) = reply
+                    && (writers.contains(&node)
+                        || records.iter().any(|record| record.matches(&blob)))
+                {
+                    return Some(blob);
+                }
             }
+            None
         };
         let deadline = self.local.config.cluster.deadline;
         if records.is_empty() {

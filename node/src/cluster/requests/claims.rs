@@ -11,7 +11,6 @@ use tokio::time::timeout;
 
 use crate::cluster::clock::Clock;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
 use crate::sys::task::{Tasks, blocking};
 
 pub(crate) struct ClaimExchange {
@@ -98,14 +97,9 @@ impl ClaimExchange {
     }
 
     async fn send(self: Arc<Self>, node: NodeId, report: Report) {
-        let reply = Query::Claims(report)
-            .send(&self.context.network, node)
-            .await;
+        let reply = self.context.call(node, report).await;
         blocking(move || {
-            let reply = match reply {
-                Some(Reply::Claims(report)) => Some(self.checked(node, report)),
-                _ => None,
-            };
+            let reply = reply.ok().map(|report| self.checked(node, report));
             self.change(|claims, now| claims.replied(node, reply, now));
             self.replies.send_replace(());
         })

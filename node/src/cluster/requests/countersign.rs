@@ -11,12 +11,14 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_store::{PathInfo, StorePathHash, TrustedKeys};
+use futures::StreamExt;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::caches::signatures::countersigned;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::query::Reply;
+use crate::cluster::network::request::Countersign;
 use crate::sys::task::blocking;
 
 /// The path info to serve, signed with the newest key if this node or a peer can do so quickly.
@@ -32,9 +34,9 @@ pub(crate) async fn with_newest_signature(
     if is_current(&info) {
         return info;
     }
-    let accept = |reply: Reply| {
+    let accept = |reply: PathRecord| {
         let mut signed = info.clone();
-        for signature in reply.first_path()?.info.signatures {
+        for signature in reply.info.signatures {
             let alone = slice::from_ref(&signature);
             if cache.own_keys.verify(&fingerprint, alone).is_some() {
                 signed.add_signature(signature);
@@ -43,12 +45,20 @@ pub(crate) async fn with_newest_signature(
         Some(signed).filter(is_current)
     };
     let cache = record.cache;
-    let hashes = vec![*info.path.hash()];
+    let hash = *info.path.hash();
     if context.network.dials_on_demand() {
         let _ = timeout(PATIENCE, reach_writer(context, cache)).await;
     }
-    let signers = signers(context, cache, hashes[0]).await;
-    let asked = Query::Vouch { cache, hashes }.race(&context.network, signers.clone(), accept);
+    let signers = signers(context, cache, hash).await;
+    let asked = async {
+        let mut replies = context.call_each(&signers, Countersign { cache, hash });
+        while let Some((_, reply)) = replies.next().await {
+            if let Some(signed) = reply.ok().flatten().and_then(accept) {
+                return Some(signed);
+            }
+        }
+        None
+    };
     let answer = context
         .network
         .links()

@@ -12,12 +12,10 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::fetch::STALLED_AFTER;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::network::Network;
 use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_store::{NarHash, StorePathHash};
 use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
@@ -26,7 +24,7 @@ use tracing::instrument;
 use crate::caches::SharedCache;
 use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::request::LookUpPath;
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::sys::log::TRACED;
 use crate::sys::task::{blocking, spawn};
@@ -324,18 +322,17 @@ impl Finder {
         let peers = peers.into_iter().map(|peer| peer.node).collect();
         let state = Arc::clone(&self.state);
         let context = self.context.clone();
-        let view = context.view.clone();
-        let network = context.network.clone();
         let late_after = self.deadline / 2;
         spawn(async move {
-            let mut peers = blocking(move || context.audience(key, peers)).await;
+            let asker = context.clone();
+            let mut peers = blocking(move || asker.audience(key, peers)).await;
             peers.truncate(ASKED_MAX);
             let query = PathQuery {
                 state,
                 key,
                 done: Some(done),
             };
-            query.run(&network, &view, peers, late_after).await;
+            query.run(&context, peers, late_after).await;
         });
         Some(result)
     }
@@ -350,22 +347,9 @@ struct PathQuery {
 }
 
 impl PathQuery {
-    async fn run(
-        mut self,
-        network: &Network,
-        view: &DirectoryView,
-        mut open: Vec<NodeId>,
-        late_after: Duration,
-    ) {
-        let cache = self.key.0;
-        let hashes = vec![self.key.1];
-        let query = &Query::Paths { cache, hashes };
-        // Most of these paths do not exist, so their queries must not fill a queue.
-        let ask = |&node| async move {
-            let reply = network.try_request(node, query.encode()).await;
-            (node, reply.ok().and_then(|reply| Reply::decode(&reply)))
-        };
-        let mut requests: FuturesUnordered<_> = open.iter().map(ask).collect();
+    async fn run(mut self, context: &ClusterContext, mut open: Vec<NodeId>, late_after: Duration) {
+        let (cache, hash) = self.key;
+        let mut requests = context.call_each(&open, LookUpPath { cache, hash });
         let mut timer = pin!(sleep(late_after));
         let mut is_late = false;
         while !open.is_empty() {
@@ -381,11 +365,11 @@ impl PathQuery {
                 }
             };
             open.retain(|node| *node != from);
-            if reply.is_some() && !is_late {
+            if reply.is_ok() && !is_late {
                 self.state.lock().late.remove(&from);
             }
-            let view = view.clone();
-            if let Some(record) = reply.and_then(Reply::first_path)
+            let view = context.view.clone();
+            if let Ok(Some(record)) = reply
                 && key_of(&record) == self.key
                 && let Some(record) = blocking(move || verified(&view, record)).await
             {

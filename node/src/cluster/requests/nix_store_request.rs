@@ -1,40 +1,11 @@
-//! Queries about Nix stores: how one is sent, and who may learn of a path in one.
+//! Decides which members may learn of a path in a Nix store.
 
-use std::time::Duration;
-
-use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::network::{Network, RequestError};
 use attic_p2p::record::DelReason;
-use attic_store::Backoff;
 use attic_store::{PathInfo, StorePathHash};
-use tokio::time::{Instant, sleep};
 
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::network::query::{Query, Reply};
-
-/// Repeats a request that the member turned away. One that fails late was cut off by an older
-/// member, and would be again.
-pub(crate) async fn send_store_query(
-    network: &Network,
-    node: NodeId,
-    query: StoreQuery,
-) -> Option<StoreReply> {
-    let query = Query::Store(query).encode();
-    for failures in 0..=FAILURES_MAX {
-        let started = Instant::now();
-        let answer = network.request(node, query.clone()).await;
-        match answer.map(|bytes| Reply::decode(&bytes)) {
-            Ok(Some(Reply::Store(reply))) => return Some(reply),
-            Err(RequestError::Failed) if started.elapsed() < REQUEST_DEADLINE => {}
-            Ok(_) | Err(_) => break,
-        }
-        sleep(BACKOFF.pause(failures)).await;
-    }
-    None
-}
 
 /// The narinfos of those paths that this machine's Nix store offers to a member. Blocks.
 pub(crate) fn offered_to(
@@ -73,9 +44,3 @@ pub(crate) fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathH
         Some(DelReason::Expired) | None => false,
     }
 }
-
-const FAILURES_MAX: u32 = 5;
-const BACKOFF: Backoff = Backoff {
-    first: Duration::from_millis(4),
-    max: Duration::from_millis(128),
-};

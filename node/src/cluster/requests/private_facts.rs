@@ -3,8 +3,6 @@
 //! A path is named only to a member that may read all that the asker may. An answer covers only the
 //! caches that the asker may read, so a member without a right learns nothing from it.
 
-use std::time::Duration;
-
 use attic_p2p::copies::Knowledge;
 use attic_p2p::ids::NodeId;
 use attic_p2p::record::Abilities;
@@ -12,7 +10,8 @@ use attic_store::StorePathHash;
 use futures::future::join_all;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{PRIVATE_MAX, PrivateFacts, Query, Reply};
+use crate::cluster::network::query::{PRIVATE_MAX, PrivateFacts};
+use crate::cluster::network::request::FindPrivate;
 use crate::sys::task::blocking;
 
 impl ClusterContext {
@@ -46,12 +45,8 @@ impl ClusterContext {
     async fn ask_member(&self, node: NodeId, hashes: &[StorePathHash]) -> Option<PrivateFacts> {
         let mut facts = PrivateFacts::default();
         for part in hashes.chunks(PRIVATE_MAX) {
-            let query = Query::Private(part.to_vec());
-            let link = self.network.link(node);
-            match link.wait(PATIENCE, query.send(&self.network, node)).await {
-                Ok(Some(Reply::Private(Some(more)))) => facts = merged(facts, more),
-                Ok(_) | Err(_) => return None,
-            }
+            let more = self.call(node, FindPrivate(part.to_vec())).await.ok()??;
+            facts = merged(facts, more);
         }
         Some(facts)
     }
@@ -98,5 +93,3 @@ fn merged(mut facts: PrivateFacts, more: PrivateFacts) -> PrivateFacts {
 }
 
 const ASKED_AT_ONCE: usize = 3;
-/// How long a member may be silent. A push waits for the answer, but no build does.
-const PATIENCE: Duration = Duration::from_secs(5);

@@ -8,21 +8,16 @@
 //! The frames are not trusted: the caller hashes the whole NAR. A peer that is downloading for its
 //! own clients gets more time ([`TimeLimit`]), as a second download may be as slow.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::Network;
-use attic_p2p::request_queue::REQUESTS_PER_PEER_MAX;
 use attic_store::chunker::CHUNK_LEN_MAX;
-use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::network::query::{Pull, Pulled, Query, Reply};
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::query::{Pull, Pulled};
 use crate::exchange::Exchange;
 use crate::sys::pipe::Piece;
 
@@ -50,58 +45,29 @@ pub(crate) struct TimeLimit {
 
 /// Sends [`Pull`] requests.
 pub(crate) struct PullClient {
-    network: Network,
-    exchange: Exchange,
-    permits: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    pub(crate) context: ClusterContext,
+    pub(crate) exchange: Exchange,
 }
 
 impl PullClient {
-    pub(crate) fn new(network: Network, exchange: Exchange) -> PullClient {
-        PullClient {
-            network,
-            exchange,
-            permits: Mutex::default(),
-        }
-    }
-
-    /// Requests the next chunks of a NAR, after waiting for a per-peer slot.
-    ///
-    /// `None` if there is no answer.
-    async fn pull(&self, node: NodeId, pull: Pull) -> Option<Pulled> {
-        let permits = self.permits_of(node);
-        let _permit = permits.acquire().await;
-        let reply = Query::Pull(pull).send(&self.network, node).await?;
-        let Reply::Pull(pulled) = reply else {
-            return None;
-        };
-        self.exchange.traffic().received(node, pulled.bytes());
-        Some(pulled)
-    }
-
     /// Streams a NAR from a peer until it is complete or the reader is gone.
     pub(crate) async fn pull_nar(&self, nar: NarPull<'_>) -> Result<(), &'static str> {
         let mut pull = nar.pull;
         let nar_size = nar.nar_size;
         let mut progress = Progress::new(Instant::now(), pull.from, nar_size, nar.time_limit);
-        let mut failures = 0;
         while pull.from < nar_size {
             let reply = tokio::select! {
                 biased;
                 () = progress.too_slow() => return Err("the transfer would take too long"),
-                reply = self.pull(nar.node, pull) => reply,
+                reply = self.context.call(nar.node, pull) => reply,
             };
-            let (chunks, is_all) = match reply {
-                None if failures == FAILURES_MAX => return Err("the peer does not answer"),
-                None => {
-                    failures += 1;
-                    sleep(PAUSE).await;
-                    continue;
-                }
-                Some(Pulled::Nothing) => return Err("the peer does not have it"),
-                Some(Pulled::Chunks(chunks)) => (chunks, false),
-                Some(Pulled::AllSoFar(chunks)) => (chunks, true),
+            let pulled = reply.map_err(|_| "the peer does not answer")?;
+            self.exchange.traffic().received(nar.node, pulled.bytes());
+            let (chunks, is_all) = match pulled {
+                Pulled::Nothing => return Err("the peer does not have it"),
+                Pulled::Chunks(chunks) => (chunks, false),
+                Pulled::AllSoFar(chunks) => (chunks, true),
             };
-            failures = 0;
             let is_empty = chunks.is_empty();
             for chunk in chunks {
                 let is_chunk = (1..=CHUNK_LEN_MAX).contains(&(chunk.raw_len as usize));
@@ -126,14 +92,6 @@ impl PullClient {
         }
         let _ = nar.pieces.send(Piece::End).await;
         Ok(())
-    }
-
-    /// The per-peer limit on pulls, which leaves room for other requests.
-    fn permits_of(&self, node: NodeId) -> Arc<Semaphore> {
-        let mut permits = self.permits.lock();
-        permits.retain(|_, permits| Arc::strong_count(permits) > 1);
-        let new = || Arc::new(Semaphore::new(PULLS_PER_PEER));
-        Arc::clone(permits.entry(node).or_insert_with(new))
     }
 }
 
@@ -206,14 +164,10 @@ impl Progress {
 
 /// A peer that has nothing new replies after two seconds.
 const CAUGHT_UP_GRACE: Duration = Duration::from_secs(3);
-/// Consecutive retries before a peer is abandoned.
-const FAILURES_MAX: u32 = 2;
-/// Delay after an empty or failed request.
+/// Delay after an empty reply.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Time without progress after which a peer is abandoned.
 const STALLED_MAX: Duration = Duration::from_secs(20);
-/// Maximum pulls in flight per peer, leaving room for other requests.
-const PULLS_PER_PEER: usize = REQUESTS_PER_PEER_MAX / 2;
 
 #[cfg(test)]
 mod tests {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal, Roster, Search};
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::PathRecord;
 use attic_store::StorePathHash;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
 use crate::cluster::network::path_build::Build;
-use crate::cluster::network::query::{KeepRequest, Query, Reply};
+use crate::cluster::network::query::KeepRequest;
+use crate::cluster::network::request::{Hold, IsLeaving, ListStored, Promise};
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::promiser::Promiser;
@@ -79,10 +79,7 @@ impl Asker {
         } else if roster.is_older(node) {
             self.ask_older(roster, node, &request).await
         } else {
-            match Query::Keep(request).send(&context.network, node).await {
-                Some(Reply::Keep(answers)) => Some(answers),
-                Some(_) | None => None,
-            }
+            context.call(node, request).await.ok()
         };
         let answers = answers.filter(|answers| answers.len() == count);
         tracing::debug!(%node, count, has_answered = answers.is_some(), "asked for promises");
@@ -104,11 +101,9 @@ impl Asker {
         request: &KeepRequest,
     ) -> Option<Vec<Answer>> {
         let promises = &self.promiser.promises;
-        let network = &promises.context.network;
+        let context = &promises.context;
         let cache = self.cache;
-        if request.is_handover
-            && Query::IsLeaving.send(network, node).await == Some(Reply::IsLeaving(true))
-        {
+        if request.is_handover && context.call(node, IsLeaving).await == Ok(true) {
             return None;
         }
         let kept = self.kept_by_older(roster, node, &request.builds).await?;
@@ -137,10 +132,7 @@ impl Asker {
             .iter()
             .map(|place| request.builds[*place].hash)
             .collect();
-        if let Some(Reply::Hold {
-            accepted: accepted @ 1..,
-        }) = (Query::Hold { cache, hashes }).send(network, node).await
-        {
+        if let Ok(accepted @ 1..) = context.call(node, Hold { cache, hashes }).await {
             // It takes them in order until it is busy, and the next sweep asks for the rest.
             for (count, place) in to_fetch.into_iter().enumerate() {
                 if count < accepted as usize {
@@ -163,40 +155,19 @@ impl Asker {
     ) -> Option<BTreeSet<StorePathHash>> {
         let cache = self.cache;
         let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
-        let query = if roster.both_write(node) {
-            Query::Promise {
-                cache,
-                hashes: hashes.clone(),
-            }
-        } else {
-            Query::Paths {
-                cache,
-                hashes: hashes.clone(),
-            }
-        };
-        match query.send(&self.promiser.context.network, node).await? {
-            Reply::Promise(given) => {
-                let promised = hashes
-                    .into_iter()
-                    .zip(given)
-                    .filter(|(_, is_given)| *is_given);
-                Some(promised.map(|(hash, _)| hash).collect())
-            }
-            Reply::Paths(messages) => {
-                let records = messages
-                    .iter()
-                    .flatten()
-                    .filter_map(|message| PathRecord::from_message(message));
-                let stored = records.map(|record| Build::of(&record.info));
-                Some(
-                    stored
-                        .filter(|build| builds.contains(build))
-                        .map(|build| build.hash)
-                        .collect(),
-                )
-            }
-            _ => None,
+        let context = &self.promiser.context;
+        if roster.both_write(node) {
+            let given = context.call(node, Promise { cache, hashes }).await.ok()?;
+            let promised = builds.iter().zip(given).filter(|(_, is_given)| *is_given);
+            return Some(promised.map(|(build, _)| build.hash).collect());
         }
+        let records = context
+            .call(node, ListStored { cache, hashes })
+            .await
+            .ok()?;
+        let stored = records.iter().map(|record| Build::of(&record.info));
+        let wanted = stored.filter(|build| builds.contains(build));
+        Some(wanted.map(|build| build.hash).collect())
     }
 }
 

@@ -17,7 +17,8 @@ use crate::caches::SharedCache;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
-use crate::cluster::network::query::{AttachmentRequest, Query, Reply};
+use crate::cluster::network::query::AttachmentRequest;
+use crate::cluster::network::request::FetchBlob;
 use crate::cluster::paths::attachments::{Attachments, Chore};
 use crate::cluster::replica::share_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
@@ -136,15 +137,11 @@ impl AttachmentCopier {
         for node in sources {
             let keys: BTreeSet<String> = records.iter().map(|record| record.key.clone()).collect();
             for key in keys {
-                let query = Query::Blob {
+                let request = FetchBlob {
                     cache: cache.id,
                     key: key.clone(),
                 };
-                let Some(bytes) = query
-                    .send(&self.context.network, *node)
-                    .await
-                    .and_then(Reply::blob)
-                else {
+                let Ok(Some(bytes)) = self.context.call(*node, request).await else {
                     continue;
                 };
                 let Some(record) = records
@@ -257,9 +254,7 @@ impl AttachmentCopier {
     async fn ask(&self, roster: &Roster, node: NodeId, request: AttachmentRequest) -> Vec<Answer> {
         let count = request.attachments.len();
         if roster.keeps_attachments(node)
-            && let Some(Reply::Keep(answers)) = Query::KeepAttachments(request)
-                .send(&self.context.network, node)
-                .await
+            && let Ok(answers) = self.context.call(node, request).await
             && answers.len() == count
         {
             return answers;

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use crate::bucket::SharedBucket;
 use crate::bucket::clock::server_time;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::request::ReadClock;
 use crate::sys::clock::unix_now;
 
 /// How far the local clock is ahead of the bucket's (on a keeper), or else of the median of a
@@ -32,10 +32,8 @@ pub(crate) async fn clock_ahead(
 /// Seconds by which this node's clock is ahead of each of some members; negative if behind.
 pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Duration) -> Vec<i64> {
     let ask = |node| async move {
-        match Query::Clock.send(&context.network, node).await? {
-            Reply::Clock(theirs) => Some(unix_now().cast_signed().saturating_sub_unsigned(theirs)),
-            _ => None,
-        }
+        let theirs = context.call(node, ReadClock).await.ok()?;
+        Some(unix_now().cast_signed().saturating_sub_unsigned(theirs))
     };
     let some = context.network.peer_ids().into_iter().take(PEERS_ASKED_MAX);
     let asked = some.map(|peer| timeout(time_limit, ask(peer)));

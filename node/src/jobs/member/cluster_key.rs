@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::request::{FetchClusterKey, IsAdmin};
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
@@ -83,8 +83,7 @@ async fn fetch(records: &Arc<MemberRecords>, context: &ClusterContext) {
         .into_iter()
         .filter(|node| known.rights_of(node).is_some())
     {
-        if let Some(Reply::ClusterKey(Some(text))) =
-            Query::ClusterKey.send(&context.network, node).await
+        if let Ok(Some(text)) = context.call(node, FetchClusterKey).await
             && let Ok(key) = text.0.parse::<ClusterKey>()
             && log_failure(
                 records
@@ -116,8 +115,7 @@ pub(crate) async fn has_other_holder(context: &ClusterContext) -> bool {
 
 /// Whether a connected member confirms that it is an administrator and has the key.
 pub(crate) async fn is_admin(context: &ClusterContext, node: NodeId) -> bool {
-    context.answers(&node)
-        && Query::IsAdmin.send(&context.network, node).await == Some(Reply::IsAdmin(true))
+    context.call(node, IsAdmin).await == Ok(true)
 }
 
 const RETRY_AFTER: Duration = Duration::from_secs(2);

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::membership::members::{Members, now};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::request::Renew;
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::Writes;
 use crate::sys::task::blocking;
@@ -62,12 +62,11 @@ fn until_due(members: &Members) -> Duration {
 
 /// Asks each peer in turn for a renewal. Returns whether one succeeded.
 async fn request(members: &Arc<Members>, context: &ClusterContext, certificate: Bytes) -> bool {
-    let query = Query::Renew { certificate };
-    let mut admins = context.view.admins();
-    admins.retain(|node| *node != context.me);
-    context.network.reach(&admins).await;
-    for peer in context.network.peer_ids() {
-        if let Some(Reply::Renew(Some(bytes))) = query.send(&context.network, peer).await
+    let admins = context.view.admins();
+    let mut others = context.network.peer_ids();
+    others.retain(|node| !admins.contains(node));
+    for peer in context.connected_first([admins, others].concat()) {
+        if let Ok(Some(bytes)) = context.call(peer, Renew(certificate.clone())).await
             && let Ok(renewed) = Signed::decode(&bytes)
             && take(members, peer, renewed).await
         {

@@ -74,21 +74,17 @@ impl StreamParts {
         Ok(())
     }
 
-    /// Sends a frame in slices, so that a low limit makes the link slow and not silent.
     async fn send_within_limit(
         &self,
         to: &mut BulkSender,
         frame: Encoded,
     ) -> Result<(), LinkError> {
-        let limit = self.exchange.upload_limit();
         let mut head = &frame.head[..];
         let mut rest = &frame.body[..];
         while !head.is_empty() || !rest.is_empty() {
-            let len = limit.slice_len().min(rest.len() as u64);
-            let (slice, later) = rest.split_at(len as usize);
-            limit.wait(len).await;
+            let slice = self.exchange.uploads().admit_slice(rest).await;
             to.send(std::mem::take(&mut head), slice).await?;
-            rest = later;
+            rest = &rest[slice.len()..];
         }
         Ok(())
     }

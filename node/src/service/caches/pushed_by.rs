@@ -18,7 +18,8 @@ use crate::auth::Caller;
 use crate::auth::pushers::Pushed;
 use crate::caches::Cache;
 use crate::caches::publish_error::PublishError;
-use crate::cluster::network::query::{PushedBy, Query, Reply};
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::query::{PushedBy, Reply};
 use crate::cluster::replica::share_error::log_failure;
 use crate::service::Services;
 use crate::service::caches::manage::shared_to_write;
@@ -121,30 +122,34 @@ async fn pushed_to(
     cache: CacheId,
     subject: &str,
 ) -> Option<Pushed> {
-    let network = &cluster.context.network;
-    if network.dials_on_demand() && !cluster.context.answers(&node) {
-        let _turn = dials.acquire().await.ok()?;
-        join(network.reach(&[node]), sleep(DIAL_PAUSE)).await;
+    let context = &cluster.context;
+    let pages = all_pages(context, node, cache, subject);
+    if context.answers(&node) || !context.network.dials_on_demand() {
+        return pages.await;
     }
+    let _turn = dials.acquire().await.ok()?;
+    let (pushed, ()) = join(pages, sleep(DIAL_PAUSE)).await;
+    pushed
+}
+
+async fn all_pages(
+    context: &ClusterContext,
+    node: NodeId,
+    cache: CacheId,
+    subject: &str,
+) -> Option<Pushed> {
     let mut pushed = Pushed::default();
     let mut after = None;
     for _ in 0..PAGES_MAX {
-        let question = Query::PushedBy(PushedBy {
+        let request = PushedBy {
             cache,
             subject: subject.to_owned(),
             after,
-        });
-        let answer = network.request(node, question.encode()).await.ok()?;
-        let page = match Reply::decode(&answer)? {
-            Reply::PushedBy(page) => page,
-            Reply::PushedRecently(page) => {
-                pushed.is_cut = true;
-                page
-            }
-            _ => return None,
         };
-        let last = page.iter().max().copied();
-        pushed.paths.extend(page);
+        let page = context.call(node, request).await.ok()?;
+        pushed.is_cut |= page.is_cut;
+        let last = page.paths.iter().max().copied();
+        pushed.paths.extend(page.paths);
         // Each page begins after the one before, or it is the last.
         match last.filter(|last| after.is_none_or(|after| *last > after)) {
             Some(last) => after = Some(last),

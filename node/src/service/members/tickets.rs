@@ -19,7 +19,8 @@ use crate::api::cluster::{InviteReply, InviteRequest};
 use crate::api::failure::Failure;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::{Reach, addresses_of_all, own_addresses};
-use crate::cluster::network::query::{Query, Reply, SecretText};
+use crate::cluster::network::query::SecretText;
+use crate::cluster::network::request::Redeem;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
@@ -103,22 +104,17 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     if cluster.members.issues() || is_in_force() {
         return Ok(reply);
     }
-    let query = Query::Redeem(SecretText(ticket.to_text()));
+    let context = &cluster.context;
     let mut why = None;
-    for admin in cluster
-        .view
-        .admins()
-        .into_iter()
-        .filter(|admin| cluster.context.answers(admin))
-    {
-        match query.send(&cluster.context.network, admin).await {
-            Some(Reply::Redeem(Ok(true))) => reply.changed = true,
-            Some(Reply::Redeem(Ok(false))) => {
-                why = Some("an administrator has changed them since".to_owned())
-            }
-            Some(Reply::Redeem(Err(Refusal::TicketUnknown))) | None => continue,
-            Some(Reply::Redeem(Err(refusal))) => why = Some(refusal.to_string()),
-            Some(_) => continue,
+    for admin in context.connected_first(cluster.view.admins()) {
+        match context
+            .call(admin, Redeem(SecretText(ticket.to_text())))
+            .await
+        {
+            Ok(Ok(true)) => reply.changed = true,
+            Ok(Ok(false)) => why = Some("an administrator has changed them since".to_owned()),
+            Ok(Err(Refusal::TicketUnknown)) | Err(_) => continue,
+            Ok(Err(refusal)) => why = Some(refusal.to_string()),
         }
         break;
     }

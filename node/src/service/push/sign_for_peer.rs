@@ -20,7 +20,8 @@ use crate::auth::token::TokenError;
 use crate::caches::Cache;
 use crate::caches::audience::{Audience, Missing, audience};
 use crate::caches::publish::Arrival;
-use crate::cluster::network::query::{Pull, Query, Reply, SignReply, SignRequest};
+use crate::cluster::network::query::{Pull, Query, SignReply, SignRequest};
+use crate::cluster::network::request::FetchPathToSign;
 use crate::cluster::requests::pull::NarPull;
 use crate::service::Services;
 use crate::service::access::member_rights;
@@ -165,10 +166,10 @@ fn refuse_private(
 fn path_of(cluster: &Cluster, from: NodeId, request: &SignRequest) -> Result<PathInfo, SignReply> {
     let record = match request.path[..].try_into() {
         Ok(hash) => {
-            let reply = Handle::current()
-                .block_on(Query::PathToSign(hash).send(&cluster.context.network, from));
+            let reply =
+                Handle::current().block_on(cluster.context.call(from, FetchPathToSign(hash)));
             let lost = || SignReply::Failed("the transfer of its references failed".to_owned());
-            Some(reply.and_then(Reply::first_path).ok_or_else(lost)?)
+            Some(reply.ok().flatten().ok_or_else(lost)?)
         }
         Err(_) => PathRecord::from_message(&request.path),
     };

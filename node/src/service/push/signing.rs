@@ -39,7 +39,7 @@ use crate::caches::publish::{Arrival, Times};
 use crate::caches::publish_error::PublishError;
 use crate::caches::signatures::{check_required, is_signed};
 use crate::caches::{Cache, SharedCache};
-use crate::cluster::network::query::{Query, Reply, SignReply, SignRequest};
+use crate::cluster::network::query::{Query, SignReply, SignRequest};
 use crate::service::Services;
 use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
@@ -251,34 +251,31 @@ impl RemoteSigning {
         }))
     }
 
-    /// Encodes the signing request for a path. A long path stays with the returned handle, and the
+    /// The signing request for a path. A long path stays with the returned handle, and the
     /// signer fetches it.
-    async fn request(&self, info: &PathInfo) -> Result<(Bytes, Option<Arc<Bytes>>), PublishError> {
+    async fn request(
+        &self,
+        info: &PathInfo,
+    ) -> Result<(SignRequest, Option<Arc<Bytes>>), PublishError> {
         let store = self.cluster.context.local.store.clone();
         let id = self.cache.id;
         let wanted = info.clone();
         let record = blocking(move || record_of(&store, id, wanted)).await?;
         let too_long = |_| PublishError::NotSigned(TOO_LONG.to_owned());
         let path = Bytes::from(record.to_message().map_err(too_long)?);
-        let encode = |path| {
-            let request = SignRequest {
-                cache: self.cache.id,
-                token: self
-                    .token
-                    .as_ref()
-                    .map(|token| token.text.clone())
-                    .unwrap_or_default(),
-                path,
-                replaces: self.replaces,
-            };
-            Query::Sign(request).encode()
+        let token = self.token.as_ref().map(|token| token.text.clone());
+        let mut request = SignRequest {
+            cache: self.cache.id,
+            token: token.unwrap_or_default(),
+            path,
+            replaces: self.replaces,
         };
-        let request = encode(path.clone());
-        if request.len() <= REQUEST_LEN_MAX {
+        if Query::Sign(request.clone()).encode().len() <= REQUEST_LEN_MAX {
             return Ok((request, None));
         }
-        let (hash, offered) = self.cluster.signings.offer_long_path(path);
-        Ok((encode(Bytes::copy_from_slice(&hash)), Some(offered)))
+        let (hash, offered) = self.cluster.signings.offer_long_path(request.path);
+        request.path = Bytes::copy_from_slice(&hash);
+        Ok((request, Some(offered)))
     }
 
     /// Returns the members that may have the key and see the token, in request order, and whether
@@ -314,22 +311,18 @@ impl RemoteSigning {
     }
 
     /// Polls a signer for its final reply. `None` if it stops responding.
-    async fn poll(&self, signer: NodeId, request: &Bytes) -> Option<SignReply> {
-        let mut failures = 0;
+    async fn poll(&self, signer: NodeId, request: &SignRequest) -> Option<SignReply> {
         loop {
-            let answer = self
+            match self
                 .cluster
                 .context
-                .network
-                .request(signer, request.clone())
-                .await;
-            match answer.map(|answer| Reply::decode(&answer)) {
-                Ok(Some(Reply::Sign(SignReply::Working))) => failures = 0,
-                Ok(Some(Reply::Sign(reply))) => return Some(reply),
-                Err(_) if failures < FAILURES_MAX => failures += 1,
-                Ok(_) | Err(_) => return None,
+                .call(signer, request.clone())
+                .await
+                .ok()?
+            {
+                SignReply::Working => sleep(PAUSE).await,
+                reply => return Some(reply),
             }
-            sleep(PAUSE).await;
         }
     }
 
@@ -459,8 +452,6 @@ fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord
 
 /// Delay before a request is repeated.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Consecutive retries before a signer is abandoned.
-const FAILURES_MAX: u32 = 2;
 /// Base time limit for signing one request's paths. The transfer time at [`RATE_MIN`] is added.
 const TIME_MIN: Duration = Duration::from_secs(300);
 /// Nodes that are asked, one after the other.

@@ -12,7 +12,6 @@ use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::network::query::{Query, Reply};
 use crate::metrics::Origin;
 use crate::resolve::OwnPaths;
 use crate::service::Services;
@@ -121,13 +120,15 @@ async fn ask_members(
         } else {
             StorePathHash::from_bytes(random())
         };
-        let query = Query::Store(StoreQuery::Explain { cache, hash });
-        let network = &cluster.context.network;
-        network
+        let context = &cluster.context;
+        let reply = context.call(node, StoreQuery::Explain { cache, hash });
+        context
+            .network
             .link(node)
-            .wait(TIMEOUT, query.send(network, node))
+            .wait(TIMEOUT, reply)
             .await
             .ok()?
+            .ok()
     };
     let replies = join_all(members.iter().copied().map(ask)).await;
     for (node, reply) in members.into_iter().zip(replies) {
@@ -136,7 +137,7 @@ async fn ask_members(
             diagnosis.absent_holders.push(cluster.name_of(node));
         }
         match reply {
-            Some(Reply::Store(StoreReply::Explanation(offer))) => {
+            Some(StoreReply::Explanation(offer)) => {
                 diagnosis.stores.push((cluster.name_of(node), offer))
             }
             _ => diagnosis

@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::requests::nix_store_request::send_store_query;
 use crate::exchange::Exchange;
 use crate::exchange::link_speed::Answer;
 use crate::nix_store::archive::PIECE_LEN;
@@ -58,8 +57,10 @@ impl StoreLink {
 
     /// Whether it takes one path in a request, and cuts off an answer after five seconds.
     pub(super) fn is_older(&self) -> bool {
-        let presence = self.context.view.directory().presence(self.node);
-        presence.is_none_or(|presence| !presence.abilities.contains(Abilities::STORE_PATHS))
+        !self
+            .context
+            .view
+            .has_ability(self.node, Abilities::STORE_PATHS)
     }
 
     pub(super) fn tier(&self) -> Tier {
@@ -153,7 +154,7 @@ impl StoreLink {
     ) -> Option<StoreReply> {
         let asked_at = Instant::now().into_std();
         let reply = self.request_counting_late(query).await?;
-        if let StoreReply::Bytes(bytes) | StoreReply::Delta(bytes) = &reply {
+        if let Some(bytes) = reply.frame() {
             let answer = Answer {
                 len: bytes.len() as u64,
                 is_delta: matches!(reply, StoreReply::Delta(_)),
@@ -183,7 +184,7 @@ impl StoreLink {
             requests.open += 1;
             requests.unanswered_since.get_or_insert_with(Instant::now);
         }
-        let reply = send_store_query(&self.context.network, self.node, query).await;
+        let reply = self.context.call(self.node, query).await.ok();
         {
             let mut requests = self.requests.lock();
             requests.open -= 1;

@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::request_queue::TRANSFERS_PER_PEER_MAX;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -202,8 +203,7 @@ impl Drop for Permit {
     }
 }
 
-/// Leaves some of the requests that the network allows to one peer for look-ups and logs.
-pub(super) const PIECES_MAX: u64 = 12;
+pub(super) const PIECES_MAX: u64 = TRANSFERS_PER_PEER_MAX as u64;
 /// A piece takes two round trips, in which TCP's slow start quadruples its own window.
 const GROWTH: u64 = 3;
 const DELAY_WANTED: Duration = Duration::from_millis(100);

@@ -128,9 +128,7 @@ impl Outsider {
     }
 
     async fn send(&self, member: &Member, query: Query) -> Option<Reply> {
-        query
-            .send(&self.0.cluster().context.network, member.id())
-            .await
+        Reply::decode(&self.0.try_ask(member, &query).await?)
     }
 
     /// Fails if `member` answers a question about a private path otherwise than one about a path

@@ -1,0 +1,126 @@
+//! The one way to ask another member.
+//!
+//! Build a value from [`request`](super::request), and pass it to [`ClusterContext::call`]. To ask several
+//! members at once, use [`ClusterContext::call_each`]. To ask them one after the other, order them with
+//! [`ClusterContext::connected_first`].
+//!
+//! A call dials, waits for a slot and repeats as its [`Class`](super::request::Class) says. It then waits for as long as the link
+//! makes progress. A caller adds a time limit only if somebody is waiting, and never a retry.
+
+use std::time::Duration;
+
+use attic_p2p::control::REQUEST_DEADLINE;
+use attic_p2p::ids::NodeId;
+use attic_p2p::network::RequestError;
+use attic_store::Backoff;
+use futures::Stream;
+use futures::stream::FuturesUnordered;
+use thiserror::Error;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::query::Reply;
+use crate::cluster::network::request::{Request, Retry};
+
+/// Why a call has no response. The member may have acted on the request all the same.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub(crate) enum CallError {
+    /// An older member drops a request that it does not know, which shows as [`RequestError::Failed`].
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("the reply is malformed, or does not fit the request")]
+    Reply,
+}
+
+impl ClusterContext {
+    /// Asks one member. Cancel safe.
+    pub(crate) async fn call<R: Request>(
+        &self,
+        node: NodeId,
+        request: R,
+    ) -> Result<R::Response, CallError> {
+        let class = request.class();
+        let query = request.into_query().encode();
+        if class.dials && !self.answers(&node) {
+            self.network.reach(&[node]).await;
+        }
+        let mut failures = 0;
+        let bytes = loop {
+            let sent_at = Instant::now();
+            let error = match self.network.request(node, class.slot, query.clone()).await {
+                Ok(bytes) => break bytes,
+                Err(error) => error,
+            };
+            let pause = pause_before_retry(class.retry, error, sent_at.elapsed(), failures);
+            sleep(pause.ok_or(error)?).await;
+            failures += 1;
+        };
+        let reply = Reply::decode(&bytes).ok_or(CallError::Reply)?;
+        R::response(reply).ok_or(CallError::Reply)
+    }
+
+    /// Asks all `nodes` at once, and yields their outcomes as they arrive. Dropping it ends the calls.
+    pub(crate) fn call_each<'a, R: Request + Clone + 'a>(
+        &'a self,
+        nodes: &[NodeId],
+        request: R,
+    ) -> impl Stream<Item = (NodeId, Result<R::Response, CallError>)> + Unpin + use<'a, R> {
+        let calls = FuturesUnordered::new();
+        for &node in nodes {
+            let request = request.clone();
+            calls.push(async move { (node, self.call(node, request).await) });
+        }
+        calls
+    }
+
+    /// The other ones of `nodes`. Those that need no dial come first.
+    pub(crate) fn connected_first(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
+        nodes.retain(|node| *node != self.me);
+        nodes.sort_by_cached_key(|node| !self.answers(node));
+        nodes
+    }
+}
+
+/// `None` if the request is not repeated.
+fn pause_before_retry(
+    retry: Retry,
+    error: RequestError,
+    took: Duration,
+    failures: u32,
+) -> Option<Duration> {
+    // A request that fails late was cut off by an older member, and would be again.
+    let was_turned_away = error == RequestError::Failed && took < REQUEST_DEADLINE;
+    match retry {
+        Retry::IfTurnedAway if was_turned_away && failures < 5 => Some(BACKOFF.pause(failures)),
+        Retry::Twice if failures < 2 => Some(BACKOFF.max),
+        Retry::Never | Retry::IfTurnedAway | Retry::Twice => None,
+    }
+}
+
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(4),
+    max: Duration::from_millis(128),
+};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_repeated_only_as_its_class_allows() {
+        use RequestError::{Deadline, Failed, NotConnected};
+        let soon = Duration::ZERO;
+        for (retry, error, took, expected) in [
+            (Retry::Never, Failed, soon, 0),
+            (Retry::IfTurnedAway, Failed, soon, 5),
+            (Retry::IfTurnedAway, Failed, REQUEST_DEADLINE, 0),
+            (Retry::IfTurnedAway, NotConnected, soon, 0),
+            (Retry::Twice, NotConnected, soon, 2),
+            (Retry::Twice, Deadline, REQUEST_DEADLINE, 2),
+        ] {
+            let pauses =
+                (0..).map_while(|failures| pause_before_retry(retry, error, took, failures));
+            assert_eq!(pauses.count(), expected, "{retry:?} after {error:?}");
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! The requests that a member can send: the message of each, its response, and how it travels.
+//!
+//! [`call`](super::call) sends them, and [`query`](super::query) has their bytes.
+
+use attic_p2p::builds::claims::Report;
+use attic_p2p::copies::Answer;
+use attic_p2p::ids::CacheId;
+use attic_p2p::membership::hello::Refusal;
+use attic_p2p::record::PathRecord;
+use attic_p2p::request_queue::Slot;
+use attic_store::{PackId, StorePathHash};
+use bytes::Bytes;
+
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::query::{
+    AttachmentRequest, KeepRequest, PeerAddresses, PrivateFacts, Pull, Pulled, PushedBy, Query,
+    Reply, SecretText, SignReply, SignRequest,
+};
+
+pub(crate) trait Request {
+    type Response;
+
+    fn class(&self) -> Class;
+
+    fn into_query(self) -> Query;
+
+    /// `None` for the reply to another request.
+    fn response(reply: Reply) -> Option<Self::Response>;
+}
+
+/// How a request travels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Class {
+    /// Whether a large cluster connects to the member first. A small one is connected anyway.
+    pub(super) dials: bool,
+    pub(super) slot: Slot,
+    pub(super) retry: Retry,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Retry {
+    Never,
+    /// If a busy member has dropped it. Older members drop what they do not know in the same way.
+    IfTurnedAway,
+    /// After any failure, since a long piece of work would be lost.
+    Twice,
+}
+
+impl Class {
+    /// For a command or a job that needs this very member.
+    const ERRAND: Class = Class {
+        dials: true,
+        slot: Slot::Any,
+        retry: Retry::Never,
+    };
+    /// For a caller that has a deadline, or that asks whoever is connected.
+    const PROMPT: Class = Class {
+        dials: false,
+        ..Class::ERRAND
+    };
+    /// For a path that probably does not exist. Nix asks for many, so these must not fill a queue.
+    const MISS: Class = Class {
+        slot: Slot::IfFree,
+        ..Class::PROMPT
+    };
+    /// For a path that a member probably has, so that a failure would make Nix build it.
+    const HIT: Class = Class {
+        retry: Retry::IfTurnedAway,
+        ..Class::PROMPT
+    };
+    const PIECE: Class = Class {
+        slot: Slot::Transfer,
+        ..Class::HIT
+    };
+    const PULL: Class = Class {
+        slot: Slot::Poll,
+        retry: Retry::Twice,
+        ..Class::PROMPT
+    };
+    const SIGNING: Class = Class {
+        retry: Retry::Twice,
+        ..Class::ERRAND
+    };
+}
+
+/// Implements [`Request`] for a type with one class.
+macro_rules! request {
+    (
+        $request:ty => $response:ty, $class:ident;
+        send $fields:pat => $query:expr;
+        $(receive $reply:pat => $value:expr;)+
+    ) => {
+        impl Request for $request {
+            type Response = $response;
+
+            fn class(&self) -> Class {
+                Class::$class
+            }
+
+            fn into_query(self) -> Query {
+                let $fields = self;
+                $query
+            }
+
+            fn response(reply: Reply) -> Option<$response> {
+                match reply {
+                    $($reply => Some($value),)+
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+// Logs and members.
+
+/// A message of the replica.
+#[derive(Clone)]
+pub(crate) struct SyncLogs(pub(crate) Bytes);
+request! {
+    SyncLogs => Bytes, PROMPT;
+    send SyncLogs(message) => Query::Sync(message);
+    receive Reply::Sync(message) => message;
+}
+
+pub(crate) struct ListPeers;
+request! {
+    ListPeers => Vec<PeerAddresses>, PROMPT;
+    send ListPeers => Query::Peers;
+    receive Reply::Peers(peers) => peers;
+}
+
+/// The response is in seconds since 1970.
+pub(crate) struct ReadClock;
+request! {
+    ReadClock => u64, PROMPT;
+    send ReadClock => Query::Clock;
+    receive Reply::Clock(time) => time;
+}
+
+/// The sender's signed certificate. The response is the next one, if that is due.
+pub(crate) struct Renew(pub(crate) Bytes);
+request! {
+    Renew => Option<Bytes>, ERRAND;
+    send Renew(certificate) => Query::Renew { certificate };
+    receive Reply::Renew(next) => next;
+}
+
+/// A ticket. The response tells whether the sender's rights have changed.
+pub(crate) struct Redeem(pub(crate) SecretText);
+request! {
+    Redeem => Result<bool, Refusal>, ERRAND;
+    send Redeem(ticket) => Query::Redeem(ticket);
+    receive Reply::Redeem(outcome) => outcome;
+}
+
+pub(crate) struct FetchClusterKey;
+request! {
+    FetchClusterKey => Option<SecretText>, PROMPT;
+    send FetchClusterKey => Query::ClusterKey;
+    receive Reply::ClusterKey(key) => key;
+}
+
+pub(crate) struct IsAdmin;
+request! {
+    IsAdmin => bool, PROMPT;
+    send IsAdmin => Query::IsAdmin;
+    receive Reply::IsAdmin(is_admin) => is_admin;
+}
+
+// Paths.
+
+#[derive(Clone)]
+pub(crate) struct LookUpPath {
+    pub(crate) cache: CacheId,
+    pub(crate) hash: StorePathHash,
+}
+request! {
+    LookUpPath => Option<PathRecord>, MISS;
+    send LookUpPath { cache, hash } => Query::Paths { cache, hashes: vec![hash] };
+    receive Reply::Paths(messages) => records(messages).pop();
+}
+
+/// Asks for a path's record with a signature by the cache's newest key.
+#[derive(Clone)]
+pub(crate) struct Countersign {
+    pub(crate) cache: CacheId,
+    pub(crate) hash: StorePathHash,
+}
+request! {
+    Countersign => Option<PathRecord>, PROMPT;
+    send Countersign { cache, hash } => Query::Vouch { cache, hashes: vec![hash] };
+    receive Reply::Paths(messages) => records(messages).pop();
+}
+
+/// Asks for a build log or a realisation.
+#[derive(Clone)]
+pub(crate) struct FetchBlob {
+    pub(crate) cache: CacheId,
+    pub(crate) key: String,
+}
+request! {
+    FetchBlob => Option<Bytes>, PROMPT;
+    send FetchBlob { cache, key } => Query::Blob { cache, key };
+    receive Reply::Blob(blob) => blob;
+}
+
+/// The response is `None` if the member cannot tell.
+pub(crate) struct FindPrivate(pub(crate) Vec<StorePathHash>);
+request! {
+    FindPrivate => Option<PrivateFacts>, PROMPT;
+    send FindPrivate(hashes) => Query::Private(hashes);
+    receive Reply::Private(facts) => facts;
+}
+
+pub(crate) struct PushedPage {
+    pub(crate) paths: Vec<StorePathHash>,
+    /// Whether the oldest pushes are no longer on record.
+    pub(crate) is_cut: bool,
+}
+request! {
+    PushedBy => PushedPage, ERRAND;
+    send request => Query::PushedBy(request);
+    receive Reply::PushedBy(paths) => PushedPage { paths, is_cut: false };
+    receive Reply::PushedRecently(paths) => PushedPage { paths, is_cut: true };
+}
+
+request! {
+    SignRequest => SignReply, SIGNING;
+    send request => Query::Sign(request);
+    receive Reply::Sign(reply) => reply;
+}
+
+/// Asks for the path that a [`SignRequest`] names by its hash.
+pub(crate) struct FetchPathToSign(pub(crate) [u8; 32]);
+request! {
+    FetchPathToSign => Option<PathRecord>, PROMPT;
+    send FetchPathToSign(hash) => Query::PathToSign(hash);
+    receive Reply::Paths(messages) => records(messages).pop();
+}
+
+request! {
+    Pull => Pulled, PULL;
+    send pull => Query::Pull(pull);
+    receive Reply::Pull(pulled) => pulled;
+}
+
+request! {
+    Report => Report, PROMPT;
+    send report => Query::Claims(report);
+    receive Reply::Claims(report) => report;
+}
+
+impl Request for StoreQuery {
+    type Response = StoreReply;
+
+    fn class(&self) -> Class {
+        match self {
+            StoreQuery::Nar { .. } => Class::PIECE,
+            StoreQuery::Explain { .. } => Class::PROMPT,
+            StoreQuery::Changed
+            | StoreQuery::Offer
+            | StoreQuery::Filter { .. }
+            | StoreQuery::Path { .. }
+            | StoreQuery::Paths { .. } => Class::HIT,
+        }
+    }
+
+    fn into_query(self) -> Query {
+        Query::Store(self)
+    }
+
+    fn response(reply: Reply) -> Option<StoreReply> {
+        match reply {
+            Reply::Store(reply) => Some(reply),
+            _ => None,
+        }
+    }
+}
+
+// Copies.
+
+request! {
+    KeepRequest => Vec<Answer>, PROMPT;
+    send request => Query::Keep(request);
+    receive Reply::Keep(answers) => answers;
+}
+
+request! {
+    AttachmentRequest => Vec<Answer>, PROMPT;
+    send request => Query::KeepAttachments(request);
+    receive Reply::Keep(answers) => answers;
+}
+
+pub(crate) struct ReportDamage(pub(crate) Vec<PackId>);
+request! {
+    ReportDamage => (), ERRAND;
+    send ReportDamage(packs) => Query::Damaged(packs);
+    receive Reply::Damaged => ();
+}
+
+// Copies on members whose logs have no promises.
+
+/// Asks the member to fetch paths. The response is the number that it accepts, in their order.
+pub(crate) struct Hold {
+    pub(crate) cache: CacheId,
+    pub(crate) hashes: Vec<StorePathHash>,
+}
+request! {
+    Hold => u32, PROMPT;
+    send Hold { cache, hashes } => Query::Hold { cache, hashes };
+    receive Reply::Hold { accepted } => accepted;
+}
+
+/// The response tells for each path whether the member keeps it.
+pub(crate) struct Promise {
+    pub(crate) cache: CacheId,
+    pub(crate) hashes: Vec<StorePathHash>,
+}
+request! {
+    Promise => Vec<bool>, PROMPT;
+    send Promise { cache, hashes } => Query::Promise { cache, hashes };
+    receive Reply::Promise(given) => given;
+}
+
+/// Asks which of these paths the member stores.
+pub(crate) struct ListStored {
+    pub(crate) cache: CacheId,
+    pub(crate) hashes: Vec<StorePathHash>,
+}
+request! {
+    ListStored => Vec<PathRecord>, PROMPT;
+    send ListStored { cache, hashes } => Query::Paths { cache, hashes };
+    receive Reply::Paths(messages) => records(messages);
+}
+
+pub(crate) struct IsLeaving;
+request! {
+    IsLeaving => bool, PROMPT;
+    send IsLeaving => Query::IsLeaving;
+    receive Reply::IsLeaving(is_leaving) => is_leaving;
+}
+
+fn records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {
+    let messages = messages.into_iter().flatten();
+    messages
+        .filter_map(|message| PathRecord::from_message(&message))
+        .collect()
+}

@@ -1,0 +1,85 @@
+//! The one door through which the bytes of NARs leave for other members.
+//!
+//! A reply goes through [`Uploads::admit`], and a stream through [`Uploads::admit_slice`]. Both apply
+//! `mesh.upload-rate-max`. Messages without such bytes, like narinfos and logs, never wait here.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use crate::exchange::rate_limit::RateLimit;
+
+pub(crate) struct Uploads(RateLimit);
+
+/// The limit is used up for now. The peer is told to ask again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Busy;
+
+impl Uploads {
+    /// `rate` is in bytes a second, and `None` for no limit.
+    pub(crate) fn new(rate: Option<NonZeroU64>) -> Uploads {
+        Uploads(RateLimit::new(rate))
+    }
+
+    /// Prepares a reply, and waits until its `nar_bytes` may leave. A reply that would wait long is
+    /// refused and takes nothing of the limit: after its deadline, the network would drop it.
+    pub(crate) async fn admit<T>(
+        &self,
+        prepare: impl Future<Output = T>,
+        nar_bytes: impl FnOnce(&T) -> u64,
+    ) -> Result<T, Busy> {
+        self.check_backlog()?;
+        let reply = prepare.await;
+        let len = nar_bytes(&reply);
+        if len > 0 {
+            self.check_backlog()?;
+            self.0.wait(len).await;
+        }
+        Ok(reply)
+    }
+
+    /// Waits until the start of `bytes` may leave, and returns that part. A low limit thus makes a
+    /// stream slow, and not silent.
+    pub(crate) async fn admit_slice<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
+        let len = self.0.slice_len().min(bytes.len() as u64);
+        self.0.wait(len).await;
+        &bytes[..len as usize]
+    }
+
+    /// The bytes that one reply should have at most: those of a second.
+    pub(crate) fn reply_len_max(&self) -> u64 {
+        self.0.per_second()
+    }
+
+    fn check_backlog(&self) -> Result<(), Busy> {
+        if self.0.backlog() > WAIT_MAX {
+            return Err(Busy);
+        }
+        Ok(())
+    }
+}
+
+/// Longer than the pause after which a peer asks again, so that the line does not stand idle.
+const WAIT_MAX: Duration = Duration::from_millis(250);
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    /// Four pulls at once used to wait past their deadlines, and spent the limit on replies that were dropped.
+    #[tokio::test(start_paused = true)]
+    async fn a_reply_leaves_soon_or_is_refused_without_spending_the_limit() {
+        let uploads = Uploads::new(NonZeroU64::new(64_000));
+        let admit = |len: u64| uploads.admit(async move { len }, |len| *len);
+        let begun = Instant::now();
+        let mut sent = 0;
+        while sent < 4 {
+            let asked_at = Instant::now();
+            sent += u32::from(admit(512_000).await.is_ok());
+            assert!(asked_at.elapsed() <= WAIT_MAX);
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(begun.elapsed().as_secs(), 3 * 8);
+    }
+}
