@@ -22,7 +22,7 @@ use crate::local::Local;
 use crate::source::nix_stores::NixStores;
 use crate::sys::recent::{Recent, recent};
 
-mod own;
+pub(crate) mod own;
 
 pub(crate) struct Builds {
     pub(crate) exchange: Arc<ClaimExchange>,

@@ -21,6 +21,7 @@
 pub(crate) mod caches;
 mod clock;
 pub(crate) mod current;
+pub(crate) mod deletion;
 pub(crate) mod directory;
 pub(crate) mod error;
 pub(crate) mod files;

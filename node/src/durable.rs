@@ -8,8 +8,10 @@
 use std::sync::Arc;
 
 use crate::cluster::tasks::ClusterTasks;
-use crate::durable::collect::BucketCollector;
-use crate::durable::write_behind::WriteBehind;
+use crate::durable::collect::{BucketCollector, PeriodicCollector};
+use crate::durable::index::Indexer;
+use crate::durable::scrub::Scrubber;
+use crate::durable::write_behind::BucketWriter;
 
 pub(crate) mod backlog;
 pub(crate) mod check;
@@ -26,18 +28,8 @@ pub(crate) mod write_behind;
 /// Starts the jobs of a member that has a bucket.
 pub(crate) fn start(tasks: &ClusterTasks, collector: &Arc<BucketCollector>) {
     let writer = &collector.writer;
-    tasks.spawn_loop("bucket indexer", writer.clone(), |writer| {
-        index::update_index(
-            writer.bucket.clone(),
-            writer.context.clone(),
-            writer.backlog.clone(),
-        )
-    });
-    tasks.spawn_loop("bucket writer", writer.clone(), WriteBehind::run);
-    tasks.spawn_loop("bucket scrubber", collector.clone(), scrub::scrub);
-    tasks.spawn_loop(
-        "bucket collector",
-        collector.clone(),
-        BucketCollector::run_periodically,
-    );
+    tasks.start(Indexer::new(writer));
+    tasks.start(BucketWriter::new(writer));
+    tasks.start(Scrubber::new(collector));
+    tasks.start(PeriodicCollector::new(collector));
 }

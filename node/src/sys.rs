@@ -20,4 +20,5 @@ pub(crate) mod task;
 pub mod text;
 pub mod tls;
 pub mod web;
+pub(crate) mod work_queue;
 pub(crate) mod worker;

@@ -1,6 +1,7 @@
 //! The builds that this machine has claimed, from their start until their outputs are on offer.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,6 @@ use attic_p2p::ids::{BuildId, CacheId};
 use attic_store::{PathInfo, StorePath};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::timeout;
 
 use crate::api::builds::{BuildView, NixCommand, main_output};
 use crate::api::path_filter::{PathFilter, Place, UpstreamKeys};
@@ -19,6 +19,7 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
 use crate::sys::task::blocking;
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) struct OwnBuilds {
     local: Arc<Local>,
@@ -46,6 +47,33 @@ struct OwnBuild {
 
 pub(super) fn build_id(outputs: &[StorePath]) -> Option<BuildId> {
     Some(BuildId::of(outputs.first()?.hash()))
+}
+
+/// Ends the claims of builds that are over. Nix kills its hook after the last build, so that
+/// one's end is never reported.
+pub(crate) struct BuildWatcher(pub(crate) Arc<OwnBuilds>);
+
+impl Worker for BuildWatcher {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "watcher of builds"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let mut quiet = self.0.builds.lock().clone();
+        quiet.retain(|_, own| own.has_ended || own.renewed.elapsed() >= QUIET);
+        for (build, own) in quiet {
+            let builds = Arc::clone(&self.0);
+            blocking(move || builds.settle(build, &own)).await;
+        }
+        let is_idle = self.0.builds.lock().is_empty();
+        Ok(if is_idle { UNTIL_WOKEN } else { QUIET / 2 })
+    }
+
+    async fn woken(&mut self) {
+        self.0.changed.notified().await;
+    }
 }
 
 impl OwnBuilds {
@@ -174,23 +202,6 @@ impl OwnBuilds {
             is_awaited: false,
         };
         self.builds.lock().values().map(view).collect()
-    }
-
-    /// Ends the claims of builds that are over. Nix kills its hook after the last build, so that
-    /// one's end is never reported.
-    pub(crate) async fn watch(self: Arc<Self>) {
-        loop {
-            if self.builds.lock().is_empty() {
-                self.changed.notified().await;
-            }
-            let _ = timeout(QUIET / 2, self.changed.notified()).await;
-            let mut quiet = self.builds.lock().clone();
-            quiet.retain(|_, own| own.has_ended || own.renewed.elapsed() >= QUIET);
-            for (build, own) in quiet {
-                let builds = Arc::clone(&self);
-                blocking(move || builds.settle(build, &own)).await;
-            }
-        }
     }
 
     /// Blocks.

@@ -7,4 +7,4 @@ pub(crate) mod flush;
 pub(crate) mod outbox;
 pub(crate) mod promises;
 pub(crate) mod retention;
-pub(crate) mod worklist;
+pub(crate) mod rounds;

@@ -22,14 +22,14 @@ use crate::cluster::directory::log::LogFiles;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
-use crate::cluster::membership::clones::CloneGate;
+use crate::cluster::membership::clones::{CloneGate, CloneWatcher};
 use crate::cluster::membership::members::{Admission, Members};
 use crate::cluster::membership::reader_keys::PrivateKeys;
 use crate::cluster::network::addresses::{AddressBook, parse_all};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::member_list::{follow_members, may_be_member, member_list};
+use crate::cluster::network::member_list::{MemberFollower, may_be_member, member_list};
 use crate::cluster::network::names::agent;
-use crate::cluster::network::peer_exchange::exchange_peers;
+use crate::cluster::network::peer_exchange::PeerExchange;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::outbox::Outbox;
@@ -179,10 +179,7 @@ pub(crate) async fn start(
         clones: Arc::clone(&keys.members.clones),
     });
     let (network, Inbox { events, streams }) = Network::start(options, gate, identity)?;
-    let state = (Arc::clone(&keys.members.clones), network.clone());
-    tasks.spawn_loop("watcher of clones", state, |(clones, network)| {
-        clones.watch(network)
-    });
+    tasks.start(CloneWatcher::new(&keys.members.clones, &network));
     let context = ClusterContext {
         me: keys.view.me,
         network: network.clone(),
@@ -206,11 +203,8 @@ pub(crate) async fn start(
     tasks.spawn_once("log", runtime.run(events, to_append, to_fold, news_sender));
     let (synced, has_synced) = watch::channel(false);
     tasks.spawn(sync(context.clone(), synced));
-    tasks.spawn_loop("exchange of peers", context.clone(), exchange_peers);
-    let state = (context.clone(), Arc::clone(&addresses));
-    tasks.spawn_loop("follower of members", state, |(context, book)| {
-        follow_members(context, book)
-    });
+    tasks.start(PeerExchange::new(&context));
+    tasks.start(MemberFollower::new(&context, &addresses));
     let finder = Arc::new(Finder {
         context: context.clone(),
         sync: StartupSync(has_synced),

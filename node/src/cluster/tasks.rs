@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::sys::task::Tasks;
-use crate::sys::worker::{self, Failures, Loop};
+use crate::sys::worker::{self, Failures, Worker};
 
 /// Cheap to clone.
 #[derive(Clone, Default)]
@@ -20,21 +20,12 @@ impl ClusterTasks {
         self.tasks.lock().spawn(work);
     }
 
-    /// Starts a [`Loop`] on clones of `state`.
-    pub(crate) fn spawn_loop<State, Work>(
-        &self,
-        name: &'static str,
-        state: State,
-        start: fn(State) -> Work,
-    ) where
-        State: Clone + Send + 'static,
-        Work: Future<Output = ()> + Send + 'static,
-    {
-        let work = Loop(name, move || start(state.clone()));
-        self.spawn(worker::run(work, self.failures.clone(), None));
+    /// Starts a background job. It is dropped in the middle of a step when the node leaves or stops.
+    pub(crate) fn start(&self, worker: impl Worker) {
+        self.spawn(worker::run(worker, self.failures.clone(), None));
     }
 
-    /// Starts a loop that owns its channels, and so cannot start anew after a panic.
+    /// Starts a task that drives a state machine from its channels, and so cannot start anew after a panic.
     pub(crate) fn spawn_once(
         &self,
         name: &'static str,

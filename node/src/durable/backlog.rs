@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_p2p::collector::Unreadable;
 use attic_store::Backoff;
@@ -10,19 +10,19 @@ use attic_store::bucket::BucketError;
 use attic_store::{LocatorError, StoreError};
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
 use crate::bucket::SharedBucket;
 use crate::bucket::outage::Access;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::log::chain;
+use crate::sys::work_queue::WorkQueue;
 
 /// The queue of paths that may need to be made durable, and its progress.
-#[derive(Default)]
 pub(crate) struct Backlog {
+    pub(crate) queue: WorkQueue<PathKey>,
     state: Mutex<State>,
-    pub(crate) added: Notify,
     /// Set when the node is shutting down.
     ends: AtomicBool,
     /// Counts the requests to write the journal ahead of its interval.
@@ -31,39 +31,23 @@ pub(crate) struct Backlog {
     journal_attempts: watch::Sender<u64>,
 }
 
-impl Backlog {
-    /// Whether paths were missed since the last call, so that the directory must be scanned.
-    pub(crate) fn take_overflow(&self) -> bool {
-        std::mem::take(&mut self.state.lock().overflowed)
-    }
-
-    /// Queues a path as due now.
-    pub(crate) fn add(&self, key: PathKey) {
-        self.add_at(key, Instant::now());
-    }
-
-    pub(crate) fn add_at(&self, key: PathKey, due: Instant) {
-        let mut state = self.state.lock();
-        self.added.notify_one();
-        if state.waiting.len() >= WAITING_MAX && !state.waiting.contains_key(&key) {
-            state.overflowed = true;
-            return;
+impl Default for Backlog {
+    fn default() -> Backlog {
+        Backlog {
+            queue: WorkQueue::new(WAITING_MAX),
+            state: Mutex::default(),
+            ends: AtomicBool::default(),
+            journal_requests: AtomicU64::default(),
+            journal_attempts: watch::Sender::default(),
         }
-        let new = Waiting { due, failures: 0 };
-        let waiting = state.waiting.entry(key).or_insert(new);
-        waiting.due = waiting.due.min(due);
     }
+}
 
-    /// Schedules a scan of the whole directory.
-    pub(crate) fn rescan(&self) {
-        self.state.lock().overflowed = true;
-        self.added.notify_one();
-    }
-
+impl Backlog {
     /// Has the new log segments journaled soon. Returns the number of this request.
     pub(crate) fn request_journal(&self) -> u64 {
         let request = self.journal_requests.fetch_add(1, Ordering::SeqCst) + 1;
-        self.added.notify_one();
+        self.queue.wake();
         request
     }
 
@@ -91,7 +75,7 @@ impl Backlog {
     pub(crate) async fn finish(&self) {
         self.journal().await;
         self.ends.store(true, Ordering::Relaxed);
-        self.added.notify_one();
+        self.queue.wake();
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -117,12 +101,8 @@ impl Backlog {
     /// Takes paths that are due, each with the number of its failed attempts.
     pub(crate) fn take_due(&self, most: usize) -> BTreeMap<PathKey, u32> {
         let now = Instant::now();
+        let due: BTreeMap<PathKey, u32> = self.queue.take_due(most).into_iter().collect();
         let mut state = self.state.lock();
-        let due = state.waiting.iter().filter(|(_, path)| path.due <= now);
-        let due: BTreeMap<_, _> = due
-            .map(|(key, path)| (*key, path.failures))
-            .take(most)
-            .collect();
         state.progress.packed = 0;
         // An idle time is no part of the rate.
         if due.is_empty() {
@@ -132,33 +112,17 @@ impl Backlog {
             state.batches.truncate(BATCHES_MAX - 1);
             state.batches.push_front((now, written));
         }
-        for key in due.keys() {
-            state.waiting.remove(key);
-        }
         due
     }
 
     /// Puts a path back whose attempt failed.
     pub(crate) fn put_back(&self, key: PathKey, failures: u32) {
-        let pause = RETRY.pause(failures);
-        let due = Instant::now() + pause;
-        let failures = failures.saturating_add(1);
-        let waiting = &mut self.state.lock().waiting;
-        waiting.entry(key).or_insert(Waiting { due, failures });
-    }
-
-    pub(crate) fn next_due(&self) -> Option<Instant> {
-        let waiting = &self.state.lock().waiting;
-        waiting.values().map(|path| path.due).min()
+        self.queue.put_back(key, failures, RETRY.pause(failures));
     }
 
     /// Makes all failed paths due now, so that they are retried together in few requests.
     pub(crate) fn retry(&self) {
-        let now = Instant::now();
-        let waiting = &mut self.state.lock().waiting;
-        let failed = waiting.values_mut().filter(|path| path.failures > 0);
-        failed.for_each(|path| path.due = now);
-        self.added.notify_one();
+        self.queue.retry_at(Instant::now());
     }
 
     /// Records a successful write.
@@ -191,17 +155,9 @@ impl Backlog {
 
 #[derive(Default)]
 struct State {
-    waiting: BTreeMap<PathKey, Waiting>,
-    /// Whether paths may be missing from `waiting`.
-    overflowed: bool,
     /// The times of the last batches, each with `written` before it.
     batches: VecDeque<(Instant, u64)>,
     progress: Progress,
-}
-
-struct Waiting {
-    due: Instant,
-    failures: u32,
 }
 
 #[derive(Clone, Debug, Default)]

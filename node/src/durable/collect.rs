@@ -1,13 +1,14 @@
 //! Collects the garbage of the bucket, on request and every `gc.interval`.
 
 use std::collections::HashSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::Dot;
 use attic_store::bucket::BucketError;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::api::ErrorKind;
 use crate::api::bucket::{CollectReply, CollectRequest};
@@ -23,6 +24,7 @@ use crate::jobs::gc::collect::LOOK_INTERVAL;
 use crate::jobs::gc::retention::Paths;
 use crate::jobs::history::GcHistory;
 use crate::sys::clock::until_next_second;
+use crate::sys::worker::Worker;
 
 mod dead_packs;
 mod journals;
@@ -50,26 +52,6 @@ impl BucketCollector {
             history,
             tasks,
             journals: Default::default(),
-        }
-    }
-
-    /// Collects every `gc.interval` while this node is a keeper.
-    pub(crate) async fn run_periodically(self: Arc<Self>) {
-        let interval = self.writer.context.local.config.gc.interval;
-        let mut due = Instant::now() + interval;
-        loop {
-            if !self.writer.context.am_keeper() {
-                self.history.set_next_of_bucket(None);
-                sleep(until_next_second()).await;
-                continue;
-            }
-            if Instant::now() >= due {
-                log_outcome(self.collect(CollectRequest::default()).await);
-                due = Instant::now() + interval;
-            }
-            let pause = due.saturating_duration_since(Instant::now());
-            self.history.set_next_of_bucket(Some(pause));
-            sleep(pause.min(LOOK_INTERVAL)).await;
         }
     }
 
@@ -151,6 +133,45 @@ impl BucketCollector {
             Err(_) => "the node has left the cluster or is stopping".to_owned(),
         };
         Err(Failure::new(ErrorKind::Conflict, conflict))
+    }
+}
+
+/// Collects every `gc.interval` while this node is a keeper. The [`GcHistory`] shows its failures.
+pub(super) struct PeriodicCollector {
+    collector: Arc<BucketCollector>,
+    due: Instant,
+}
+
+impl PeriodicCollector {
+    pub(super) fn new(collector: &Arc<BucketCollector>) -> PeriodicCollector {
+        PeriodicCollector {
+            due: Instant::now() + collector.writer.context.local.config.gc.interval,
+            collector: Arc::clone(collector),
+        }
+    }
+}
+
+impl Worker for PeriodicCollector {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "bucket collector"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let collector = &self.collector;
+        let context = &collector.writer.context;
+        if !context.am_keeper() {
+            collector.history.set_next_of_bucket(None);
+            return Ok(until_next_second());
+        }
+        if Instant::now() >= self.due {
+            log_outcome(collector.collect(CollectRequest::default()).await);
+            self.due = Instant::now() + context.local.config.gc.interval;
+        }
+        let pause = self.due.saturating_duration_since(Instant::now());
+        collector.history.set_next_of_bucket(Some(pause));
+        Ok(pause.min(LOOK_INTERVAL))
     }
 }
 

@@ -8,6 +8,7 @@ use attic_p2p::record::PathRecord;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio::time::timeout;
 
 use crate::cluster::directory::view::PathKey;
@@ -63,7 +64,7 @@ impl MissingNars {
             if has_failed {
                 backlog.put_back(key, failures);
             } else {
-                backlog.add(key);
+                backlog.queue.add_at(key, Instant::now());
             }
         });
     }

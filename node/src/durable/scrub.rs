@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use attic_p2p::placement::rank;
 use attic_store::PackId;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::api::bucket::CollectRequest;
 use crate::bucket::SharedBucket;
@@ -25,47 +25,82 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::ReportDamage;
 use crate::durable::collect::BucketCollector;
 use crate::durable::write_behind::WriteBehind;
+use crate::sys::data_dir::FileError;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
 
-/// Scrubs the bucket and repairs or reports damage.
-pub(crate) async fn scrub(collector: Arc<BucketCollector>) {
-    let WriteBehind {
-        bucket: shared,
-        files,
-        context,
-        ..
-    } = &*collector.writer;
-    shared.known().await;
-    let period = context.local.config.s3.as_ref().map(|s3| s3.scrub_period);
-    let mut sweep = Sweep::resume(period.unwrap_or_default(), files);
-    loop {
-        let pause = if context.am_keeper() {
-            let due_packs = sweep.due_packs(context, shared).await;
-            shared.damage().schedule(due_packs);
-            let examined = shared.examine_suspects().await;
-            if shared.damage().suspects.is_empty() {
-                sweep.save(files).await;
-            }
-            match (repair(shared, &collector).await, examined) {
-                (true, Examined::All) => sweep.pause(),
-                (true, Examined::Again) => READ_AGAIN_AFTER,
-                (false, _) | (_, Examined::Unanswered) => {
-                    // Do not wake for new reports: each attempt lists the whole bucket.
-                    sleep(TRY_AGAIN_AFTER).await;
-                    continue;
-                }
-            }
-        } else if report(shared, context).await {
-            sweep.pause()
-        } else {
-            // No keeper is connected, or this node is about to be one.
-            REPORT_AGAIN_AFTER
-        };
-        let _ = timeout(pause, shared.damage_found.notified()).await;
+/// Scrubs the bucket, and repairs or reports damage.
+pub(super) struct Scrubber {
+    collector: Arc<BucketCollector>,
+    sweep: Sweep,
+}
+
+impl Scrubber {
+    pub(super) fn new(collector: &Arc<BucketCollector>) -> Scrubber {
+        let writer = &collector.writer;
+        let period = writer
+            .context
+            .local
+            .config
+            .s3
+            .as_ref()
+            .map(|s3| s3.scrub_period);
+        Scrubber {
+            sweep: Sweep::resume(period.unwrap_or_default(), &writer.files),
+            collector: Arc::clone(collector),
+        }
+    }
+}
+
+impl Worker for Scrubber {
+    type Error = FileError;
+
+    fn name(&self) -> &'static str {
+        "bucket scrubber"
+    }
+
+    async fn step(&mut self) -> Result<Duration, FileError> {
+        let WriteBehind {
+            bucket: shared,
+            files,
+            context,
+            ..
+        } = &*self.collector.writer;
+        shared.known().await;
         for pack in shared.damage().expired_suspicions() {
             shared.index.trust(pack);
         }
+        if !context.am_keeper() {
+            // Otherwise no keeper is reached, or this node is about to be one.
+            let is_reported = report(shared, context).await;
+            return Ok(if is_reported {
+                self.sweep.pause()
+            } else {
+                REPORT_AGAIN_AFTER
+            });
+        }
+        let due_packs = self.sweep.due_packs(context, shared).await;
+        shared.damage().schedule(due_packs);
+        let examined = shared.examine_suspects().await;
+        let mut saved = Ok(());
+        if shared.damage().suspects.is_empty() {
+            saved = self.sweep.save(files).await;
+        }
+        let pause = match (repair(shared, &self.collector).await, examined) {
+            (true, Examined::All) => self.sweep.pause(),
+            (true, Examined::Again) => READ_AGAIN_AFTER,
+            (false, _) | (_, Examined::Unanswered) => {
+                // Do not wake for new reports: each attempt lists the whole bucket.
+                sleep(TRY_AGAIN_AFTER).await;
+                Duration::ZERO
+            }
+        };
+        saved.map(|()| pause)
+    }
+
+    async fn woken(&mut self) {
+        self.collector.writer.bucket.damage_found.notified().await;
     }
 }
 
@@ -85,17 +120,12 @@ impl Sweep {
     }
 
     /// Records that all due packs have been verified.
-    async fn save(&self, files: &ClusterFiles) {
-        if !self.period.is_zero()
-            && let Err(error) = files
-                .save_list(SCRUBBED, format!("{}\n", self.done.as_secs()))
-                .await
-        {
-            tracing::debug!(
-                cause = chain(&error),
-                "cannot save the scrub's read position"
-            );
+    async fn save(&self, files: &ClusterFiles) -> Result<(), FileError> {
+        if self.period.is_zero() {
+            return Ok(());
         }
+        let text = format!("{}\n", self.done.as_secs());
+        files.save_list(SCRUBBED, text).await
     }
 
     /// How long to wait for the next packs.

@@ -20,8 +20,9 @@
 //! under a new name. If the upload did succeed, a listing finds it and indexes its chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_p2p::collector::{Done, Writer};
 use attic_p2p::ids::{Dot, ManifestId, NodeId};
@@ -33,7 +34,7 @@ use attic_store::bucket::BucketError;
 use attic_store::{PackId, StoreError};
 use futures::StreamExt;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::bucket::{SharedBucket, at_once, keys};
 use crate::cluster::caches::configs::CacheConfigs;
@@ -50,6 +51,7 @@ use crate::source::cluster_path::ClusterPaths;
 use crate::sys::clock::until_next_second;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// Writes this keeper's packs and its journal.
 pub(crate) struct WriteBehind {
@@ -62,6 +64,76 @@ pub(crate) struct WriteBehind {
     pub(crate) backlog: Arc<Backlog>,
     /// Set once the end of the journal has been found.
     journal: OnceCell<AsyncMutex<Journal>>,
+}
+
+/// Its failures show as the trouble of the [`Backlog`], which pushes report too.
+pub(super) struct BucketWriter {
+    writer: Arc<WriteBehind>,
+    missing: MissingNars,
+    scan_at: Instant,
+    /// When new log segments are journaled even without a path.
+    carry_at: Instant,
+    has_ended: bool,
+}
+
+impl BucketWriter {
+    pub(super) fn new(writer: &Arc<WriteBehind>) -> BucketWriter {
+        BucketWriter {
+            missing: MissingNars::new(Arc::clone(&writer.paths), Arc::clone(&writer.backlog)),
+            writer: Arc::clone(writer),
+            scan_at: Instant::now(),
+            carry_at: Instant::now() + CARRY_EVERY,
+            has_ended: false,
+        }
+    }
+}
+
+impl Worker for BucketWriter {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "bucket writer"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let writer = &self.writer;
+        let backlog = &writer.backlog;
+        if self.has_ended {
+            return Ok(UNTIL_WOKEN);
+        }
+        if !writer.context.am_keeper() {
+            return Ok(until_next_second());
+        }
+        let journal = writer.open_journal().await;
+        if backlog.queue.take_scan() || self.scan_at <= Instant::now() {
+            writer.blocking(WriteBehind::fill).await;
+            self.scan_at = Instant::now() + SCAN_EVERY;
+        }
+        let due = backlog.take_due(BATCH_PATHS_MAX);
+        if !due.is_empty() {
+            writer.write_due(journal, due, &mut self.missing).await;
+            return Ok(Duration::ZERO);
+        }
+        let request = backlog.open_journal_request();
+        if request.is_some() || self.carry_at <= Instant::now() {
+            self.carry_at = Instant::now() + CARRY_EVERY;
+            match journal.lock().await.write(&writer.bucket, Vec::new()).await {
+                Ok(true) => backlog.record_success(&writer.bucket, 0),
+                Ok(false) => {}
+                Err(error) => backlog.record_failure(&writer.bucket, &error),
+            }
+        }
+        if let Some(request) = request {
+            backlog.close_journal_request(request);
+        }
+        self.has_ended = backlog.has_ended();
+        let next = backlog.queue.until_due().unwrap_or_else(until_next_second);
+        Ok(next.clamp(Duration::from_millis(10), LOOK_EVERY))
+    }
+
+    async fn woken(&mut self) {
+        self.writer.backlog.queue.changed().await;
+    }
 }
 
 impl WriteBehind {
@@ -82,75 +154,50 @@ impl WriteBehind {
         }
     }
 
-    pub(crate) async fn run(self: Arc<Self>) {
+    /// Writes a batch, and puts the paths that fail back into the queue.
+    async fn write_due(
+        self: &Arc<Self>,
+        journal: &AsyncMutex<Journal>,
+        due: BTreeMap<PathKey, u32>,
+        missing: &mut MissingNars,
+    ) {
         let shared = &self.bucket;
-        while !self.context.am_keeper() {
-            sleep(until_next_second()).await;
+        let items = self.gather(&due, missing).await;
+        let wanted: Vec<PathKey> = items.iter().map(|item| item.key).collect();
+        let packs_before = shared.packs_written();
+        let error = match self.write(journal, items, &BTreeSet::new()).await {
+            Ok(conflicts) => {
+                for key in conflicts {
+                    self.backlog.put_back(key, due[&key]);
+                }
+                return;
+            }
+            Err(error) => error,
+        };
+        self.backlog.record_failure(shared, &error);
+        // The pause grows only while nothing gets into the bucket.
+        let has_advanced = shared.packs_written() > packs_before;
+        for key in wanted {
+            let failures = if has_advanced { 0 } else { due[&key] };
+            self.backlog.put_back(key, failures);
         }
+        if matches!(&error, WriteError::Bucket(BucketError::Unclear { .. })) {
+            // The upload may have succeeded. If so, indexing it avoids a second one.
+            let _ = shared.index_all().await;
+        }
+        sleep(RETRY.first).await;
+    }
+
+    /// The journal, whose end the first call finds.
+    async fn open_journal(&self) -> &AsyncMutex<Journal> {
         let begin = || async {
-            AsyncMutex::new(Journal::begin(&self.configs, shared, &self.backlog).await)
+            let journal = Journal::begin(&self.configs, &self.bucket, &self.backlog).await;
+            self.backlog.record_success(&self.bucket, 0);
+            AsyncMutex::new(journal)
         };
         let journal = self.journal.get_or_init(begin).await;
-        self.backlog.record_success(shared, 0);
-        shared.known().await;
-        let mut missing = MissingNars::new(Arc::clone(&self.paths), Arc::clone(&self.backlog));
-        let mut scan_at = Instant::now();
-        let mut carry_at = Instant::now() + CARRY_EVERY;
-        loop {
-            if !self.context.am_keeper() {
-                sleep(until_next_second()).await;
-                continue;
-            }
-            if self.backlog.take_overflow() || scan_at <= Instant::now() {
-                self.blocking(Self::fill).await;
-                scan_at = Instant::now() + SCAN_EVERY;
-            }
-            let due = self.backlog.take_due(BATCH_PATHS_MAX);
-            if due.is_empty() {
-                let request = self.backlog.open_journal_request();
-                if request.is_some() || carry_at <= Instant::now() {
-                    carry_at = Instant::now() + CARRY_EVERY;
-                    match journal.lock().await.write(shared, Vec::new()).await {
-                        Ok(true) => self.backlog.record_success(shared, 0),
-                        Ok(false) => {}
-                        Err(error) => self.backlog.record_failure(shared, &error),
-                    }
-                }
-                if let Some(request) = request {
-                    self.backlog.close_journal_request(request);
-                }
-                if self.backlog.has_ended() {
-                    return;
-                }
-                let next = self.backlog.next_due();
-                let next =
-                    next.map_or_else(until_next_second, |at| at.duration_since(Instant::now()));
-                let next = next.clamp(Duration::from_millis(10), LOOK_EVERY);
-                let _ = timeout(next, self.backlog.added.notified()).await;
-                continue;
-            }
-            let items = self.gather(&due, &mut missing).await;
-            let wanted: Vec<PathKey> = items.iter().map(|item| item.key).collect();
-            let put_back = |key| self.backlog.put_back(key, due[&key]);
-            let packs_before = shared.packs_written();
-            match self.write(journal, items, &BTreeSet::new()).await {
-                Ok(conflicts) => conflicts.into_iter().for_each(put_back),
-                Err(error) => {
-                    self.backlog.record_failure(shared, &error);
-                    // The pause grows only while nothing gets into the bucket.
-                    let has_advanced = shared.packs_written() > packs_before;
-                    for key in wanted {
-                        let failures = if has_advanced { 0 } else { due[&key] };
-                        self.backlog.put_back(key, failures);
-                    }
-                    if matches!(&error, WriteError::Bucket(BucketError::Unclear { .. })) {
-                        // The upload may have succeeded. If so, indexing it avoids a second one.
-                        let _ = shared.index_all().await;
-                    }
-                    sleep(RETRY.first).await;
-                }
-            }
-        }
+        self.bucket.known().await;
+        journal
     }
 
     /// Queues all paths in the directory that are not durable.
@@ -322,7 +369,7 @@ impl WriteBehind {
         } else {
             Instant::now() + OTHERS_FIRST
         };
-        self.backlog.add_at(key, due);
+        self.backlog.queue.add_at(key, due);
     }
 
     /// Whether this node ranks first among connected keepers for a path announced elsewhere. False

@@ -36,7 +36,7 @@ impl Worker for Attacher {
         Ok(Duration::from_secs(60 * 60))
     }
 
-    async fn woken(&self) {
+    async fn woken(&mut self) {
         self.jobs.local.unattached.added.notified().await;
         sleep_until(self.rested_at).await;
     }

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use crate::cluster::start::Owners;
 use crate::cluster::tasks::ClusterTasks;
-use crate::jobs::copies::attachments::AttachmentCopier;
-use crate::jobs::copies::handover::{hand_over_when_full, review_when_due};
+use crate::jobs::copies::attachments::{AttachmentCopier, AttachmentFollower, AttachmentReviewer};
+use crate::jobs::copies::handover::{HandoverJob, PromiseReviewer};
 use crate::jobs::copies::promiser::Promiser;
-use crate::jobs::copies::replicate::Replicator;
+use crate::jobs::copies::replicate::ReplicationJob;
+use crate::jobs::copies::settle::Settler;
 
 mod ask;
 pub(crate) mod attachments;
@@ -24,26 +25,12 @@ pub(crate) fn start(
     copier: &Arc<AttachmentCopier>,
     owners: &Owners,
 ) {
-    tasks.spawn_loop(
-        "settler of paths",
-        (promiser.clone(), owners.clone()),
-        |(promiser, owners)| settle::settle_paths(promiser, owners),
-    );
-    tasks.spawn_loop(
-        "copier of attachments",
-        copier.clone(),
-        AttachmentCopier::run,
-    );
-    tasks.spawn_loop(
-        "reviewer of attachments",
-        copier.clone(),
-        AttachmentCopier::review_when_due,
-    );
-    tasks.spawn_loop("replicator", promiser.clone(), |promiser| {
-        Replicator::new(promiser).run()
-    });
-    tasks.spawn_loop("handover", promiser.clone(), hand_over_when_full);
-    tasks.spawn_loop("reviewer of promises", owners.clone(), |owners| {
-        review_when_due(owners.promises, owners.announcer)
-    });
+    tasks.start(Settler::new(promiser, owners));
+    tasks.start(AttachmentFollower::new(copier));
+    tasks.start(AttachmentReviewer(Arc::clone(&copier.attachments)));
+    tasks.start(ReplicationJob::new(promiser));
+    if promiser.context.local.store.usage().size_cap.is_some() {
+        tasks.start(HandoverJob::new(promiser));
+    }
+    tasks.start(PromiseReviewer::new(owners));
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::api::diagnosis::StoreOffer;
-use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::requests::nix_store_request::is_removed;
@@ -86,6 +86,51 @@ pub(crate) struct NixStoreProvider {
 /// The offer that each connected member was last notified of, and when.
 type Announced = BTreeMap<NodeId, (Vec<(Scope, Summary)>, Instant)>;
 
+/// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
+pub(crate) struct OfferAnnouncer {
+    provider: Arc<NixStoreProvider>,
+    changes: Subscription,
+    announced: Announced,
+    requests: Tasks,
+}
+
+impl OfferAnnouncer {
+    pub(crate) fn new(provider: &Arc<NixStoreProvider>) -> OfferAnnouncer {
+        OfferAnnouncer {
+            changes: provider
+                .context
+                .events
+                .subscribe(ClusterEvent::OfferChanged),
+            provider: Arc::clone(provider),
+            announced: Announced::new(),
+            requests: Tasks::default(),
+        }
+    }
+}
+
+impl Worker for OfferAnnouncer {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "announcer of the Nix store"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        if !self.announced.is_empty() || self.provider.local.nix_store.is_on() {
+            let before = std::mem::take(&mut self.announced);
+            self.announced = self
+                .provider
+                .announce_changes(before, &mut self.requests)
+                .await;
+        }
+        Ok(until_next_second())
+    }
+
+    async fn woken(&mut self) {
+        self.changes.next().await;
+    }
+}
+
 #[derive(Clone, Copy)]
 struct PieceRequest {
     grant: Grant,
@@ -115,19 +160,6 @@ impl NixStoreProvider {
             exchange,
             paces: Mutex::new(recent(Duration::from_secs(3600), 256)),
             deltas,
-        }
-    }
-
-    /// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
-    pub(crate) async fn announce(self: Arc<Self>) {
-        let mut changes = self.context.events.subscribe(ClusterEvent::OfferChanged);
-        let mut announced = Announced::new();
-        let mut requests = Tasks::default();
-        loop {
-            if !announced.is_empty() || self.local.nix_store.is_on() {
-                announced = self.announce_changes(announced, &mut requests).await;
-            }
-            let _ = timeout(until_next_second(), changes.next()).await;
         }
     }
 

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
 use crate::builds::Builds;
+use crate::builds::own::BuildWatcher;
 use crate::cluster::directory::provenance::Provenance;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterError;
@@ -22,6 +23,7 @@ use crate::cluster::paths::retention::Retention;
 use crate::cluster::replica::runtime::{Counters, News};
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
+use crate::cluster::requests::claims::ClaimSender;
 use crate::cluster::requests::finder::Finder;
 use crate::cluster::requests::pull::PullClient;
 use crate::cluster::requests::signings::Signings;
@@ -40,12 +42,12 @@ use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::leave::hand_over_attachments;
 use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::copies::replicate::Replicator;
-use crate::jobs::member::MemberJobs;
+use crate::jobs::member;
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::Local;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
 use crate::provider::deltas::DeltaEncoder;
-use crate::provider::nix_store::NixStoreProvider;
+use crate::provider::nix_store::{NixStoreProvider, OfferAnnouncer};
 use crate::provider::upstream::UpstreamProvider;
 use crate::resolve::{ClusterSources, Resolver};
 use crate::service::state::join_state::{JoinState, NameChanges};
@@ -54,7 +56,7 @@ use crate::source::chunks::ChunkFetcher;
 use crate::source::chunks::holders::ClusterHolders;
 use crate::source::cluster_path::ClusterPaths;
 use crate::source::far_members::FarMembers;
-use crate::source::nix_stores::NixStores;
+use crate::source::nix_stores::{MemberStoreWatcher, NixStores};
 use crate::source::peers::PeerSource;
 use crate::source::upstream::delegate::Delegates;
 use crate::sys::task::blocking;
@@ -213,33 +215,18 @@ impl Cluster {
 
     fn start_jobs(&self) {
         let tasks = &self.tasks;
-        let member = MemberJobs {
-            context: self.context.clone(),
-            owners: self.owners.clone(),
-            addresses: Arc::clone(&self.addresses),
-            names: Arc::clone(&self.names),
-            has_begun: Arc::default(),
-        };
-        member.start(tasks);
+        member::start(
+            tasks,
+            &self.context,
+            &self.owners,
+            &self.addresses,
+            &self.names,
+        );
         copies::start(tasks, &self.promiser, &self.copier, &self.owners);
-        tasks.spawn_loop(
-            "announcer of the Nix store",
-            self.providers.nix_store.clone(),
-            NixStoreProvider::announce,
-        );
-        tasks.spawn_loop(
-            "watcher of Nix stores",
-            self.sources.nix_stores.clone(),
-            NixStores::watch_members,
-        );
-        tasks.spawn_loop(
-            "exchange of builds",
-            self.builds.exchange.clone(),
-            |exchange| exchange.run(),
-        );
-        tasks.spawn_loop("watcher of builds", self.builds.own.clone(), |own| {
-            own.watch()
-        });
+        tasks.start(OfferAnnouncer::new(&self.providers.nix_store));
+        tasks.start(MemberStoreWatcher(Arc::clone(&self.sources.nix_stores)));
+        tasks.start(ClaimSender::new(&self.builds.exchange));
+        tasks.start(BuildWatcher(Arc::clone(&self.builds.own)));
         if let Some(collector) = &self.collector {
             durable::start(tasks, collector);
         }

@@ -10,6 +10,7 @@
 //! `nix-store.keep-copies`.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
@@ -45,6 +46,7 @@ use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::clock::until_next_second;
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
 
 mod bases;
 mod link;
@@ -153,22 +155,6 @@ impl NixStores {
             }
         };
         join_all(self.context.connected().into_iter().map(fetch)).await;
-    }
-
-    /// Forgets members that are gone, and finds out when a sleeping one is back.
-    pub(crate) async fn watch_members(self: Arc<Self>) {
-        loop {
-            self.members
-                .lock()
-                .retain(|_, member| !member.is_forgettable());
-            for member in self.connected() {
-                member.lookups.drop_expired();
-                if member.offers() && member.link.is_silent() {
-                    self.tasks.spawn(member.refresh());
-                }
-            }
-            sleep(until_next_second()).await;
-        }
     }
 
     /// Fetches the filters of a member again.
@@ -340,6 +326,32 @@ impl NixStores {
             .into_iter()
             .filter_map(known)
             .collect()
+    }
+}
+
+/// Forgets members that are gone, and finds out when a sleeping one is back.
+pub(crate) struct MemberStoreWatcher(pub(crate) Arc<NixStores>);
+
+impl Worker for MemberStoreWatcher {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "watcher of Nix stores"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let stores = &self.0;
+        stores
+            .members
+            .lock()
+            .retain(|_, member| !member.is_forgettable());
+        for member in stores.connected() {
+            member.lookups.drop_expired();
+            if member.offers() && member.link.is_silent() {
+                stores.tasks.spawn(member.refresh());
+            }
+        }
+        Ok(until_next_second())
     }
 }
 

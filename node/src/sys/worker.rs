@@ -1,14 +1,14 @@
-//! Background work.
+//! The one way to run a background job.
 //!
-//! A worker runs one step at a time and returns the delay until the next. A step that fails or
-//! panics is logged, shown by `status`, and repeated after a pause. It never ends the worker.
+//! Implement [`Worker`], and pass it to [`Workers::spawn`], or to `ClusterTasks::start` if it needs a
+//! cluster. A worker runs one step at a time, and returns the time until the next. A step that fails or
+//! panics is logged, shown by `status`, and repeated after a pause. Keep pending work in a
+//! [`WorkQueue`](super::work_queue::WorkQueue).
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::error::Error;
 use std::panic::AssertUnwindSafe;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use attic_store::Backoff;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::sys::log::chain;
 use crate::sys::task::Tasks;
@@ -28,35 +28,19 @@ pub(crate) trait Worker: Send + 'static {
     /// For the log and `status`.
     fn name(&self) -> &'static str;
 
-    /// Runs one step and returns how long to sleep. Always run to completion.
+    /// Runs one step, and returns how long to sleep. [`UNTIL_WOKEN`] waits only for `woken`.
+    ///
+    /// An error is a fault of this node. A peer or a server that cannot be reached is none, since
+    /// laptops are often offline.
     fn step(&mut self) -> impl Future<Output = Result<Duration, Self::Error>> + Send;
 
     /// Resolves to end a sleep early. Dropped when the sleep ends.
-    fn woken(&self) -> impl Future<Output = ()> + Send {
+    fn woken(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 }
 
-/// A worker whose one step is a loop that waits for its own events. After a panic, the function
-/// starts it anew, without the state that it had.
-pub(crate) struct Loop<F>(pub(crate) &'static str, pub(crate) F);
-
-impl<F, Work> Worker for Loop<F>
-where
-    F: FnMut() -> Work + Send + 'static,
-    Work: Future<Output = ()> + Send,
-{
-    type Error = Infallible;
-
-    fn name(&self) -> &'static str {
-        self.0
-    }
-
-    async fn step(&mut self) -> Result<Duration, Infallible> {
-        (self.1)().await;
-        Ok(Duration::MAX)
-    }
-}
+pub(crate) const UNTIL_WOKEN: Duration = Duration::MAX;
 
 /// The workers that fail now, each with its last cause. Cheap to clone.
 #[derive(Clone, Default)]
@@ -116,40 +100,35 @@ pub(crate) async fn run(
 ) {
     let name = worker.name();
     let mut in_a_row = 0;
+    let mut last_cause = None;
     while !stop.as_ref().is_some_and(|stop| *stop.borrow()) {
-        let mut recovered = || {
-            in_a_row = 0;
-            failures.0.lock().remove(name);
-        };
-        let outcome = {
-            let mut step = pin!(AssertUnwindSafe(worker.step()).catch_unwind());
-            match timeout(STABLE_AFTER, &mut step).await {
-                Ok(outcome) => outcome,
-                Err(_) => {
-                    recovered();
-                    step.await
-                }
-            }
+        let begun = Instant::now();
+        let outcome = match AssertUnwindSafe(worker.step()).catch_unwind().await {
+            Ok(Ok(rest)) => Ok(rest),
+            Ok(Err(error)) => Err((chain(&error), false)),
+            Err(panic) => Err((panic_message(&*panic), true)),
         };
         let rest = match outcome {
-            Ok(Ok(rest)) => {
-                recovered();
+            Ok(rest) => {
+                in_a_row = 0;
+                if last_cause.take().is_some() {
+                    failures.0.lock().remove(name);
+                }
                 rest
             }
-            Ok(Err(error)) => {
-                let cause = chain(&error);
-                tracing::warn!(worker = name, cause, "worker failed");
-                // A single error is usual, as when the node is just leaving its cluster.
-                if in_a_row > 0 {
-                    failures.0.lock().insert(name, cause);
+            Err((cause, is_panic)) => {
+                if is_panic {
+                    tracing::error!(worker = name, cause, "worker failed");
+                } else if last_cause.as_ref() != Some(&cause) {
+                    tracing::warn!(worker = name, cause, "worker failed");
                 }
-                next_pause(&mut in_a_row)
-            }
-            Err(panic) => {
-                let cause = panic_message(&*panic);
-                tracing::error!(worker = name, cause, "worker failed");
-                failures.0.lock().insert(name, cause);
-                next_pause(&mut in_a_row)
+                // A single error is usual, as when the node is just leaving its cluster.
+                if is_panic || in_a_row > 0 {
+                    failures.0.lock().insert(name, cause.clone());
+                }
+                last_cause = Some(cause);
+                in_a_row += 1;
+                pause_after_failure(in_a_row, begun.elapsed())
             }
         };
         tokio::select! {
@@ -160,9 +139,10 @@ pub(crate) async fn run(
     }
 }
 
-fn next_pause(failures: &mut u32) -> Duration {
-    *failures += 1;
-    BACKOFF.pause(*failures - 1)
+/// A quick step is repeated soon after its cause is gone. A long one gets a small share of the time.
+fn pause_after_failure(in_a_row: u32, took: Duration) -> Duration {
+    let share = (took * in_a_row.min(20)).min(PAUSE_MAX);
+    BACKOFF.pause(in_a_row - 1).max(share)
 }
 
 async fn stopped(stop: &mut Option<watch::Receiver<bool>>) {
@@ -180,10 +160,9 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
 
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
-    max: Duration::from_secs(300),
+    max: Duration::from_secs(15),
 };
-/// A step that has run for so long counts as a success, since that of a [`Loop`] never ends.
-const STABLE_AFTER: Duration = Duration::from_secs(60);
+const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 #[cfg(test)]
 mod tests {
@@ -233,25 +212,47 @@ mod tests {
         assert_eq!(steps.load(Ordering::Relaxed), 2);
     }
 
+    /// Does what it is told at each step.
+    struct Scripted(watch::Receiver<fn() -> io::Result<Duration>>);
+
+    impl Worker for Scripted {
+        type Error = io::Error;
+
+        fn name(&self) -> &'static str {
+            "scripted"
+        }
+
+        async fn step(&mut self) -> io::Result<Duration> {
+            let step = *self.0.borrow();
+            step()
+        }
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn a_loop_that_panics_starts_anew_and_is_shown_until_it_is_stable() {
+    async fn a_panic_and_a_repeated_error_are_shown_until_a_step_succeeds() {
         let failures = Failures::default();
-        let (started, mut starts) = watch::channel(0);
-        let work = Loop("fragile", move || {
-            started.send_modify(|starts| *starts += 1);
-            let starts = *started.borrow();
-            async move {
-                assert!(starts == 3, "start {starts}");
-                std::future::pending().await
-            }
-        });
-        let _running = tokio::spawn(run(work, failures.clone(), None));
-        starts.wait_for(|starts| *starts == 3).await.unwrap();
-        assert_eq!(
-            failures.list(),
-            [("fragile", "panic: start 2".to_owned())].into()
-        );
-        sleep(2 * STABLE_AFTER).await;
-        assert!(failures.list().is_empty());
+        let shown = || failures.list().remove("scripted");
+        let (script, steps) = watch::channel::<fn() -> _>(|| Err(io::Error::other("disk full")));
+        let _running = tokio::spawn(run(Scripted(steps), failures.clone(), None));
+        sleep(BACKOFF.first / 2).await;
+        assert_eq!(shown(), None);
+        sleep(BACKOFF.first).await;
+        assert_eq!(shown().as_deref(), Some("disk full"));
+
+        script.send_replace(|| panic!("bug"));
+        sleep(Duration::from_secs(3600)).await;
+        assert_eq!(shown().as_deref(), Some("panic: bug"));
+
+        script.send_replace(|| Ok(UNTIL_WOKEN));
+        sleep(BACKOFF.max).await;
+        assert_eq!(shown(), None);
+    }
+
+    #[test]
+    fn a_long_step_that_keeps_failing_rests_longer() {
+        let pause =
+            |in_a_row, took| pause_after_failure(in_a_row, Duration::from_secs(took)).as_secs();
+        assert_eq!([pause(1, 0), pause(30, 0)], [1, 15]);
+        assert_eq!([pause(1, 5), pause(30, 5), pause(30, 60)], [5, 100, 300]);
     }
 }

@@ -24,7 +24,7 @@ use crate::caches::nar_file::NarFile;
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{
-    AttachmentRequest, KeepRequest, Pull, PushedBy, Query, SecretText, SignRequest,
+    AttachmentRequest, KeepRequest, Pull, PushedBy, Query, Reply, SecretText, SignRequest,
 };
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::Server;

@@ -15,14 +15,13 @@ use attic_p2p::membership::starts::Starts;
 use attic_p2p::network::{Network, Status};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use tokio::time::sleep;
 
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::addresses::{Reach, ip_of};
 use crate::sys::clock::until_next_second;
-use crate::sys::log::chain;
+use crate::sys::data_dir::FileError;
 use crate::sys::random::random;
-use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
 
 /// Detects other machines that run with this node's identity.
 pub(crate) struct Clones {
@@ -62,34 +61,6 @@ impl Clones {
         was_proven || self.files.path(CLONED).exists()
     }
 
-    /// Looks for a clone, and notices when it is gone, until the node leaves or stops.
-    pub(crate) async fn watch(self: Arc<Self>, network: Network) {
-        let files = self.files.clone();
-        let saved = blocking(move || files.list(OWN_ADDRESSES)).await;
-        let mut known: Vec<Multiaddr> = saved.lines().flat_map(str::parse).collect();
-        let mut is_marked = false;
-        loop {
-            let status = network.status();
-            if remember(&mut known, &status.listen_addresses) {
-                let lines = known.iter().map(|address| format!("{address}\n"));
-                self.save(OWN_ADDRESSES, lines.collect()).await;
-            }
-            if !is_marked && self.is_running() {
-                is_marked = true;
-                self.save(CLONED, String::new()).await;
-            }
-            let has_met = std::mem::take(&mut self.state.lock().has_met);
-            if status.peers.iter().any(|peer| peer.since.elapsed() > QUIET) {
-                self.forget_old_proof();
-            } else if has_met {
-                let former = known.iter().filter(|address| is_vacated(address, &status));
-                // The handshake is all that matters.
-                join_all(former.map(|address| network.dial(address.clone()))).await;
-            }
-            sleep(until_next_second()).await;
-        }
-    }
-
     fn forget_old_proof(&self) {
         let mut state = self.state.lock();
         if state.proven_at.take_if(|at| at.elapsed() > QUIET).is_some() {
@@ -108,11 +79,66 @@ impl Clones {
             tracing::error!("a copy of this node's data directory runs too: pushes are refused");
         }
     }
+}
 
-    async fn save(&self, name: &'static str, text: String) {
-        if let Err(error) = self.files.save_list(name, text).await {
-            tracing::warn!(cause = chain(&error), "save the cluster's file {name}");
+/// Looks for a clone, and notices when it is gone.
+pub(crate) struct CloneWatcher {
+    clones: Arc<Clones>,
+    network: Network,
+    /// The addresses that this node has had.
+    known: Vec<Multiaddr>,
+    is_saved: bool,
+    is_marked: bool,
+}
+
+impl CloneWatcher {
+    pub(crate) fn new(clones: &Arc<Clones>, network: &Network) -> CloneWatcher {
+        let saved = clones.files.list(OWN_ADDRESSES);
+        CloneWatcher {
+            clones: Arc::clone(clones),
+            network: network.clone(),
+            known: saved.lines().flat_map(str::parse).collect(),
+            is_saved: true,
+            is_marked: false,
         }
+    }
+}
+
+impl Worker for CloneWatcher {
+    type Error = FileError;
+
+    fn name(&self) -> &'static str {
+        "watcher of clones"
+    }
+
+    async fn step(&mut self) -> Result<Duration, FileError> {
+        let clones = &self.clones;
+        let status = self.network.status();
+        self.is_saved &= !remember(&mut self.known, &status.listen_addresses);
+        let has_met = std::mem::take(&mut clones.state.lock().has_met);
+        if status.peers.iter().any(|peer| peer.since.elapsed() > QUIET) {
+            clones.forget_old_proof();
+        } else if has_met {
+            let former = self
+                .known
+                .iter()
+                .filter(|address| is_vacated(address, &status));
+            // The handshake is all that matters.
+            join_all(former.map(|address| self.network.dial(address.clone()))).await;
+        }
+        if !self.is_marked && clones.is_running() {
+            clones.files.save_list(CLONED, String::new()).await?;
+            self.is_marked = true;
+        }
+        if !self.is_saved {
+            let lines = self.known.iter().map(|address| format!("{address}\n"));
+            clones
+                .files
+                .save_list(OWN_ADDRESSES, lines.collect())
+                .await?;
+            self.is_saved = true;
+        }
+        Ok(until_next_second())
     }
 }
 

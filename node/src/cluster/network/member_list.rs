@@ -1,5 +1,6 @@
 //! Tells the network and the address book who the members are.
 
+use std::convert::Infallible;
 use std::env;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,22 +10,41 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::member_list::{Member, MemberList, PeerLimits};
 use attic_p2p::membership::Role;
 use attic_p2p::record::{Contact, CopyPolicy};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::addresses::{AddressBook, Reach};
 use crate::cluster::network::context::ClusterContext;
 use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
 
-/// Runs until the node leaves or stops.
-pub(crate) async fn follow_members(context: ClusterContext, book: Arc<AddressBook>) {
-    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
-    loop {
-        let _ = timeout(LOOK_EVERY, changes.next()).await;
-        let view = context.view.clone();
-        let network = context.network.clone();
-        let book = Arc::clone(&book);
+pub(crate) struct MemberFollower {
+    context: ClusterContext,
+    book: Arc<AddressBook>,
+    changes: Subscription,
+}
+
+impl MemberFollower {
+    pub(crate) fn new(context: &ClusterContext, book: &Arc<AddressBook>) -> MemberFollower {
+        MemberFollower {
+            context: context.clone(),
+            book: Arc::clone(book),
+            changes: context.events.subscribe(ClusterEvent::PeersChanged),
+        }
+    }
+}
+
+impl Worker for MemberFollower {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "follower of members"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let ClusterContext { view, network, .. } = self.context.clone();
+        let book = Arc::clone(&self.book);
         let list = blocking(move || {
             let list = member_list(&view);
             // A newcomer connects before its log arrives.
@@ -33,8 +53,13 @@ pub(crate) async fn follow_members(context: ClusterContext, book: Arc<AddressBoo
             });
             list
         });
-        context.network.set_members(Arc::new(list.await)).await;
+        self.context.network.set_members(Arc::new(list.await)).await;
         sleep(PAUSE).await;
+        Ok(LOOK_EVERY)
+    }
+
+    async fn woken(&mut self) {
+        self.changes.next().await;
     }
 }
 

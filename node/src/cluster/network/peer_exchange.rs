@@ -10,38 +10,72 @@
 //! failed handshake. It causes no ban, since addresses go stale.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{PeerInfo, Status, is_circuit};
 use attic_store::Backoff;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::network::addresses::{Reach, addresses_of};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses};
 use crate::cluster::network::request::ListPeers;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
 
-/// Requests addresses from peers until the node leaves or stops.
-pub(crate) async fn exchange_peers(context: ClusterContext) {
-    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
-    let mut asked = BTreeMap::new();
-    let mut received = Received::default();
-    let mut rounds: u32 = 0;
-    loop {
-        let changed = timeout(BACKOFF.pause(rounds), changes.next()).await;
-        rounds = rounds.saturating_add(1);
-        if changed.is_ok() {
-            rounds = 0;
+/// Requests addresses from peers.
+pub(crate) struct PeerExchange {
+    context: ClusterContext,
+    changes: Subscription,
+    has_changed: bool,
+    asked: BTreeMap<NodeId, Instant>,
+    received: Received,
+    /// Rounds since the last change.
+    rounds: u32,
+}
+
+impl PeerExchange {
+    pub(crate) fn new(context: &ClusterContext) -> PeerExchange {
+        PeerExchange {
+            changes: context.events.subscribe(ClusterEvent::PeersChanged),
+            context: context.clone(),
+            has_changed: false,
+            asked: BTreeMap::new(),
+            received: Received::default(),
+            rounds: 0,
+        }
+    }
+}
+
+impl Worker for PeerExchange {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "exchange of peers"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        if std::mem::take(&mut self.has_changed) {
+            self.rounds = 0;
             sleep(SETTLE).await;
         }
-        for peer in to_ask(&mut asked, &context.network.peers(), random_index()) {
-            ask(&context, &peer, &mut received).await;
+        let peers = self.context.network.peers();
+        for peer in to_ask(&mut self.asked, &peers, random_index()) {
+            ask(&self.context, &peer, &mut self.received).await;
         }
+        let pause = BACKOFF.pause(self.rounds);
+        self.rounds = self.rounds.saturating_add(1);
+        Ok(pause)
+    }
+
+    async fn woken(&mut self) {
+        self.changes.next().await;
+        self.has_changed = true;
     }
 }
 

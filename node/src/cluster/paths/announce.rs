@@ -33,11 +33,12 @@ use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::{Members, now};
 use crate::cluster::paths::outbox::{Entries, Outbox};
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::worklist::Worklist;
+use crate::cluster::paths::rounds::path_queue;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::local::Local;
 use crate::sys::log::chain;
+use crate::sys::work_queue::WorkQueue;
 
 mod holdings;
 mod publishing;
@@ -62,7 +63,7 @@ pub(crate) struct PathAnnouncer {
     pub(crate) retry_due: Notify,
     pub(crate) prune_due: Notify,
     /// The stored paths that differ from the directory, and could not follow it at once.
-    pub(crate) unsettled: Worklist,
+    pub(crate) unsettled: WorkQueue<PathKey>,
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
@@ -86,7 +87,7 @@ impl PathAnnouncer {
             pages_due: Notify::new(),
             retry_due: Notify::new(),
             prune_due: Notify::new(),
-            unsettled: Worklist::default(),
+            unsettled: path_queue(),
             oversized: Mutex::default(),
         }
     }

@@ -7,28 +7,29 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::Knowledge;
 use attic_p2p::record::{Attachment, Record};
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::caches::SharedCache;
+use crate::cluster::deletion::{Deletion, may_delete};
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::worklist::Worklist;
+use crate::cluster::paths::rounds::path_queue;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
 use crate::local::attachments::is_attachment;
+use crate::sys::work_queue::WorkQueue;
 
 /// Its methods block.
 pub(crate) struct Attachments {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
     /// The paths whose attachments may have to be announced, fetched or deleted.
-    pub(crate) due: Worklist,
+    pub(crate) due: WorkQueue<PathKey>,
     /// Notified when that may hold for any path.
     pub(crate) review_due: Notify,
     /// The paths of the last uploads, the oldest first.
@@ -48,7 +49,7 @@ impl Attachments {
         Attachments {
             context: promises.context.clone(),
             promises,
-            due: Worklist::default(),
+            due: path_queue(),
             review_due: Notify::new(),
             fresh: Mutex::default(),
         }
@@ -152,7 +153,7 @@ impl Attachments {
         if view.is_announced(cache.id, hash) {
             return Ok(Some(Chore::HandOver));
         }
-        if view.knowledge() != Knowledge::CaughtUp {
+        if may_delete(&self.context, Deletion::Unrecorded).is_err() {
             return Ok(Some(Chore::Wait));
         }
         local.store.detach(&cache.name, &[*hash])?;

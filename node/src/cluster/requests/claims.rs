@@ -1,6 +1,8 @@
 //! Carries the reports of [`Claims`] between members.
 
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_p2p::builds::claims::{Claims, OBJECTION_TIME, Report};
 use attic_p2p::ids::{BuildId, CacheId, NodeId};
@@ -12,6 +14,7 @@ use tokio::time::timeout;
 use crate::cluster::clock::Clock;
 use crate::cluster::network::context::ClusterContext;
 use crate::sys::task::{Tasks, blocking};
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) struct ClaimExchange {
     context: ClusterContext,
@@ -59,30 +62,6 @@ impl ClaimExchange {
         let _ = timeout(OBJECTION_TIME, objections).await;
     }
 
-    /// Sends the reports that are due. Sleeps while this node builds nothing.
-    pub(crate) async fn run(self: Arc<Self>) {
-        let mut requests = Tasks::default();
-        loop {
-            let Some(cache) = self.read(|claims, _| claims.cache()) else {
-                self.changed.notified().await;
-                continue;
-            };
-            let audience = self.audience(cache).await;
-            let (due, report) = {
-                let mut claims = self.claims.lock();
-                let now = self.clock.now();
-                if claims.cache() != Some(cache) {
-                    continue;
-                }
-                (claims.due(&audience, now), claims.report(now))
-            };
-            for node in due {
-                requests.spawn(Arc::clone(&self).send(node, report.clone()));
-            }
-            let _ = timeout(OBJECTION_TIME, self.changed.notified()).await;
-        }
-    }
-
     /// Takes a member's report, and returns the reply. Blocks.
     pub(crate) fn respond(&self, from: NodeId, report: Report) -> Report {
         let report = self.checked(from, report);
@@ -123,5 +102,53 @@ impl ClaimExchange {
             nodes
         })
         .await
+    }
+}
+
+/// Sends the reports that are due. Sleeps while this node builds nothing.
+pub(crate) struct ClaimSender {
+    exchange: Arc<ClaimExchange>,
+    requests: Tasks,
+}
+
+impl ClaimSender {
+    pub(crate) fn new(exchange: &Arc<ClaimExchange>) -> ClaimSender {
+        ClaimSender {
+            exchange: Arc::clone(exchange),
+            requests: Tasks::default(),
+        }
+    }
+}
+
+impl Worker for ClaimSender {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "exchange of builds"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let exchange = &self.exchange;
+        let Some(cache) = exchange.read(|claims, _| claims.cache()) else {
+            return Ok(UNTIL_WOKEN);
+        };
+        let audience = exchange.audience(cache).await;
+        let mut claims = exchange.claims.lock();
+        if claims.cache() != Some(cache) {
+            return Ok(Duration::ZERO);
+        }
+        let now = exchange.clock.now();
+        let due = claims.due(&audience, now);
+        let report = claims.report(now);
+        drop(claims);
+        for node in due {
+            self.requests
+                .spawn(Arc::clone(exchange).send(node, report.clone()));
+        }
+        Ok(OBJECTION_TIME)
+    }
+
+    async fn woken(&mut self) {
+        self.exchange.changed.notified().await;
     }
 }

@@ -1,6 +1,7 @@
 //! Fetches the build logs and realisations of promised paths, and hands them over.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,11 +21,13 @@ use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::AttachmentRequest;
 use crate::cluster::network::request::FetchBlob;
 use crate::cluster::paths::attachments::{Attachments, Chore};
+use crate::cluster::paths::rounds::{Round, Rounds};
 use crate::cluster::replica::share_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::ask::{begin_searches, run_searches};
 use crate::sys::recent::{Recent, recent};
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) struct AttachmentCopier {
     context: ClusterContext,
@@ -35,6 +38,77 @@ pub(crate) struct AttachmentCopier {
     working: Mutex<BTreeSet<(PathKey, String)>>,
     /// Declined for a while, so that the next member is asked.
     failed: Mutex<Recent<(PathKey, String), ()>>,
+}
+
+/// Looks through all paths for attachments that need work: at the start, and on request.
+pub(super) struct AttachmentReviewer(pub(super) Arc<Attachments>);
+
+impl Worker for AttachmentReviewer {
+    type Error = ShareError;
+
+    fn name(&self) -> &'static str {
+        "reviewer of attachments"
+    }
+
+    async fn step(&mut self) -> Result<Duration, ShareError> {
+        self.0.writer().written().await;
+        let begun = Instant::now();
+        self.0.blocking(Attachments::review).await?;
+        sleep(begun.elapsed() * 30).await;
+        Ok(UNTIL_WOKEN)
+    }
+
+    async fn woken(&mut self) {
+        self.0.review_due.notified().await;
+    }
+}
+
+/// Fetches, hands over or deletes the attachments of the paths that are due.
+pub(super) struct AttachmentFollower {
+    copier: Arc<AttachmentCopier>,
+    rounds: Rounds,
+}
+
+impl AttachmentFollower {
+    pub(super) fn new(copier: &Arc<AttachmentCopier>) -> AttachmentFollower {
+        AttachmentFollower {
+            rounds: Rounds::new(&copier.context.events, RETRY),
+            copier: Arc::clone(copier),
+        }
+    }
+}
+
+impl Worker for AttachmentFollower {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "copier of attachments"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let copier = &self.copier;
+        let queue = &copier.attachments.due;
+        let round = Round::begin(queue);
+        let paths = round.paths();
+        let mut left = Vec::new();
+        for paths in paths.chunks(FETCHES_MAX) {
+            let followed = join_all(paths.iter().map(|path| copier.follow(*path))).await;
+            left.extend(followed.into_iter().flatten());
+        }
+        if !paths.is_empty() {
+            // The next round must find the records of this one.
+            copier.writer().written().await;
+        }
+        let pause = self.rounds.end(queue, round, left);
+        if queue.take_scan() {
+            copier.attachments.review_due.notify_one();
+        }
+        Ok(pause)
+    }
+
+    async fn woken(&mut self) {
+        self.rounds.woken(&self.copier.attachments.due).await;
+    }
 }
 
 /// An attachment that no member has taken over.
@@ -54,34 +128,6 @@ impl AttachmentCopier {
             fetches: Semaphore::new(FETCHES_MAX),
             working: Mutex::default(),
             failed: Mutex::new(recent(FAILED_FOR, WORKING_MAX)),
-        }
-    }
-
-    pub(super) async fn review_when_due(self: Arc<Self>) {
-        self.writer().written().await;
-        loop {
-            let begun = Instant::now();
-            log_failure(self.attachments.blocking(Attachments::review).await);
-            sleep(begun.elapsed() * 30).await;
-            self.attachments.review_due.notified().await;
-        }
-    }
-
-    pub(super) async fn run(self: Arc<Self>) {
-        let mut rounds = self.attachments.due.rounds(&self.context.events, RETRY);
-        loop {
-            let mut left = Vec::new();
-            for paths in rounds.next().await.chunks(FETCHES_MAX) {
-                left.extend(
-                    join_all(paths.iter().map(|path| self.follow(*path)))
-                        .await
-                        .into_iter()
-                        .flatten(),
-                );
-            }
-            // The next round must find the records of this one.
-            self.writer().written().await;
-            rounds.end(left);
         }
     }
 

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use attic_p2p::copies::{Answer, Goal};
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, CollectOptions, StoreError, StorePathHash};
-use tokio::time::timeout;
 
 use crate::caches::SharedCache;
 use crate::cluster::network::path_build::Build;
@@ -20,44 +19,70 @@ use crate::cluster::paths::eviction::{
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
+use crate::cluster::start::Owners;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::state::JobsCluster;
 use crate::local::Local;
 use crate::sys::clock::until_next_second;
+use crate::sys::worker::Worker;
 
 /// Hands promises over when they take too much of the size cap, or a push needs their room.
-pub(crate) async fn hand_over_when_full(promiser: Arc<Promiser>) {
-    let promises = &promiser.promises;
-    let mut pause = LOOK_EVERY;
-    if promises.context.local.store.usage().size_cap.is_none() {
-        return;
+pub(super) struct HandoverJob {
+    promiser: Arc<Promiser>,
+    pause: Duration,
+}
+
+impl HandoverJob {
+    pub(super) fn new(promiser: &Arc<Promiser>) -> HandoverJob {
+        HandoverJob {
+            promiser: Arc::clone(promiser),
+            pause: LOOK_EVERY,
+        }
     }
-    loop {
-        let _ = timeout(pause, promises.space.needed.notified()).await;
-        let due = log_failure(promises.blocking(due_for_handover).await);
-        let Some((excess, paths)) = due.filter(|(excess, _)| *excess > 0) else {
-            promises.space.set_lacks_writer(false);
-            promises.space.end_round(false);
-            pause = until_next_second();
-            continue;
+}
+
+impl Worker for HandoverJob {
+    type Error = StoreError;
+
+    fn name(&self) -> &'static str {
+        "handover"
+    }
+
+    /// Ends a round even after an error, since pushes wait for that.
+    async fn step(&mut self) -> Result<Duration, StoreError> {
+        let promises = &self.promiser.promises;
+        let (excess, paths) = match promises.blocking(due_for_handover).await {
+            Ok((excess @ 1.., paths)) => (excess, paths),
+            nothing_due => {
+                promises.space.set_lacks_writer(false);
+                promises.space.end_round(false);
+                self.pause = until_next_second();
+                return nothing_due.map(|_| self.pause);
+            }
         };
-        let round = hand_over(&promiser, paths, excess).await;
+        let round = hand_over(&self.promiser, paths, excess).await;
         promises.space.forget_bound();
         promises
             .space
             .set_lacks_writer(round.lacks_writer && round.freed < excess);
+        let mut shrunk = Ok(());
         if round.freed > 0 {
-            log_failure(promises.blocking(shrink_to_cap).await);
+            shrunk = promises.blocking(shrink_to_cap).await;
         }
         promises.space.end_round(round.moving > 0);
-        pause = if round.moving > 0 {
+        self.pause = if round.moving > 0 {
             MOVING_PAUSE
         } else if round.freed > 0 {
             LOOK_EVERY
         } else {
-            (2 * pause).clamp(LOOK_EVERY, LOOK_SELDOM)
+            (2 * self.pause).clamp(LOOK_EVERY, LOOK_SELDOM)
         };
+        shrunk.map(|()| self.pause)
+    }
+
+    async fn woken(&mut self) {
+        self.promiser.promises.space.needed.notified().await;
     }
 }
 
@@ -71,26 +96,58 @@ fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
 }
 
 /// Keeps this node's promises and hints true after a start, an eviction or damage.
-pub(crate) async fn review_when_due(promises: Arc<Promises>, announcer: Arc<PathAnnouncer>) {
-    promises.writer.written().await;
-    let store = &promises.context.local.store;
-    let mut reviewed = None;
-    let mut rested_at = Instant::now();
-    loop {
-        tokio::time::sleep(until_next_second()).await;
+pub(super) struct PromiseReviewer {
+    promises: Arc<Promises>,
+    announcer: Arc<PathAnnouncer>,
+    /// The numbers of evicted paths and of damaged NARs at the last review.
+    reviewed: Option<(u64, u64)>,
+    /// `None` until the log is writable.
+    rested_at: Option<Instant>,
+}
+
+impl PromiseReviewer {
+    pub(super) fn new(owners: &Owners) -> PromiseReviewer {
+        PromiseReviewer {
+            promises: Arc::clone(&owners.promises),
+            announcer: Arc::clone(&owners.announcer),
+            reviewed: None,
+            rested_at: None,
+        }
+    }
+}
+
+impl Worker for PromiseReviewer {
+    type Error = StoreError;
+
+    fn name(&self) -> &'static str {
+        "reviewer of promises"
+    }
+
+    async fn step(&mut self) -> Result<Duration, StoreError> {
+        let promises = &self.promises;
+        let Some(rested_at) = self.rested_at else {
+            promises.writer.written().await;
+            self.rested_at = Some(Instant::now());
+            return Ok(until_next_second());
+        };
         // While a whole cache is announced, its hints are still to come.
-        if Instant::now() < rested_at || announcer.paths_ahead_of_pages() > 0 {
-            continue;
+        if Instant::now() < rested_at || self.announcer.paths_ahead_of_pages() > 0 {
+            return Ok(until_next_second());
         }
+        let store = &promises.context.local.store;
         let losses = Some((store.evicted_paths(), store.usage().damaged_nars));
-        if !promises.take_review_request() && losses == reviewed {
-            continue;
+        if promises.take_review_request() || losses != self.reviewed {
+            let begun = Instant::now();
+            self.reviewed = None;
+            let reviewed = promises.blocking(Promises::review).await;
+            self.announcer
+                .blocking(PathAnnouncer::announce_holdings)
+                .await?;
+            reviewed?;
+            self.reviewed = losses;
+            self.rested_at = Some(Instant::now() + begun.elapsed() * 30);
         }
-        let begun = Instant::now();
-        let outcome = promises.blocking(Promises::review).await;
-        let outcome = outcome.and(announcer.blocking(PathAnnouncer::announce_holdings).await);
-        reviewed = log_failure(outcome).and(losses);
-        rested_at = Instant::now() + begun.elapsed() * 30;
+        Ok(until_next_second())
     }
 }
 

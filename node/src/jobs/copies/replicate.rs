@@ -7,6 +7,7 @@
 //! what is left, sweeps become rare.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,10 +15,10 @@ use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::CopyPolicy;
 use attic_store::{Backoff, StorePathHash};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::cluster::CopiesLack;
-use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
@@ -32,6 +33,7 @@ use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::copies::shortfalls::{
     SOLE_MAX, count_shortfalls, due_builds, due_page, is_at_risk, is_from_upstream, sole_paths,
 };
+use crate::sys::worker::Worker;
 
 /// Has members keep the paths of this node.
 pub(crate) struct Replicator {
@@ -39,6 +41,90 @@ pub(crate) struct Replicator {
     promiser: Arc<Promiser>,
     promises: Arc<Promises>,
     clients: Clients,
+}
+
+/// Runs the [`Replicator`] on new paths, and on sweeps.
+pub(super) struct ReplicationJob {
+    replicator: Replicator,
+    peers_changed: Subscription,
+    copies_changed: Subscription,
+    /// `None` until the log is writable.
+    schedule: Option<Schedule>,
+    sweep: Option<Sweep>,
+}
+
+impl ReplicationJob {
+    pub(super) fn new(promiser: &Arc<Promiser>) -> ReplicationJob {
+        let events = &promiser.context.events;
+        ReplicationJob {
+            replicator: Replicator::new(Arc::clone(promiser)),
+            peers_changed: events.subscribe(ClusterEvent::PeersChanged),
+            copies_changed: events.subscribe(ClusterEvent::CopiesChanged),
+            schedule: None,
+            sweep: None,
+        }
+    }
+}
+
+impl Worker for ReplicationJob {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "replicator"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let promises = Arc::clone(&self.replicator.promises);
+        let shortage = &promises.shortage;
+        if self.schedule.is_none() {
+            promises.writer.written().await;
+        }
+        let schedule = self.schedule.get_or_insert_with(Schedule::new);
+        if self.replicator.repair_queued().await || shortage.queue.take_scan() {
+            schedule.bring_forward();
+        }
+        if Instant::now() >= schedule.count_at {
+            let begun = Instant::now();
+            let counts = promises.blocking(count_shortfalls).await;
+            shortage.set_lacking(counts.lacking, counts.missed);
+            schedule.after_count(begun.elapsed());
+            if counts.due > 0 && self.sweep.is_none() {
+                if Instant::now() >= schedule.sweep_at {
+                    self.sweep = Some(self.replicator.begin_sweep());
+                } else {
+                    schedule.count_before_sweep();
+                }
+            }
+        }
+        let Some(sweep) = &mut self.sweep else {
+            let until_count = schedule.count_at.duration_since(Instant::now());
+            return Ok(until_count.min(shortage.queue.until_due().unwrap_or(until_count)));
+        };
+        self.replicator.sweep_page(sweep).await;
+        schedule.count_for_progress();
+        if let Some(Sweep { begun, tally, .. }) =
+            self.sweep.take_if(|sweep| sweep.caches.is_empty())
+        {
+            shortage.set_stuck(tally.stuck);
+            schedule.after_sweep(begun.elapsed(), tally.is_moving);
+        }
+        Ok(Duration::ZERO)
+    }
+
+    async fn woken(&mut self) {
+        // A change during a sweep counts after it, since the sweep has missed it for some paths.
+        if self.sweep.is_some() {
+            return std::future::pending().await;
+        }
+        tokio::select! {
+            () = self.replicator.promises.shortage.queue.changed() => return,
+            () = self.peers_changed.next() => {}
+            () = self.copies_changed.next() => {}
+        }
+        if let Some(schedule) = &mut self.schedule {
+            schedule.after_change();
+        }
+    }
 }
 
 /// One pass through all caches.
@@ -66,61 +152,16 @@ impl Replicator {
         }
     }
 
-    pub(crate) async fn run(mut self) {
-        let promises = Arc::clone(&self.promises);
-        let shortage = &promises.shortage;
-        let mut peers_changed = self.context.events.subscribe(ClusterEvent::PeersChanged);
-        let mut copies_changed = self.context.events.subscribe(ClusterEvent::CopiesChanged);
-        promises.writer.written().await;
-        let mut sweep: Option<Sweep> = None;
-        let mut schedule = Schedule::new();
-        loop {
-            if self.repair_queued().await {
-                schedule.bring_forward();
-            }
-            if Instant::now() >= schedule.count_at {
-                let begun = Instant::now();
-                let counts = promises.blocking(count_shortfalls).await;
-                shortage.set_lacking(counts.lacking, counts.missed);
-                schedule.after_count(begun.elapsed());
-                if counts.due > 0 && sweep.is_none() {
-                    if Instant::now() >= schedule.sweep_at {
-                        sweep = Some(self.begin_sweep());
-                    } else {
-                        schedule.count_before_sweep();
-                    }
-                }
-            }
-            if let Some(current) = &mut sweep {
-                self.sweep_page(current).await;
-                schedule.count_for_progress();
-                if let Some(Sweep { begun, tally, .. }) =
-                    sweep.take_if(|sweep| sweep.caches.is_empty())
-                {
-                    shortage.set_stuck(tally.stuck);
-                    schedule.after_sweep(begun.elapsed(), tally.is_moving);
-                }
-                continue;
-            }
-            let count_at = schedule.count_at;
-            tokio::select! {
-                () = sleep_until(shortage.next_due().unwrap_or(count_at).min(count_at)) => {}
-                () = shortage.added.notified() => {}
-                () = peers_changed.next() => schedule.after_change(),
-                () = copies_changed.next() => schedule.after_change(),
-            }
-        }
-    }
-
     /// Asks for copies of new paths. Returns whether there were any.
     async fn repair_queued(&self) -> bool {
-        let due = self.promises.shortage.take_due();
+        let due = self.promises.shortage.queue.take_due(HASHES_MAX);
         if due.is_empty() {
             return false;
         }
         // Members find a path in its record.
         let _ = timeout(SETTLE, self.promises.writer.written()).await;
-        self.repair(due).await;
+        self.repair(due.into_iter().map(|(path, _)| path).collect())
+            .await;
         true
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use attic_p2p::copies::Answer;
 use attic_p2p::ids::CacheId;
-use attic_store::Backoff;
+use attic_store::{Backoff, StoreError};
 
 use crate::cluster::caches::apply::Applier;
 use crate::cluster::caches::apply::prune::{Pruned, RoomForRival};
@@ -15,23 +15,71 @@ use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{HASHES_MAX, KeepRequest};
+use crate::cluster::paths::rounds::{Round, Rounds};
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
 use crate::cluster::start::Owners;
 use crate::jobs::copies::promiser::Promiser;
+use crate::sys::worker::Worker;
 
-pub(super) async fn settle_paths(promiser: Arc<Promiser>, owners: Owners) {
-    let events = &promiser.context.events;
-    owners.writer.written().await;
-    log_failure(owners.applier.blocking(Applier::resume_pruning).await);
-    let mut rounds = owners.announcer.unsettled.rounds(events, RETRY);
-    loop {
-        let mut left = Vec::new();
-        for paths in rounds.next().await.chunks(HASHES_MAX) {
-            left.extend(settle(&promiser, &owners.applier, paths.to_vec()).await);
+pub(super) struct Settler {
+    promiser: Arc<Promiser>,
+    owners: Owners,
+    rounds: Rounds,
+    /// Set until the paths that the last run left unsettled are found.
+    needs_scan: bool,
+}
+
+impl Settler {
+    pub(super) fn new(promiser: &Arc<Promiser>, owners: &Owners) -> Settler {
+        Settler {
+            rounds: Rounds::new(&promiser.context.events, RETRY),
+            promiser: Arc::clone(promiser),
+            owners: owners.clone(),
+            needs_scan: true,
         }
-        events.send(ClusterEvent::DirectoryApplied);
-        rounds.end(left);
+    }
+}
+
+impl Worker for Settler {
+    type Error = StoreError;
+
+    fn name(&self) -> &'static str {
+        "settler of paths"
+    }
+
+    async fn step(&mut self) -> Result<Duration, StoreError> {
+        let Owners {
+            writer,
+            applier,
+            announcer,
+            ..
+        } = &self.owners;
+        let queue = &announcer.unsettled;
+        let mut scanned = Ok(());
+        if self.needs_scan {
+            writer.written().await;
+            scanned = applier.blocking(Applier::resume_pruning).await;
+            self.needs_scan = scanned.is_err();
+        }
+        let round = Round::begin(queue);
+        let mut left = Vec::new();
+        for paths in round.paths().chunks(HASHES_MAX) {
+            left.extend(settle(&self.promiser, applier, paths.to_vec()).await);
+        }
+        self.promiser
+            .context
+            .events
+            .send(ClusterEvent::DirectoryApplied);
+        let pause = self.rounds.end(queue, round, left);
+        if queue.take_scan() {
+            announcer.prune_due.notify_one();
+        }
+        scanned.map(|()| pause)
+    }
+
+    async fn woken(&mut self) {
+        self.rounds.woken(&self.owners.announcer.unsettled).await;
     }
 }
 

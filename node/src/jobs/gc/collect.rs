@@ -191,7 +191,7 @@ impl Worker for Toucher {
         blocking(move || schedule.lock().announce_uses(&cluster)).await
     }
 
-    async fn woken(&self) {
+    async fn woken(&mut self) {
         self.jobs.local.period_changed.notified().await;
     }
 }

@@ -2,16 +2,18 @@
 //! their logs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_p2p::directory::Repeats;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
+use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
 use attic_p2p::signed::Signed;
 
+use crate::cluster::deletion::{Deletion, may_delete};
 use crate::cluster::membership::members::now;
-use crate::cluster::paths::retention::uses::HOUR;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{Commit, Unlogged, Writes};
 use crate::exchange::announced::AnnouncedNar;
@@ -35,14 +37,12 @@ pub(super) async fn forget_ended_jobs(
         return Ok(());
     }
     let ahead = clock_ahead(&cluster.context, cluster.bucket.as_deref()).await;
-    if ahead > Some(HOUR) {
-        tracing::warn!(
-            "the logs of ended CI jobs stay: this machine's clock is more than an hour ahead"
-        );
-        return Ok(());
-    }
     writer
         .blocking(move |_| {
+            if let Err(why) = may_delete(&cluster.context, Deletion::ByAge { ahead }) {
+                tracing::info!(%why, "the logs of ended CI jobs stay");
+                return Ok(());
+            }
             jobs.chunks(EndedJobs::NODES_MAX)
                 .try_for_each(|jobs| forget(&cluster, &key, jobs))
         })
@@ -52,15 +52,20 @@ pub(super) async fn forget_ended_jobs(
 fn due_jobs(cluster: &JobsCluster, by_turn: bool) -> Vec<NodeId> {
     let context = &cluster.context;
     let view = &context.view;
-    let is_level = view.is_only_member() || view.has_all_of_a_peer();
     let is_first = view
         .admins()
         .iter()
         .all(|admin| *admin >= context.me || !context.is_connected(admin));
-    if !is_level || (by_turn && !is_first) {
+    if by_turn && !is_first {
         return Vec::new();
     }
-    match view.with_directory(|directory| directory.ended_jobs(now())) {
+    let mut now = now();
+    if view.is_only_member() {
+        // No peer can confirm this machine's clock, so only time that has certainly passed counts.
+        let certain = context.local.store.time_before(CERTAIN_FOR) + CERTAIN_FOR.as_secs();
+        now = now.min(UnixTime(certain));
+    }
+    match view.with_directory(|directory| directory.ended_jobs(now)) {
         Ok(mut jobs) => {
             jobs.retain(|job| !context.is_connected(job));
             jobs
@@ -141,3 +146,6 @@ fn repeat(cluster: &JobsCluster, repeats: Repeats) -> Result<Commit, ShareError>
     }
     Ok(commit)
 }
+
+/// As long as a job's log stays after its certificate has ended.
+const CERTAIN_FOR: Duration = Duration::from_secs(2 * 24 * 60 * 60);

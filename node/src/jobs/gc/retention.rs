@@ -28,6 +28,7 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, HeldBack};
 use crate::caches::{Cache, SharedCache};
+use crate::cluster::deletion::{self, Deletion, may_delete};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, announce_after};
 use crate::jobs::state::{Jobs, JobsCluster};
@@ -52,7 +53,7 @@ pub(crate) fn expire(
             (Some(shared), Some(cluster)) => {
                 expire_shared(&cluster, &shared, period, options, ahead)?
             }
-            (Some(_), None) => Outcome::HeldBack(NO_CLUSTER),
+            (Some(_), None) => Outcome::held_back(NO_CLUSTER),
             (None, _) => {
                 let before = store.time_before(period);
                 let reach = cache.settings.reach();
@@ -82,7 +83,7 @@ pub(crate) fn expire(
             }
             Outcome::HeldBack(why) => expired.held_back.push(HeldBack {
                 cache: cache.name.clone(),
-                why: why.to_owned(),
+                why,
             }),
         }
     }
@@ -151,7 +152,13 @@ pub(crate) fn needs_clock_check(local: &Local) -> bool {
 
 enum Outcome {
     Expired(Vec<StorePathHash>),
-    HeldBack(&'static str),
+    HeldBack(String),
+}
+
+impl Outcome {
+    fn held_back(why: impl ToString) -> Outcome {
+        Outcome::HeldBack(why.to_string())
+    }
 }
 
 /// Each cache's period when its uses were last published, and the time of that.
@@ -196,45 +203,37 @@ fn expire_shared(
     ahead: Option<Duration>,
 ) -> Result<Outcome, ExpireError> {
     if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
-        return Ok(Outcome::HeldBack(NOT_COMPARED));
+        return Ok(Outcome::held_back(deletion::HeldBack::NotCompared));
     }
     let now = unix_now();
     if options.by_turn && !is_turn(context, cache.id, now) {
         return Ok(Outcome::Expired(Vec::new()));
     }
     if !context.view.may_write(context.me, cache.id) {
-        return Ok(Outcome::HeldBack(READ_ONLY));
+        return Ok(Outcome::held_back(READ_ONLY));
+    }
+    if let Err(why) = may_delete(context, Deletion::ByAge { ahead }) {
+        return Ok(Outcome::held_back(why));
     }
     let mut before = expires_before(now, period);
     if context.view.is_only_member() {
         // No peer can confirm this machine's clock.
-        before = before.min(
-            context
-                .local
-                .store
-                .time_before(period + announce_lag(period)),
-        );
+        let store = &context.local.store;
+        before = before.min(store.time_before(period + announce_lag(period)));
     } else {
         let seen = cache
             .settings
             .period_seen
             .filter(|seen| seen.seconds == period.as_secs());
         let known_for = seen.map_or(0, |seen| now.saturating_sub(seen.at));
-        let obstacles = [
-            (context.network.peers().is_empty(), ALONE),
-            (!context.view.has_all_of_a_peer(), NOT_COMPARED),
-            (known_for < announce_lag(period).as_secs(), NEW_PERIOD),
-            (ahead.is_none(), NO_CLOCK),
-            (ahead > Some(HOUR), CLOCK),
-        ];
-        if let Some((_, why)) = obstacles.into_iter().find(|(holds, _)| *holds) {
-            return Ok(Outcome::HeldBack(why));
+        if known_for < announce_lag(period).as_secs() {
+            return Ok(Outcome::held_back(NEW_PERIOD));
         }
     }
     match owners.retention.expire(cache, before, options.dry_run) {
         Err(ExpireError::Log(error)) => {
             tracing::warn!(%error, "nothing expires while a log cannot be read");
-            Ok(Outcome::HeldBack(LOG))
+            Ok(Outcome::held_back(LOG))
         }
         paths => paths.map(Outcome::Expired),
     }
@@ -257,13 +256,9 @@ fn is_turn(context: &ClusterContext, id: CacheId, now: u64) -> bool {
 pub(crate) type Paths = HashSet<(CacheName, StorePathHash)>;
 
 const NO_CLUSTER: &str = "it is a cluster's, and this node is not connected to it";
-const NOT_COMPARED: &str = "this node has not compared its logs with another node yet";
-const ALONE: &str = "no other node is connected";
 const READ_ONLY: &str = "this node may not write it";
 const NEW_PERIOD: &str =
     "its retention period is new, and other nodes may not have announced their reads yet";
-const CLOCK: &str = "this machine's clock is more than an hour ahead of the others'";
-const NO_CLOCK: &str = "no other node is connected that could confirm this machine's clock";
 const LOG: &str = "a log cannot be read, so the references between paths are unknown";
 
 const SECOND: Duration = Duration::from_secs(1);

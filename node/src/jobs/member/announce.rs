@@ -3,81 +3,158 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_store::StoreError;
 use futures::FutureExt;
-use tokio::sync::OnceCell;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::caches::apply::Applier;
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::directory::events::{ClusterEvent, Events};
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::Retention;
-use crate::cluster::replica::share_error::log_failure;
+use crate::cluster::paths::retention::uses::ExpireError;
+use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Writes;
+use crate::cluster::start::Owners;
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// Announces what the outbox holds. Begins when the log is writable.
-pub(crate) async fn announce_backlog(
+/// Announces the paths of the outbox, and whole caches page by page.
+pub(super) struct BacklogAnnouncer {
     announcer: Arc<PathAnnouncer>,
     configs: Arc<CacheConfigs>,
-    has_begun: Arc<OnceCell<()>>,
-) {
-    // The signal comes once, and this may be the start after a panic.
-    has_begun
-        .get_or_init(|| announcer.retry_due.notified())
-        .await;
-    let mut retry_at = Instant::now();
-    loop {
-        let is_asked = announcer.retry_due.notified().now_or_never().is_some();
+    /// When the outbox is due. `None` until the log is writable.
+    retry_at: Option<Instant>,
+}
+
+impl BacklogAnnouncer {
+    pub(super) fn new(owners: &Owners) -> BacklogAnnouncer {
+        BacklogAnnouncer {
+            announcer: Arc::clone(&owners.announcer),
+            configs: Arc::clone(&owners.configs),
+            retry_at: None,
+        }
+    }
+
+    async fn announce_outbox(&self) -> Result<(), ShareError> {
+        let announcer = &self.announcer;
+        let noted = announcer.blocking(PathAnnouncer::backlog).await;
+        // Records that are on their way must not be sent twice.
+        let _ = timeout(WRITTEN_MAX, announcer.writer.written()).await;
+        announcer
+            .blocking(move |announcer| announcer.announce_noted(&noted))
+            .await
+    }
+}
+
+impl Worker for BacklogAnnouncer {
+    type Error = ShareError;
+
+    fn name(&self) -> &'static str {
+        "announcer"
+    }
+
+    async fn step(&mut self) -> Result<Duration, ShareError> {
+        let Some(mut retry_at) = self.retry_at else {
+            return Ok(UNTIL_WOKEN);
+        };
+        let is_asked = self.announcer.retry_due.notified().now_or_never().is_some();
+        let mut announced = Ok(());
         if is_asked || Instant::now() >= retry_at {
-            let noted = announcer.blocking(PathAnnouncer::backlog).await;
-            // Records that are on their way must not be sent twice.
-            let _ = timeout(WRITTEN_MAX, announcer.writer.written()).await;
-            log_failure(
-                announcer
-                    .blocking(move |announcer| announcer.announce_noted(&noted))
-                    .await,
-            );
-            retry_at = Instant::now() + RETRY_EVERY;
+            announced = self.announce_outbox().await;
+            retry_at = Instant::now();
+            if announced.is_ok() {
+                retry_at += RETRY_EVERY;
+            }
+            self.retry_at = Some(retry_at);
         }
         let begun = Instant::now();
-        if log_failure(configs.blocking(CacheConfigs::announce_next_pages).await) == Some(true) {
+        if self
+            .configs
+            .blocking(CacheConfigs::announce_next_pages)
+            .await?
+        {
             // Leaves clients half of the time.
             sleep(begun.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)).await;
-            continue;
+            return Ok(Duration::ZERO);
         }
+        announced.map(|()| retry_at.duration_since(Instant::now()))
+    }
+
+    async fn woken(&mut self) {
         tokio::select! {
-            () = announcer.pages_due.notified() => {}
-            () = announcer.retry_due.notified() => retry_at = Instant::now(),
-            () = sleep_until(retry_at) => {}
+            () = self.announcer.pages_due.notified(), if self.retry_at.is_some() => {}
+            () = self.announcer.retry_due.notified() => self.retry_at = Some(Instant::now()),
         }
     }
 }
 
 /// Completes the removals that a stop has interrupted. From then on, compares all local paths with
 /// the directory when it has changed too much to say where.
-pub(crate) async fn prune_when_due(
+pub(super) struct Pruner {
     applier: Arc<Applier>,
     announcer: Arc<PathAnnouncer>,
     events: Events,
-) {
-    announcer.writer.written().await;
-    applier.blocking(Applier::review_removals).await;
-    loop {
-        announcer.prune_due.notified().await;
+    is_due: bool,
+}
+
+impl Pruner {
+    pub(super) fn new(owners: &Owners, context: &ClusterContext) -> Pruner {
+        Pruner {
+            applier: Arc::clone(&owners.applier),
+            announcer: Arc::clone(&owners.announcer),
+            events: context.events.clone(),
+            is_due: false,
+        }
+    }
+}
+
+impl Worker for Pruner {
+    type Error = StoreError;
+
+    fn name(&self) -> &'static str {
+        "pruner"
+    }
+
+    async fn step(&mut self) -> Result<Duration, StoreError> {
+        if !self.is_due {
+            self.announcer.writer.written().await;
+        }
         let begun = Instant::now();
-        applier.blocking(Applier::review_removals).await;
-        log_failure(applier.blocking(Applier::prune_all).await);
-        events.send(ClusterEvent::DirectoryApplied);
-        sleep(begun.elapsed()).await;
+        self.applier.blocking(Applier::review_removals).await;
+        if self.is_due {
+            let pruned = self.applier.blocking(Applier::prune_all).await;
+            self.events.send(ClusterEvent::DirectoryApplied);
+            pruned?;
+            sleep(begun.elapsed()).await;
+        }
+        Ok(UNTIL_WOKEN)
+    }
+
+    async fn woken(&mut self) {
+        self.announcer.prune_due.notified().await;
+        self.is_due = true;
     }
 }
 
 /// Announces reads of paths that are not stored. Only memory has them, so they cannot wait.
-pub(crate) async fn announce_reads(retention: Arc<Retention>) {
-    loop {
-        retention.read.notified().await;
+pub(super) struct ReadAnnouncer(pub(super) Arc<Retention>);
+
+impl Worker for ReadAnnouncer {
+    type Error = ExpireError;
+
+    fn name(&self) -> &'static str {
+        "announcer of reads"
+    }
+
+    async fn step(&mut self) -> Result<Duration, ExpireError> {
         sleep(READS_GATHER_FOR).await;
-        log_failure(retention.blocking(Retention::announce_unstored_uses).await);
+        self.0.blocking(Retention::announce_unstored_uses).await?;
+        Ok(UNTIL_WOKEN)
+    }
+
+    async fn woken(&mut self) {
+        self.0.read.notified().await;
     }
 }
 

@@ -9,41 +9,65 @@ use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::rights::{KeyStep, MemberRights};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
-use tokio::time::timeout;
 
-use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::files::ClusterFileError;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::{FetchClusterKey, IsAdmin};
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-pub(crate) async fn follow_rights(records: Arc<MemberRecords>, context: ClusterContext) {
-    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
-    loop {
-        log_failure(
-            records
-                .blocking(|records| records.members.withdraw_tickets_of_revoked())
-                .await,
-        );
-        let step = records.blocking(next_step).await;
+pub(super) struct RightsFollower {
+    records: Arc<MemberRecords>,
+    context: ClusterContext,
+    changes: Subscription,
+}
+
+impl RightsFollower {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> RightsFollower {
+        RightsFollower {
+            records: Arc::clone(records),
+            context: context.clone(),
+            changes: context.events.subscribe(ClusterEvent::PeersChanged),
+        }
+    }
+}
+
+impl Worker for RightsFollower {
+    type Error = ClusterFileError;
+
+    fn name(&self) -> &'static str {
+        "follower of rights"
+    }
+
+    async fn step(&mut self) -> Result<Duration, ClusterFileError> {
+        let RightsFollower {
+            records, context, ..
+        } = &*self;
+        let withdrawn = records
+            .blocking(|records| records.members.withdraw_tickets_of_revoked())
+            .await;
+        let Some(step) = records.blocking(next_step).await else {
+            return withdrawn.map(|_| UNTIL_WOKEN);
+        };
         match step {
-            Some(KeyStep::Fetch) => fetch(&records, &context).await,
-            Some(KeyStep::Claim) => records.blocking(claim).await,
-            Some(KeyStep::Release) if has_other_holder(&context).await => {
-                log_failure(
-                    records
-                        .blocking(|records| records.members.release_cluster_key())
-                        .await,
-                );
+            KeyStep::Fetch => fetch(records, context).await?,
+            KeyStep::Claim => records.blocking(claim).await?,
+            KeyStep::Release if has_other_holder(context).await => {
+                records
+                    .blocking(|records| records.members.release_cluster_key())
+                    .await?;
             }
-            Some(KeyStep::Release) => {}
-            None => changes.next().await,
+            KeyStep::Release => {}
         }
-        if step.is_some() {
-            // The other side may not have seen the change yet.
-            let _ = timeout(RETRY_AFTER, changes.next()).await;
-        }
+        // The other side may not have seen the change yet.
+        withdrawn.map(|_| RETRY_AFTER)
+    }
+
+    async fn woken(&mut self) {
+        self.changes.next().await;
     }
 }
 
@@ -62,7 +86,7 @@ fn next_step(records: &MemberRecords) -> Option<KeyStep> {
     Some(step)
 }
 
-fn claim(records: &MemberRecords) {
+fn claim(records: &MemberRecords) -> Result<(), ClusterFileError> {
     if let Some(key) = records.members.cluster_key() {
         let all = (Role::Keeper, Scopes::all());
         let rights =
@@ -70,11 +94,15 @@ fn claim(records: &MemberRecords) {
                 .members
                 .sign_rights(&key, records.view.me, all, MemberRights::as_admin);
         records.writer.append(vec![Record::Rights(rights)]).detach();
-        log_failure(records.members.renew_own());
+        records.members.renew_own()?;
     }
+    Ok(())
 }
 
-async fn fetch(records: &Arc<MemberRecords>, context: &ClusterContext) {
+async fn fetch(
+    records: &Arc<MemberRecords>,
+    context: &ClusterContext,
+) -> Result<(), ClusterFileError> {
     // A former administrator may be the only holder.
     let known = records.members.view();
     for node in context
@@ -92,15 +120,14 @@ async fn fetch(records: &Arc<MemberRecords>, context: &ClusterContext) {
             )
             .is_some()
         {
-            log_failure(
-                records
-                    .blocking(|records| records.members.renew_certificate())
-                    .await,
-            );
             tracing::info!(from = %node, "this node is an administrator now");
-            return;
+            records
+                .blocking(|records| records.members.renew_certificate())
+                .await?;
+            break;
         }
     }
+    Ok(())
 }
 
 /// Whether another connected administrator confirms that it has the key.

@@ -1,25 +1,46 @@
 //! Keeps the addresses of this node in its log, once the cluster comes near the size at which members
 //! dial each other on demand.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::record::Record;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::network::addresses::own_contact;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::member_list::peer_limits;
 use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::sys::worker::Worker;
 
-pub(super) async fn announce_contact(writer: Arc<LogWriter>, context: ClusterContext) {
-    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
-    loop {
-        // A node that moves connects anew.
-        let _ = timeout(LOOK_EVERY, changes.next()).await;
-        let context = context.clone();
-        let has_written = writer.blocking(move |writer| {
+pub(super) struct ContactAnnouncer {
+    writer: Arc<LogWriter>,
+    context: ClusterContext,
+    changes: Subscription,
+}
+
+impl ContactAnnouncer {
+    pub(super) fn new(writer: &Arc<LogWriter>, context: &ClusterContext) -> ContactAnnouncer {
+        ContactAnnouncer {
+            writer: Arc::clone(writer),
+            context: context.clone(),
+            changes: context.events.subscribe(ClusterEvent::PeersChanged),
+        }
+    }
+}
+
+impl Worker for ContactAnnouncer {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "announcer of addresses"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let context = self.context.clone();
+        let has_written = self.writer.blocking(move |writer| {
             let Some(record) = due_contact(&context) else {
                 return false;
             };
@@ -28,9 +49,15 @@ pub(super) async fn announce_contact(writer: Arc<LogWriter>, context: ClusterCon
         });
         // The next contact is compared with the last one in the log.
         if has_written.await {
-            writer.written().await;
+            self.writer.written().await;
         }
         sleep(PAUSE).await;
+        Ok(LOOK_EVERY)
+    }
+
+    /// A node that moves connects anew.
+    async fn woken(&mut self) {
+        self.changes.next().await;
     }
 }
 

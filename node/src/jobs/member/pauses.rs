@@ -1,46 +1,98 @@
 //! Tells the members when this machine is paused, and the network which relays to spare.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_p2p::directory::Directory;
 use attic_p2p::ids::NodeId;
-use tokio::time::timeout;
 
-use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::Writes;
 use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-pub(super) async fn announce_pauses(records: Arc<MemberRecords>, context: ClusterContext) {
-    let mut changes = context.events.subscribe(ClusterEvent::OfferChanged);
-    let mut was_paused = false;
-    loop {
-        let is_paused = context.local.nix_store.switch.is_paused();
-        if is_paused != was_paused {
-            // The new sign of life is compared with the last one in the log.
-            records.writer.written().await;
-            records.blocking(MemberRecords::introduce).await;
-            was_paused = is_paused;
+pub(super) struct PauseAnnouncer {
+    records: Arc<MemberRecords>,
+    context: ClusterContext,
+    changes: Subscription,
+    was_paused: bool,
+}
+
+impl PauseAnnouncer {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> PauseAnnouncer {
+        PauseAnnouncer {
+            records: Arc::clone(records),
+            context: context.clone(),
+            changes: context.events.subscribe(ClusterEvent::OfferChanged),
+            was_paused: false,
         }
-        // Neither the hook nor the end of a timed pause sends an event.
-        let _ = timeout(until_next_second(), changes.next()).await;
     }
 }
 
-pub(super) async fn spare_relays(context: ClusterContext) {
-    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
-    let mut reported = BTreeSet::new();
-    loop {
-        let view = context.view.clone();
-        let spared = blocking(move || view.with_directory(spared_relays)).await;
-        if spared != reported {
-            context.network.spare_relays(spared.clone()).await;
-            reported = spared;
+impl Worker for PauseAnnouncer {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "announcer of pauses"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let is_paused = self.context.local.nix_store.switch.is_paused();
+        if is_paused != self.was_paused {
+            // The new sign of life is compared with the last one in the log.
+            self.records.writer.written().await;
+            self.records.blocking(MemberRecords::introduce).await;
+            self.was_paused = is_paused;
         }
-        changes.next().await;
+        // Neither the hook nor the end of a timed pause sends an event.
+        Ok(until_next_second())
+    }
+
+    async fn woken(&mut self) {
+        self.changes.next().await;
+    }
+}
+
+pub(super) struct PauseFollower {
+    context: ClusterContext,
+    changes: Subscription,
+    spared: BTreeSet<NodeId>,
+}
+
+impl PauseFollower {
+    pub(super) fn new(context: &ClusterContext) -> PauseFollower {
+        PauseFollower {
+            context: context.clone(),
+            changes: context.events.subscribe(ClusterEvent::PeersChanged),
+            spared: BTreeSet::new(),
+        }
+    }
+}
+
+impl Worker for PauseFollower {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "follower of pauses"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let view = self.context.view.clone();
+        let spared = blocking(move || view.with_directory(spared_relays)).await;
+        if spared != self.spared {
+            self.context.network.spare_relays(spared.clone()).await;
+            self.spared = spared;
+        }
+        Ok(UNTIL_WOKEN)
+    }
+
+    async fn woken(&mut self) {
+        self.changes.next().await;
     }
 }
 

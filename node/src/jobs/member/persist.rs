@@ -3,84 +3,167 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use attic_p2p::Multiaddr;
+use tokio::time::sleep;
 
 use crate::cluster::caches::apply::Applier;
-use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::Names;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::share_error::{ShareError, log_failure};
+use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Writes;
+use crate::cluster::start::Owners;
 use crate::sys::clock::unix_now;
+use crate::sys::data_dir::FileError;
+use crate::sys::worker::Worker;
 
-pub(crate) async fn persist(
+pub(super) struct MemberSaver {
     records: Arc<MemberRecords>,
     applier: Arc<Applier>,
     addresses: Arc<AddressBook>,
-) {
-    let mut remembered = Vec::new();
-    loop {
-        // Persist revocations and new addresses immediately. After a restart, a node that was
-        // revoked, or killed before it saved its peers' addresses, may have no peers.
-        tokio::select! {
-            () = records.members.unlogged_added.notified() => {}
-            () = addresses.added.notified() => {}
-            () = sleep(SAVE_EVERY) => {}
+    saved: Vec<Multiaddr>,
+    has_begun: bool,
+}
+
+impl MemberSaver {
+    pub(super) fn new(owners: &Owners, addresses: &Arc<AddressBook>) -> MemberSaver {
+        MemberSaver {
+            records: Arc::clone(&owners.member_records),
+            applier: Arc::clone(&owners.applier),
+            addresses: Arc::clone(addresses),
+            saved: Vec::new(),
+            has_begun: false,
         }
-        let now = addresses.remembered();
-        let changed = now != remembered;
-        remembered.clone_from(&now);
-        let saved = records.blocking(move |records| {
-            if changed {
-                let text: String = now.iter().map(|peer| format!("{peer}\n")).collect();
-                let written = records.members.files.write_list(PEERS, &text);
-                written.map_err(ClusterFileError::from)?;
-            }
-            if records.view.is_out_of_touch() {
-                records.members.files.note_absence(unix_now())?;
-            }
-            records.members.renew_own()?;
-            records.introduce();
-            records
-                .writer
-                .append(records.members.take_unlogged())
-                .detach();
-            records.members.update_backup()?;
-            Ok::<_, ShareError>(())
-        });
-        log_failure(saved.await);
-        log_failure(applier.blocking(Applier::finish_rejoining).await);
+    }
+
+    async fn save_addresses(&mut self) -> Result<(), ClusterFileError> {
+        let addresses = self.addresses.remembered();
+        if addresses != self.saved {
+            let text: String = addresses.iter().map(|peer| format!("{peer}\n")).collect();
+            let save =
+                move |records: &MemberRecords| records.members.files.write_list(PEERS, &text);
+            self.records.blocking(save).await?;
+            self.saved = addresses;
+        }
+        Ok(())
     }
 }
 
+impl Worker for MemberSaver {
+    type Error = ShareError;
+
+    fn name(&self) -> &'static str {
+        "saver of the membership"
+    }
+
+    async fn step(&mut self) -> Result<Duration, ShareError> {
+        // A node that has just started has met no peer yet, and would count as absent.
+        if !std::mem::replace(&mut self.has_begun, true) {
+            return Ok(SAVE_EVERY);
+        }
+        let saved = self.save_addresses().await;
+        let updated = self.records.blocking(update_records).await;
+        self.applier.blocking(Applier::finish_rejoining).await?;
+        saved?;
+        updated?;
+        Ok(SAVE_EVERY)
+    }
+
+    /// Revocations and new addresses are saved at once. After a restart, a node that was revoked, or
+    /// killed before it saved its peers' addresses, may have no peers.
+    async fn woken(&mut self) {
+        tokio::select! {
+            () = self.records.members.unlogged_added.notified() => {}
+            () = self.addresses.added.notified() => {}
+        }
+    }
+}
+
+fn update_records(records: &MemberRecords) -> Result<(), ShareError> {
+    if records.view.is_out_of_touch() {
+        records.members.files.note_absence(unix_now())?;
+    }
+    records.members.renew_own()?;
+    records.introduce();
+    records
+        .writer
+        .append(records.members.take_unlogged())
+        .detach();
+    Ok(records.members.update_backup()?)
+}
+
 /// Saves peers' names soon after they connect, as they may be offline when this node restarts.
-pub(crate) async fn save_names(
+pub(super) struct NameSaver {
     records: Arc<MemberRecords>,
     context: ClusterContext,
     names: Arc<Names>,
-) {
-    let mut new_peers = context.events.subscribe(ClusterEvent::PeerConnected);
-    loop {
-        let is_new = timeout(SAVE_EVERY, new_peers.next()).await.is_ok();
-        if is_new {
-            let members = records.blocking(|records| records.view.members()).await;
-            names.trim(&members.iter().map(|member| member.node).collect());
+    new_peers: Subscription,
+    /// The name of a new peer arrives shortly after the connection, so it is looked for several times.
+    tries_left: u32,
+    unsaved: Option<String>,
+}
+
+impl NameSaver {
+    pub(super) fn new(
+        records: &Arc<MemberRecords>,
+        context: &ClusterContext,
+        names: &Arc<Names>,
+    ) -> NameSaver {
+        NameSaver {
+            records: Arc::clone(records),
+            context: context.clone(),
+            names: Arc::clone(names),
+            new_peers: context.events.subscribe(ClusterEvent::PeerConnected),
+            tries_left: 0,
+            unsaved: None,
         }
-        for _ in 0..if is_new { NAME_TRIES } else { 1 } {
-            // The name arrives shortly after the connection.
-            sleep(NAME_PAUSE).await;
-            let peers = context.network.peers();
-            names.note(&peers);
-            let connected: Vec<_> = peers.iter().map(|peer| peer.node).collect();
-            if let Some(text) = names.take_unwritten(&connected) {
-                let save =
-                    move |records: &MemberRecords| records.members.files.write_list(NAMES, &text);
-                log_failure(records.blocking(save).await);
-            }
+    }
+}
+
+impl Worker for NameSaver {
+    type Error = FileError;
+
+    fn name(&self) -> &'static str {
+        "saver of names"
+    }
+
+    async fn step(&mut self) -> Result<Duration, FileError> {
+        if self.tries_left == NAME_TRIES {
+            let members = self
+                .records
+                .blocking(|records| records.view.members())
+                .await;
+            self.names
+                .trim(&members.iter().map(|member| member.node).collect());
         }
+        self.tries_left = self.tries_left.saturating_sub(1);
+        sleep(NAME_PAUSE).await;
+        let peers = self.context.network.peers();
+        self.names.note(&peers);
+        let connected: Vec<_> = peers.iter().map(|peer| peer.node).collect();
+        self.unsaved = self
+            .names
+            .take_unwritten(&connected)
+            .or(self.unsaved.take());
+        if let Some(text) = self.unsaved.clone() {
+            let save =
+                move |records: &MemberRecords| records.members.files.write_list(NAMES, &text);
+            self.records.blocking(save).await?;
+            self.unsaved = None;
+        }
+        Ok(if self.tries_left > 0 {
+            Duration::ZERO
+        } else {
+            SAVE_EVERY
+        })
+    }
+
+    async fn woken(&mut self) {
+        self.new_peers.next().await;
+        self.tries_left = NAME_TRIES;
     }
 }
 

@@ -3,6 +3,7 @@
 //! A node that dials an issuer is renewed in the handshake. Otherwise it asks every peer once its
 //! certificate is due, because issuers of older versions are not announced; the others decline quickly.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::signed::Signed;
 use bytes::Bytes;
-use tokio::time::timeout;
 
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::membership::members::{Members, now};
@@ -19,33 +19,56 @@ use crate::cluster::network::request::Renew;
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::Writes;
 use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
 
 /// Keeps this node's certificate current.
-pub(crate) async fn renew(records: Arc<MemberRecords>, context: ClusterContext) {
-    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
-    loop {
-        tokio::select! {
-            () = records.members.renewed.notified() => {
-                records.blocking(MemberRecords::introduce).await;
-                // Some nodes may have refused the old certificate.
-                context.network.retry().await;
-            }
-            () = request_when_due(&records.members, &context, &mut changes) => {}
+pub(super) struct Renewer {
+    records: Arc<MemberRecords>,
+    context: ClusterContext,
+    changes: Subscription,
+    /// Whether there is a new certificate that the log lacks.
+    is_renewed: bool,
+}
+
+impl Renewer {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Renewer {
+        Renewer {
+            records: Arc::clone(records),
+            context: context.clone(),
+            changes: context.events.subscribe(ClusterEvent::PeersChanged),
+            is_renewed: false,
         }
     }
 }
 
-/// Requests a renewal if due, and sleeps unless it succeeded. Cancel safe.
-async fn request_when_due(
-    members: &Arc<Members>,
-    context: &ClusterContext,
-    changes: &mut Subscription,
-) {
-    match members.wants_renewal() {
-        None => drop(timeout(until_due(members), changes.next()).await),
-        Some(certificate) if request(members, context, certificate.encode().into()).await => {}
-        // Wake early for a new peer, which may be an issuer.
-        Some(_) => drop(timeout(ASK_AGAIN_AFTER, changes.next()).await),
+impl Worker for Renewer {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "certificate renewer"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        if std::mem::take(&mut self.is_renewed) {
+            self.records.blocking(MemberRecords::introduce).await;
+            // Some nodes may have refused the old certificate.
+            self.context.network.retry().await;
+        }
+        let members = &self.records.members;
+        if let Some(certificate) = members.wants_renewal()
+            && !request(members, &self.context, certificate.encode().into()).await
+        {
+            return Ok(ASK_AGAIN_AFTER);
+        }
+        Ok(until_due(members))
+    }
+
+    async fn woken(&mut self) {
+        tokio::select! {
+            () = self.records.members.renewed.notified() => self.is_renewed = true,
+            // A new peer may be an issuer.
+            () = self.changes.next() => {}
+        }
     }
 }
 

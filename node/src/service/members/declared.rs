@@ -19,7 +19,7 @@ use crate::service::members::joining::enter_or_wait;
 use crate::service::state::join_state::JoinState;
 use crate::sys::data_dir::{Secrecy, read_file, read_secret, replace_file};
 use crate::sys::log::chain;
-use crate::sys::worker::Worker;
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// Tries until everything is applied, since a member or a secret may come up after this node.
 pub(crate) struct Declared(pub(crate) Arc<Services>);
@@ -33,13 +33,13 @@ impl Worker for Declared {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         Ok(if self.apply().await {
-            Duration::MAX
+            UNTIL_WOKEN
         } else {
             RETRY_INTERVAL
         })
     }
 
-    async fn woken(&self) {
+    async fn woken(&mut self) {
         let Some(cluster) = self.0.cluster.get().filter(|cluster| cluster.is_joining()) else {
             return std::future::pending().await;
         };

@@ -220,7 +220,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             announcer.retry_due.notify_one();
         }
         if let Some(backlog) = cluster.backlog() {
-            backlog.rescan();
+            backlog.queue.request_scan();
         }
         if let Some(bucket) = cluster.bucket() {
             bucket.refresh_due.notify_one();

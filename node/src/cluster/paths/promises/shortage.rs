@@ -3,27 +3,31 @@
 //! The queue only makes copies come sooner. [`jobs::replicate`](crate::jobs::copies::replicate) also finds
 //! the paths that lack them in the directory, so nothing is lost when it is full or the node stops.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::api::cluster::CopiesLack;
 use crate::caches::announce::Cause;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::network::query::HASHES_MAX;
 use crate::sys::clock::unix_now;
+use crate::sys::work_queue::WorkQueue;
 
-#[derive(Default)]
 pub(crate) struct Shortage {
-    /// Each path with the time when copies are requested.
-    queue: Mutex<VecDeque<(PathKey, Instant)>>,
-    pub(crate) added: Notify,
+    pub(crate) queue: WorkQueue<PathKey>,
     lacking: Mutex<Lacking>,
+}
+
+impl Default for Shortage {
+    fn default() -> Shortage {
+        Shortage {
+            queue: WorkQueue::new(QUEUE_MAX),
+            lacking: Mutex::default(),
+        }
+    }
 }
 
 /// The paths stored here that have too few copies, at the last count.
@@ -51,34 +55,13 @@ pub(crate) struct Stuck {
 impl Shortage {
     /// Paths that were not pushed just now come in bulk, and leave half of the queue free.
     pub(crate) fn add(&self, cache: CacheId, hashes: &[StorePathHash], cause: Cause) {
-        let mut queue = self.queue.lock();
-        let len_max = if cause == Cause::Pushed {
-            QUEUE_MAX
-        } else {
-            QUEUE_MAX / 2
-        };
-        let room = len_max.saturating_sub(queue.len());
         let due = Instant::now() + SETTLE;
-        queue.extend(hashes.iter().take(room).map(|hash| ((cache, *hash), due)));
-        self.added.notify_one();
-    }
-
-    pub(crate) fn waiting(&self) -> usize {
-        self.queue.lock().len()
-    }
-
-    pub(crate) fn next_due(&self) -> Option<Instant> {
-        self.queue.lock().front().map(|(_, due)| *due)
-    }
-
-    /// Takes a batch of due paths.
-    pub(crate) fn take_due(&self) -> Vec<PathKey> {
-        let mut queue = self.queue.lock();
-        let now = Instant::now();
-        let len = queue
-            .partition_point(|(_, due)| *due <= now)
-            .min(HASHES_MAX);
-        queue.drain(..len).map(|(key, _)| key).collect()
+        for hash in hashes {
+            if cause != Cause::Pushed && self.queue.len() >= QUEUE_MAX / 2 {
+                return self.queue.request_scan();
+            }
+            self.queue.add_at((cache, *hash), due);
+        }
     }
 
     pub(crate) fn lacking(&self) -> Lacking {

@@ -88,6 +88,27 @@ fn quarantine_by_subject_asks_members_that_are_not_connected() {
 }
 
 #[test]
+fn a_member_redeems_a_ticket_at_an_administrator_that_is_not_connected() {
+    let mut cluster =
+        Cluster::with_config(0, &format!("{ONE_COPY}mdns = false\n")).with_few_peers();
+    for _ in 0..8 {
+        cluster.add();
+    }
+    join_and_push(&cluster);
+    cluster[0].run_ok(&["admin", "add", &cluster[1].id()]);
+    let (node, admin) = soon("a member that is apart from an administrator", || {
+        let pairs = (2..cluster.size()).flat_map(|node| [(node, 0), (node, 1)]);
+        pairs
+            .into_iter()
+            .find(|(node, admin)| does_not_dial(&cluster, *node, *admin))
+    });
+    let ticket = cluster.invite(admin, &["--write", "main"]);
+    cluster
+        .join(node, &ticket)
+        .prints("has the rights of this ticket now");
+}
+
+#[test]
 fn a_holder_behind_a_router_is_reached_through_a_hub() {
     let mut cluster = Cluster::in_sites(ONE_COPY).with_few_peers();
     cluster.add_at(Site::Public);

@@ -1,0 +1,100 @@
+//! Decides whether this node knows enough to delete something now.
+//!
+//! Call [`may_delete`] before a job deletes for a reason that the logs or the clock give. Evictions
+//! and local collections do not ask: promises protect their paths, and a node that is alone must still
+//! free its disk.
+
+use std::time::Duration;
+
+use attic_p2p::copies::Knowledge;
+use thiserror::Error;
+
+use crate::cluster::network::context::ClusterContext;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Deletion {
+    /// Of this node's own copy, because the directory has no record of it.
+    Unrecorded,
+    /// For all members and for good, because of its age. `ahead` is how far this machine's clock is
+    /// ahead of the others, if any has answered. The only member has to distrust its clock instead.
+    ByAge { ahead: Option<Duration> },
+}
+
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub(crate) enum HeldBack {
+    #[error("no other node is connected")]
+    Alone,
+    #[error("this node has not compared its logs with another node yet")]
+    NotCompared,
+    #[error("no other node is connected that could confirm this machine's clock")]
+    NoClock,
+    #[error("this machine's clock is more than an hour ahead of the others'")]
+    ClockAhead,
+}
+
+/// Blocks.
+pub(crate) fn may_delete(context: &ClusterContext, deletion: Deletion) -> Result<(), HeldBack> {
+    let view = &context.view;
+    match deletion {
+        Deletion::Unrecorded if view.knowledge() == Knowledge::CaughtUp => Ok(()),
+        Deletion::Unrecorded => Err(HeldBack::NotCompared),
+        Deletion::ByAge { ahead } => by_age(Company::of(context), ahead),
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Company {
+    OnlyMember,
+    Alone,
+    Behind,
+    Level,
+}
+
+impl Company {
+    fn of(context: &ClusterContext) -> Company {
+        if context.view.is_only_member() {
+            Company::OnlyMember
+        } else if context.network.peers().is_empty() {
+            Company::Alone
+        } else if context.view.has_all_of_a_peer() {
+            Company::Level
+        } else {
+            Company::Behind
+        }
+    }
+}
+
+fn by_age(company: Company, ahead: Option<Duration>) -> Result<(), HeldBack> {
+    match (company, ahead) {
+        (Company::Alone, _) => Err(HeldBack::Alone),
+        (Company::Behind, _) => Err(HeldBack::NotCompared),
+        (Company::Level, None) => Err(HeldBack::NoClock),
+        (_, Some(ahead)) if ahead > AHEAD_MAX => Err(HeldBack::ClockAhead),
+        (Company::Level | Company::OnlyMember, _) => Ok(()),
+    }
+}
+
+const AHEAD_MAX: Duration = Duration::from_secs(60 * 60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The logs of ended jobs used to be dropped when no member had confirmed the clock.
+    #[test]
+    fn age_counts_only_with_current_logs_and_a_confirmed_clock() {
+        let right = Some(Duration::ZERO);
+        let wrong = Some(2 * AHEAD_MAX);
+        for (company, ahead, expected) in [
+            (Company::Level, right, Ok(())),
+            (Company::Level, None, Err(HeldBack::NoClock)),
+            (Company::Level, wrong, Err(HeldBack::ClockAhead)),
+            (Company::Behind, right, Err(HeldBack::NotCompared)),
+            (Company::Alone, right, Err(HeldBack::Alone)),
+            (Company::OnlyMember, None, Ok(())),
+            (Company::OnlyMember, wrong, Err(HeldBack::ClockAhead)),
+        ] {
+            assert_eq!(by_age(company, ahead), expected, "{company:?}, {ahead:?}");
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! The pending work of a background job: bounded, and without loss.
+//!
+//! The queue only makes work happen sooner. A key that does not fit sets a flag instead, and the job
+//! then finds its work by a scan ([`WorkQueue::take_scan`]), as it does at its start.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Has each key once, and yields keys in the order in which they become due.
+pub(crate) struct WorkQueue<K> {
+    state: Mutex<QueueState<K>>,
+    changed: Notify,
+    len_max: usize,
+}
+
+struct QueueState<K> {
+    by_key: BTreeMap<K, Waiting>,
+    by_turn: BTreeMap<Turn, K>,
+    next_number: u64,
+    needs_scan: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Waiting {
+    turn: Turn,
+    failures: u32,
+}
+
+/// The time when a key is due, and a number that keeps equal times in order.
+type Turn = (Instant, u64);
+
+impl<K: Copy + Ord> WorkQueue<K> {
+    pub(crate) fn new(len_max: usize) -> WorkQueue<K> {
+        let state = QueueState {
+            by_key: BTreeMap::new(),
+            by_turn: BTreeMap::new(),
+            next_number: 0,
+            needs_scan: false,
+        };
+        WorkQueue {
+            state: Mutex::new(state),
+            changed: Notify::new(),
+            len_max,
+        }
+    }
+
+    /// Makes a key due now, because something has changed. Its earlier failures no longer count.
+    pub(crate) fn add(&self, key: K) {
+        self.insert(key, Instant::now(), Some(0));
+        self.changed.notify_one();
+    }
+
+    /// Makes a key due at that time at the latest.
+    pub(crate) fn add_at(&self, key: K, due: Instant) {
+        self.insert(key, due, None);
+        self.changed.notify_one();
+    }
+
+    /// Puts back a key that was taken with so many `failures`, and has failed again.
+    pub(crate) fn put_back(&self, key: K, failures: u32, pause: Duration) {
+        let is_added_again = self.state.lock().by_key.contains_key(&key);
+        if !is_added_again {
+            self.insert(
+                key,
+                Instant::now() + pause,
+                Some(failures.saturating_add(1)),
+            );
+        }
+    }
+
+    /// Makes the keys that have failed due at that time at the latest.
+    pub(crate) fn retry_at(&self, due: Instant) {
+        let mut state = self.state.lock();
+        let failed = state
+            .by_key
+            .iter()
+            .filter(|(_, waiting)| waiting.failures > 0);
+        let failed: Vec<K> = failed.map(|(key, _)| *key).collect();
+        for key in failed {
+            state.insert(key, due, None);
+        }
+        self.changed.notify_one();
+    }
+
+    /// Takes keys that are due, each with the number of its failures.
+    pub(crate) fn take_due(&self, len_max: usize) -> Vec<(K, u32)> {
+        let now = Instant::now();
+        let state = &mut *self.state.lock();
+        let mut due = Vec::new();
+        while due.len() < len_max
+            && let Some(first) = state.by_turn.first_entry()
+            && first.key().0 <= now
+        {
+            let key = first.remove();
+            due.extend(
+                state
+                    .by_key
+                    .remove(&key)
+                    .map(|waiting| (key, waiting.failures)),
+            );
+        }
+        due
+    }
+
+    /// The time until the next key is due; `None` if there is none.
+    pub(crate) fn until_due(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        let ((due, _), _) = state.by_turn.first_key_value()?;
+        Some(due.duration_since(Instant::now()))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.state.lock().by_key.len()
+    }
+
+    pub(crate) fn request_scan(&self) {
+        self.state.lock().needs_scan = true;
+        self.changed.notify_one();
+    }
+
+    /// Whether keys were missed since the last call. It is false while others are due, since a scan
+    /// would only fill the queue again.
+    pub(crate) fn take_scan(&self) -> bool {
+        self.until_due() != Some(Duration::ZERO)
+            && std::mem::take(&mut self.state.lock().needs_scan)
+    }
+
+    /// Wakes the job without giving it a key.
+    pub(crate) fn wake(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Waits for new work, also if that came since the last call. For one task only. Cancel safe.
+    pub(crate) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    fn insert(&self, key: K, due: Instant, failures: Option<u32>) {
+        let mut state = self.state.lock();
+        if state.by_key.len() >= self.len_max && !state.by_key.contains_key(&key) {
+            state.needs_scan = true;
+        } else {
+            state.insert(key, due, failures);
+        }
+    }
+}
+
+impl<K: Copy + Ord> QueueState<K> {
+    /// A key that is there keeps an earlier turn. Without `failures`, it keeps those too.
+    fn insert(&mut self, key: K, due: Instant, failures: Option<u32>) {
+        self.next_number += 1;
+        let turn = (due, self.next_number);
+        let waiting = self
+            .by_key
+            .entry(key)
+            .or_insert(Waiting { turn, failures: 0 });
+        self.by_turn.remove(&waiting.turn);
+        waiting.turn = waiting.turn.min(turn);
+        waiting.failures = failures.unwrap_or(waiting.failures);
+        self.by_turn.insert(waiting.turn, key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn keys_come_once_and_in_the_order_in_which_they_are_due() {
+        let queue = WorkQueue::new(9);
+        queue.add_at('a', Instant::now() + SECOND);
+        for key in ['c', 'b', 'c'] {
+            queue.add(key);
+        }
+        assert_eq!(queue.take_due(9), [('c', 0), ('b', 0)]);
+        assert_eq!(queue.until_due(), Some(SECOND));
+        advance(SECOND).await;
+        assert_eq!(queue.take_due(9), [('a', 0)]);
+        assert_eq!(queue.until_due(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_has_failed_waits_until_its_pause_ends_or_something_changes() {
+        let queue = WorkQueue::new(9);
+        for key in ['a', 'b', 'c'] {
+            queue.put_back(key, 2, 60 * SECOND);
+        }
+        queue.add_at('d', Instant::now() + 60 * SECOND);
+        queue.add('a');
+        queue.add_at('b', Instant::now());
+        assert_eq!(queue.take_due(9), [('a', 0), ('b', 3)]);
+        queue.retry_at(Instant::now());
+        assert_eq!(queue.take_due(9), [('c', 3)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_queue_asks_for_one_scan_when_it_has_room_again() {
+        let queue = WorkQueue::new(2);
+        for key in 0..5 {
+            queue.add(key);
+        }
+        assert_eq!(queue.len(), 2);
+        assert!(!queue.take_scan());
+        queue.take_due(2);
+        assert!(queue.take_scan());
+        assert!(!queue.take_scan());
+    }
+}
