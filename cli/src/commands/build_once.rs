@@ -21,7 +21,7 @@ pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
         BuildOnceVerb::On { dry_run } => (true, dry_run),
         BuildOnceVerb::Off { dry_run } => (false, dry_run),
     };
-    let scope = Scope::of_service();
+    let scope = service::scope();
     if matches!(scope, Scope::Generated) {
         return Err(CliError::Incomplete(format!(
             "this system is built from a configuration: set services.attic-node.buildOnce = {is_on} there, and rebuild"

@@ -44,7 +44,7 @@ mod summary;
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
     let ticket = read_ticket(ui, args)?;
-    let Scope::System(file) = Scope::of_service() else {
+    let Scope::System(file) = service::scope() else {
         print_module(ui, args)?;
         return Err(CliError::Incomplete(GENERATED.to_owned()));
     };

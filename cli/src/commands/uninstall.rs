@@ -8,7 +8,7 @@ use crate::exit::{CliError, Result};
 use crate::machine::apply::{Restart, save_cluster_key};
 use crate::machine::changes::Changes;
 use crate::machine::conf::Scope;
-use crate::machine::service::{DATA_DIR, data_dir};
+use crate::machine::service::{self, DATA_DIR, data_dir};
 use crate::machine::setup::Service;
 use crate::machine::unit::push_filter;
 use crate::machine::{Machine, token};
@@ -17,7 +17,7 @@ use crate::steps::pushing;
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
-    let scope = Scope::of_service();
+    let scope = service::scope();
     if matches!(scope, Scope::Generated) {
         return Err(CliError::Incomplete(GENERATED.to_owned()));
     }

@@ -25,7 +25,7 @@ pub(crate) fn misconfigured() -> Option<Problem> {
         ));
     }
     let is_ignored = !build_hook::has_variable()
-        && matches!(Scope::of_service(), Scope::System(_))
+        && matches!(service::scope(), Scope::System(_))
         && Settings::of_system()
             .is_ok_and(|settings| settings.get(build_hook::SETTING) != Some(&script));
     is_ignored.then(|| Error.of(NOT_CALLED, "it ignores that line of nix.conf", remedy()))
@@ -80,7 +80,7 @@ pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
 }
 
 fn remedy() -> &'static str {
-    if matches!(Scope::of_service(), Scope::Generated) {
+    if matches!(service::scope(), Scope::Generated) {
         "Set `services.attic-node.buildOnce`, rebuild, and restart nix-daemon."
     } else {
         "Run `sudo attic-node build-once on` again, or `sudo attic-node build-once off`."

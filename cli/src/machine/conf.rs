@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
 
-use crate::machine::{daemon, service};
+use crate::machine::daemon;
 use crate::nix_conf::NixConf;
 use crate::nix_conf::sources::system_conf_dir;
 use crate::nix_conf::syntax::{Line, lines};
@@ -31,15 +31,6 @@ impl Scope {
             SystemConf::Managed => Scope::Generated,
             SystemConf::File(file) => Scope::System(file),
         }
-    }
-
-    /// For commands that set the service or its hooks up. These are the module's, if there is one,
-    /// even where nix.conf can be edited.
-    pub(crate) fn of_service() -> Scope {
-        if service::is_from_module() {
-            return Scope::Generated;
-        }
-        Scope::of_system()
     }
 
     pub(crate) fn conf_file(&self) -> Option<&Path> {

@@ -172,7 +172,7 @@ impl UnitState {
             let inputs = [
                 &*file,
                 CONFIG.as_ref(),
-                unit::DATA_DROP_IN.as_ref(),
+                service::DATA_DROP_IN.as_ref(),
                 service::program().as_ref(),
             ];
             state.is_stale = inputs.iter().any(|input| is_newer(input, started));

@@ -13,7 +13,7 @@ use crate::machine::hook::{self, Hook, HookKind};
 use crate::machine::netrc::Netrc;
 use crate::machine::netrc_file::{self, DETERMINATE_CONFIG, NetrcFile};
 use crate::machine::new_caches::{self, NewCaches};
-use crate::machine::service::CONFIG;
+use crate::machine::service::{CONFIG, DATA_DROP_IN};
 use crate::machine::setup::{Setup, Tokens, UsedCache};
 use crate::machine::{blocks, offline, unit};
 use crate::nix_conf::NixConf;
@@ -70,13 +70,7 @@ impl Observed {
             let hooks = [hook::PUSH, build_hook::KIND];
             paths.extend(hooks.map(|kind| kind.script_beside(conf.path())));
             paths.extend(
-                [
-                    CONFIG,
-                    new_caches::FILE,
-                    build_hook::DROP_IN,
-                    unit::DATA_DROP_IN,
-                ]
-                .map(PathBuf::from),
+                [CONFIG, new_caches::FILE, build_hook::DROP_IN, DATA_DROP_IN].map(PathBuf::from),
             );
             if let Some(manager) = self.facts.services.manager {
                 paths.extend(unit::ALL.map(|unit| unit.file(manager)));

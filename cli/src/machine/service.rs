@@ -13,8 +13,8 @@ use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
-use crate::machine::conf::{SystemConf, is_generated};
-use crate::machine::{config_text, unit};
+use crate::machine::conf::{Scope, SystemConf, is_generated};
+use crate::machine::config_text;
 use crate::nix_conf::sources::system_conf_dir;
 use crate::nix_conf::syntax::lines;
 
@@ -36,6 +36,15 @@ pub(crate) fn is_installed() -> bool {
 pub(crate) fn is_from_module() -> bool {
     is_generated(CONFIG.as_ref())
         || (exists(CONFIG) && matches!(SystemConf::find(), SystemConf::Managed))
+}
+
+/// The settings for commands that set the service or its hooks up. These are the module's, if there
+/// is one, even where nix.conf can be edited.
+pub(crate) fn scope() -> Scope {
+    if is_from_module() {
+        return Scope::Generated;
+    }
+    Scope::of_system()
 }
 
 pub(crate) fn is_set_up() -> bool {
@@ -93,12 +102,25 @@ pub(crate) fn data_dir() -> PathBuf {
 /// The directories in which the service has run, as far as they can be known.
 pub(super) fn former_data_dirs() -> Vec<PathBuf> {
     let mut dirs = Vec::new();
-    dirs.extend(unit::dir_in_drop_in());
+    dirs.extend(dir_in_drop_in());
     // Released versions took this one if the configuration named none.
     dirs.push(Path::new(DATA_DIR).join(".local/share/attic-node"));
     dirs.push(DATA_DIR.into());
     dirs.retain(|dir| has_node(dir));
     dirs
+}
+
+/// The directory for which `install` has written [`DATA_DROP_IN`].
+fn dir_in_drop_in() -> Option<PathBuf> {
+    let text = fs::read_to_string(DATA_DROP_IN).ok()?;
+    let word = text
+        .lines()
+        .find_map(|line| line.strip_prefix("ReadWritePaths="))?;
+    let Some(quoted) = word.strip_prefix('"') else {
+        return Some(word.into());
+    };
+    let text = quoted.strip_suffix('"')?.replace("%%", "%");
+    Some(text.replace("\\\"", "\"").replace("\\\\", "\\").into())
 }
 
 pub(crate) fn has_node(dir: &Path) -> bool {
@@ -184,6 +206,9 @@ pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/attic-node";
 pub(super) const COPY: &str = "/usr/local/bin/attic-node";
 /// Links that keep the libraries of [`COPY`] from Nix's collector.
 pub(super) const ROOTS: &str = "/nix/var/nix/gcroots/attic-node";
+/// Not part of the node's unit, since that may be the package's.
+pub(super) const DATA_DROP_IN: &str =
+    "/etc/systemd/system/attic-node.service.d/attic-node-data.conf";
 const PACKAGED_UNIT: &str = "/lib/systemd/system/attic-node.service";
 const UNITS: [&str; 3] = [
     PACKAGED_UNIT,

@@ -75,7 +75,7 @@ pub(super) fn pusher_text(
     }
 }
 
-/// The text of [`DATA_DROP_IN`], if the node needs one.
+/// The text of [`DATA_DROP_IN`](super::service::DATA_DROP_IN), if the node needs one.
 pub(super) fn data_drop_in(data: &DataFacts) -> Option<String> {
     let access = access_to(data.moved_to.as_ref()?);
     let mut text = format!("{MARK} It follows `data-dir`.\n{access}");
@@ -84,22 +84,6 @@ pub(super) fn data_drop_in(data: &DataFacts) -> Option<String> {
         text += "StateDirectory=\n";
     }
     Some(text)
-}
-
-/// The directory for which [`DATA_DROP_IN`] was written.
-pub(super) fn dir_in_drop_in() -> Option<PathBuf> {
-    dir_in(&fs::read_to_string(DATA_DROP_IN).ok()?)
-}
-
-fn dir_in(drop_in: &str) -> Option<PathBuf> {
-    let word = drop_in
-        .lines()
-        .find_map(|line| line.strip_prefix("ReadWritePaths="))?;
-    let Some(quoted) = word.strip_prefix('"') else {
-        return Some(word.into());
-    };
-    let text = quoted.strip_suffix('"')?.replace("%%", "%");
-    Some(text.replace("\\\"", "\"").replace("\\\\", "\\").into())
 }
 
 /// The sections that let a unit wait for this directory and write it, and nothing more.
@@ -178,9 +162,6 @@ pub(super) fn is_job_loaded(job: &str) -> bool {
     output_of(&format!("launchctl print system/{job}")).is_some()
 }
 
-/// Not part of the node's unit, since that may be the package's.
-pub(super) const DATA_DROP_IN: &str =
-    "/etc/systemd/system/attic-node.service.d/attic-node-data.conf";
 /// What `ProtectHome` and `PrivateTmp` hide.
 const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 /// As the files of [`PUSHER`] name it.

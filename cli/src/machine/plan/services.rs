@@ -8,11 +8,13 @@ use crate::machine::facts::Services;
 use crate::machine::hook::{self, HookKind};
 use crate::machine::observe::Observed;
 use crate::machine::offline::node_config;
-use crate::machine::service::{CONFIG, COPY, DATA_DIR, NIX_GROUP, PACKAGED_PROGRAM, ROOTS, USER};
+use crate::machine::service::{
+    CONFIG, COPY, DATA_DIR, DATA_DROP_IN, NIX_GROUP, PACKAGED_PROGRAM, ROOTS, USER,
+};
 use crate::machine::service_manager::ServiceManager::{self, Launchd, Systemd};
 use crate::machine::setup::{Service, Setup};
 use crate::machine::step::Step;
-use crate::machine::unit::{self, DATA_DROP_IN, FOLLOWER, NODE, PUSHER, Unit};
+use crate::machine::unit::{self, FOLLOWER, NODE, PUSHER, Unit};
 
 /// The steps that come before Nix's settings.
 pub(super) fn set_up(observed: &Observed, present: &Setup, wanted: &Setup) -> Vec<Step> {
