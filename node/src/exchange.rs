@@ -126,13 +126,14 @@ impl Exchange {
     /// Sends a request without blocking. Answers go to `to`; the last may report a closed stream.
     /// `None` during a ban or a backoff, and after the shutdown.
     pub(crate) fn send(&self, node: NodeId, request: Request, to: &Listener) -> Option<Call> {
-        if self.0.parts.memory.is_closed() {
+        if self.0.parts.memory.is_closed() || self.is_banned(&node) {
             return None;
         }
-        match self.with_peers(|now, peers| peers.banned_until(now, &node)) {
-            Some(_) => None,
-            None => self.link(node)?.request(request, to),
-        }
+        self.link(node)?.request(request, to)
+    }
+
+    pub(crate) fn is_banned(&self, node: &NodeId) -> bool {
+        self.with_peers(|now, peers| peers.banned_until(now, node).is_some())
     }
 
     /// Calls `f` with the table's current time and the locked peer table. `f` must be quick.

@@ -2,8 +2,8 @@
 //!
 //! **Trust**: a path must pass the rules of [`nix_store`](crate::nix_store) for signatures. Its bytes
 //! have no checksum but the NAR's hash, so a NAR of up to [`VERIFIED_FIRST_MAX`] is verified before
-//! its first byte is served, unless that takes over a minute. A member that sent a wrong NAR is not
-//! asked again.
+//! its first byte is served, unless that takes over a minute. A member that alone has sent a wrong
+//! NAR is banned.
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A
 //! lookup asks at most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with
@@ -302,7 +302,7 @@ impl NixStores {
         ranked.sort_by_cached_key(|node| context.tier(node));
         let allowed = self.check_privacy(move || store_audience(&context, (cache, hash), ranked));
         let members = allowed.await.into_iter().map(|node| self.member(node));
-        let usable = members.filter(|member| member.is_trusted() && !member.link.is_silent());
+        let usable = members.filter(|member| !member.link.is_banned() && !member.link.is_silent());
         usable.take(most).collect()
     }
 

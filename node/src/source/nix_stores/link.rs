@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::exchange::Exchange;
 use crate::exchange::link_speed::Answer;
+use crate::exchange::{BanCause, Exchange};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::source::nix_stores::window::{PIECES_MAX, Permit, Piece, Window};
 use crate::sys::task::spawn;
@@ -61,6 +61,16 @@ impl StoreLink {
             .context
             .view
             .has_ability(self.node, Abilities::STORE_PATHS)
+    }
+
+    pub(super) fn is_banned(&self) -> bool {
+        self.exchange.is_banned(&self.node)
+    }
+
+    /// For a member that alone has sent a wrong NAR. It checks a path before it sends it, so damage is no excuse.
+    pub(super) fn ban(&self) {
+        let why = "it sent a wrong NAR from its Nix store";
+        self.exchange.ban(self.node, BanCause::WrongBytes, why);
     }
 
     pub(super) fn tier(&self) -> Tier {

@@ -1,4 +1,4 @@
-//! One member's Nix store as this node knows it: its filters, and how far it is trusted.
+//! One member's Nix store as this node knows it: its filters, and how well they predict its answers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,7 +34,6 @@ struct State {
     penalty: MissPenalty,
     /// A wrong NAR to which this member and others contributed.
     suspected_of: Option<NarHash>,
-    sent_wrong_nar: bool,
 }
 
 /// Limits the cost of a filter that claims every path to one query in 16 lookups.
@@ -152,21 +151,12 @@ impl MemberStore {
     }
 
     pub(super) fn offers(&self) -> bool {
-        self.is_trusted() && self.filter_bytes() > 0
+        !self.link.is_banned() && self.filter_bytes() > 0
     }
 
     pub(super) fn filter_bytes(&self) -> u64 {
         let len = |(_, set): &(_, PathSet)| u64::from(set.summary().filter_len);
         self.state.lock().sets.iter().map(len).sum()
-    }
-
-    pub(super) fn is_trusted(&self) -> bool {
-        !self.state.lock().sent_wrong_nar
-    }
-
-    pub(super) fn distrust(&self) {
-        tracing::warn!(peer = %self.link.node, "a member sent a wrong NAR: its Nix store is not used again");
-        self.state.lock().sent_wrong_nar = true;
     }
 
     pub(super) fn suspect_of(&self, nar: NarHash) {
@@ -181,7 +171,7 @@ impl MemberStore {
     pub(super) fn is_forgettable(self: &Arc<Self>) -> bool {
         let refreshed_at = self.state.lock().refreshed_at;
         let is_old = refreshed_at.is_none_or(|at| at.elapsed() > FORGOTTEN_AFTER);
-        is_old && self.is_trusted() && Arc::strong_count(self) == 1
+        is_old && Arc::strong_count(self) == 1
     }
 }
 

@@ -154,7 +154,7 @@ impl Transfer for PieceTransfer {
         }
         for sender in self.senders.values() {
             match self.senders.len() {
-                1 => sender.distrust(),
+                1 => sender.link.ban(),
                 _ => sender.suspect_of(self.info.nar_hash),
             }
         }
@@ -279,7 +279,7 @@ impl PieceFetcher {
     ) -> Option<(Arc<MemberStore>, Permit)> {
         let started = Instant::now();
         let mut sources = self.members.lock().clone();
-        sources.retain(|peer| peer.is_trusted());
+        sources.retain(|peer| !peer.link.is_banned());
         sources.truncate(self.width);
         sources.sort_by_cached_key(|peer| peer.link.window.is_slow());
         let (asked, others): (Vec<_>, Vec<_>) = sources
