@@ -51,5 +51,6 @@ if [ "$verb" != static ]; then
   exec cargo-zigbuild "$verb" --locked --target "$target" --target-dir "$target_dir" "$@"
 fi
 
-export TARGET_CC=$gcc RUSTFLAGS="-C target-feature=+crt-static -C linker=$gcc"
+# Without dlsym, the crate getrandom would miss the system call, and need /dev/random.
+export TARGET_CC=$gcc RUSTFLAGS="-C target-feature=+crt-static -C linker=$gcc --cfg getrandom_backend=\"linux_getrandom\""
 exec cargo build --locked --target "$target" --target-dir "$target_dir/static" "$@"

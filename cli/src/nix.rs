@@ -5,14 +5,15 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
 
+use self::derivation::{named_outputs, split_outputs};
 use self::path_info::{PathInfoError, PathInfos};
 use self::program::{error_message, nix, nix_command, stdout_of};
 
@@ -118,11 +119,46 @@ impl LocalStore {
     /// Resolves `argument` as `nix path-info` does. A file yields one path; Nix evaluates
     /// derivation outputs and flake outputs such as `nixpkgs#hello`. Builds nothing.
     pub(crate) fn find(&self, argument: &Path) -> Result<Vec<StorePath>, NixError> {
+        // Nix before 2.13 cannot take outputs like this, and later versions only with `^`.
+        if let Some((derivation, names)) = argument.to_str().and_then(split_outputs)
+            && let Ok(derivation) = self.resolve(derivation.as_ref())
+            && let Some(outputs) = self.outputs_named(&derivation, &names)?
+        {
+            return Ok(outputs);
+        }
         let is_installable = argument.to_string_lossy().contains(['#', '^', '!']);
         match self.resolve(argument) {
             Err(_) if is_installable => self.evaluate(argument),
             resolved => Ok(vec![resolved?]),
         }
+    }
+
+    /// These outputs of a derivation: all for `*`, and `out` for no name, as `nix-instantiate` prints it.
+    /// `None` if their paths are known only after the build.
+    pub(crate) fn outputs_named(
+        &self,
+        derivation: &StorePath,
+        names: &[String],
+    ) -> Result<Option<Vec<StorePath>>, NixError> {
+        let text = self.read_derivation(derivation)?;
+        let mut outputs = named_outputs(&text);
+        let has = |name: &str| outputs.iter().any(|(known, _)| *known == name);
+        if let Some(unknown) = names.iter().find(|name| *name != "*" && !has(name)) {
+            let message = format!("{derivation} has no output \"{unknown}\"");
+            return Err(NixError::NotInStore(message, None));
+        }
+        if names.is_empty() && has("out") {
+            outputs.retain(|(name, _)| *name == "out");
+        } else if names.iter().any(|name| name != "*") {
+            outputs.retain(|(name, _)| names.iter().any(|wanted| wanted == name));
+        }
+        Ok(parse_paths(outputs.into_iter().map(|(_, path)| path)).ok())
+    }
+
+    fn read_derivation(&self, derivation: &StorePath) -> Result<String, NixError> {
+        let file = self.physical_dir.join(derivation.to_string());
+        let bytes = fs::read(&file).map_err(|error| NixError::Read(file, error))?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Runs Nix to resolve an installable.

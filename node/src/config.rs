@@ -297,8 +297,11 @@ impl Layers {
 
         for pattern in nix.exclude.clone() {
             if let Some(found) = RegexLike::find(&pattern) {
-                // Both readings are withheld, as the wrong one could offer a secret.
-                nix.exclude.push(format!("*{}*", found.meant));
+                // Both readings are withheld, as the wrong one could offer a secret. But nobody shares
+                // a store to exclude all of it.
+                if found.meant != "*" {
+                    nix.exclude.push(format!("*{}*", found.meant));
+                }
                 config.regex_like.push(("nix-store.exclude", found));
             }
         }

@@ -41,7 +41,7 @@ let
   filterFlags = flags "exclude" cfg.pushExclude
     + flags "size-max" (lib.optional (cfg.pushSizeMax != null) (lib.replaceStrings [ " " ] [ "" ] (toString cfg.pushSizeMax)));
   # The plain cases. `attic-node doctor` knows more.
-  looksLikeRegex = pattern: pattern != ".*" && builtins.match "-.*|.*[.][+].*|([^*]*[-_])?[.][*].*|[^*.]*[A-Za-z][.][*]" pattern != null;
+  looksLikeRegex = pattern: builtins.match "-.*|.*[.][+].*|([^*]*[-_])?[.][*].*|[^*.]*[A-Za-z][.][*]" pattern != null;
   # The program's own rule. It leaves nothing that a shell or systemd would expand in quotes.
   canMatchAName = pattern: builtins.match "[A-Za-z0-9+._?=*-]{1,211}" pattern != null
     && builtins.match "[0-9a-df-np-sv-z]{32}([*-].*)?|[.][.]?(-.*)?" pattern == null;

@@ -11,6 +11,7 @@ use crate::doctor::path::Wanted;
 use crate::doctor::report::Report;
 use crate::exit::{CliError, Result};
 use crate::nix::LocalStore;
+use crate::nix::derivation::split_outputs;
 use crate::nix::installable::FlakeOutput;
 use crate::steps::sharing;
 
@@ -50,12 +51,7 @@ enum Subject {
 }
 
 fn parse_subject(text: &str) -> Result<Subject> {
-    let (name, outputs) = match text.rsplit_once(['!', '^']) {
-        Some((name, outputs)) if name.ends_with(".drv") => {
-            (name, outputs.split(',').map(str::to_owned).collect())
-        }
-        Some(_) | None => (text, Vec::new()),
-    };
+    let (name, outputs) = split_outputs(text).unwrap_or((text, Vec::new()));
     // A link is more likely meant than a cache called `result`.
     if let Some(path) = name.parse::<PathName>().ok().and_then(|name| name.path) {
         return Ok(Subject::Paths(vec![Wanted { path, outputs }]));

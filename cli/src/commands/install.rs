@@ -22,7 +22,7 @@ use crate::machine::build_hook::BuildHook;
 use crate::machine::caches::{NodeCaches, is_abandoned, store_dir};
 use crate::machine::changes::Changes;
 use crate::machine::conf::{Scope, sudo_user};
-use crate::machine::data::warn_of_other_nodes;
+use crate::machine::data::{has_vanished, warn_of_other_nodes};
 use crate::machine::hook::{self, Hook};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::setup::{Service, Setup};
@@ -169,9 +169,9 @@ async fn start_service(
 }
 
 fn set_pushing(wanted: &mut Setup, args: &InstallArgs) {
+    let running = Hook::running(hook::script(service::program().as_ref(), &service::queue()));
     if let Some(cache) = &args.push {
-        let script = hook::script(service::program().as_ref(), &service::queue());
-        wanted.push_hook = Hook::running(script);
+        wanted.push_hook = running;
         wanted.pusher = Some(cache.clone());
         wanted.push_filter = args.filter.or(&wanted.push_filter);
         wanted.queue_hook = None;
@@ -179,6 +179,8 @@ fn set_pushing(wanted: &mut Setup, args: &InstallArgs) {
         wanted.push_hook = Hook::default();
         wanted.pusher = None;
         wanted.needs_daemon = Some(false);
+    } else if wanted.push_hook.lacks_script() {
+        wanted.push_hook = running;
     }
 }
 
@@ -255,6 +257,13 @@ fn note_node_by_hand(ui: &Ui) {
 fn note_left_behind(ui: &Ui) {
     let old = DataDir::new(service::DATA_DIR);
     let new = DataDir::new(service::data_dir());
+    if has_vanished(new.root()) {
+        ui.warn(format_args!(
+            "the service is a new node, since its data is no longer in {}",
+            new.root().display()
+        ));
+        ui.hint("if a disk is missing there, stop the service, mount the disk, and run this command again");
+    }
     if !service::has_node(new.root()) {
         warn_of_other_nodes(ui, new.root());
     }

@@ -1,5 +1,8 @@
 //! Checks of this machine's Nix: its version, its settings, and a real substitution.
 
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -64,19 +67,48 @@ pub(super) fn missing_hooks(settings: &Settings) -> Vec<Problem> {
             build_hook::SETTING => value.split(' ').next().unwrap_or(value),
             _ => value,
         };
-        if program.starts_with('/')
-            && Path::new(program).try_exists().is_ok_and(|exists| !exists)
+        if let Some(fault) = why_unusable(program.as_ref())
             && let Some(line) = assignments(&[setting]).pop()
         {
-            let title = format!("Nix fails every build, as its {setting} is missing");
-            let remedy = format!(
-                "Correct or remove that setting in {}, and restart nix-daemon.",
-                line.place
-            );
+            let title = format!("Nix fails every build, as its {setting} {fault}");
+            let is_own = hook::is_of_install(program) && !service::is_from_module();
+            let remedy = if is_own && !Path::new(program).exists() {
+                "Run `sudo attic-node install`.".to_owned()
+            } else {
+                format!(
+                    "Mend that file. Or change the setting in {}, and restart nix-daemon.",
+                    line.place
+                )
+            };
             problems.push(Error.of(title, program, remedy));
         }
     }
     problems
+}
+
+/// `None` also if this user cannot tell. A bare name depends on the daemon's `PATH`.
+fn why_unusable(program: &Path) -> Option<&'static str> {
+    let is_missing =
+        |file: &Path| file.is_absolute() && file.try_exists().is_ok_and(|exists| !exists);
+    if !program.is_absolute() {
+        return None;
+    }
+    if is_missing(program) {
+        return Some("is missing");
+    }
+    let metadata = program.metadata().ok()?;
+    if !metadata.is_file() || metadata.mode() & 0o111 == 0 {
+        return Some("is not executable");
+    }
+    let mut start = Vec::new();
+    File::open(program)
+        .ok()?
+        .take(256)
+        .read_to_end(&mut start)
+        .ok()?;
+    let start = String::from_utf8_lossy(&start);
+    let interpreter = start.strip_prefix("#!")?.split_whitespace().next()?;
+    is_missing(interpreter.as_ref()).then_some("names an interpreter that is missing")
 }
 
 fn version() -> Option<Problem> {
@@ -221,3 +253,31 @@ fn set_up(cache: &CacheName) -> String {
 
 const STALE: &str = "The Nix daemon was not restarted after its nix.conf changed";
 const SUBSTITUTE_TIMEOUT: Duration = Duration::from_secs(45);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files;
+
+    #[test]
+    fn a_hook_that_nix_cannot_run_is_named_with_its_fault() {
+        let dir = tempfile::tempdir().unwrap();
+        let hook = dir.path().join("hook");
+        assert_eq!(why_unusable(&hook), Some("is missing"));
+        assert_eq!(why_unusable(dir.path()), Some("is not executable"));
+        assert_eq!(why_unusable("bare-name".as_ref()), None);
+        for (text, mode, fault) in [
+            ("#!/bin/sh\n", 0o700, None),
+            ("#!/bin/sh\n", 0o600, Some("is not executable")),
+            (
+                "#! /nix/store/gone/bin/sh -e\n",
+                0o700,
+                Some("names an interpreter that is missing"),
+            ),
+        ] {
+            let _ = std::fs::remove_file(&hook);
+            files::write(&hook, text.as_bytes(), mode).unwrap();
+            assert_eq!(why_unusable(&hook), fault, "{text}");
+        }
+    }
+}

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, mem};
 
-use attic_node_core::api::CacheView;
 use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Notice};
 use attic_node_core::api::path_filter::{Place, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
+use attic_node_core::api::{CacheView, ErrorKind};
 use attic_store::{StoreDir, StorePath};
 
 use crate::client::Client;
@@ -37,7 +37,7 @@ pub(crate) struct Search<'a> {
 /// A path, or a derivation with the outputs that Nix wants of it.
 pub(crate) struct Wanted {
     pub(crate) path: StorePath,
-    /// `out` if there are none, as `nix-instantiate` prints it. `*` stands for all.
+    /// As [`LocalStore::outputs_named`] takes them.
     pub(crate) outputs: Vec<String>,
 }
 
@@ -48,25 +48,12 @@ impl Wanted {
         if !is_derivation(path) {
             return Ok(vec![path.clone()]);
         }
-        let known = LocalStore::system().named_outputs(path).unwrap_or_default();
-        if known.is_empty() {
-            return Err(CliError::Incomplete(format!(
+        let known = LocalStore::system().outputs_named(path, outputs)?;
+        known.ok_or_else(|| {
+            CliError::Incomplete(format!(
                 "Nix does not know the outputs of {path}: name one of them instead"
-            )));
-        }
-        if outputs.is_empty()
-            && let Some(default) = known.get("out")
-        {
-            return Ok(vec![default.clone()]);
-        }
-        if outputs.iter().all(|name| name == "*") {
-            return Ok(known.into_values().collect());
-        }
-        let find = |name: &String| {
-            let missing = || CliError::Usage(format!("{path} has no output \"{name}\""));
-            known.get(name).cloned().ok_or_else(missing)
-        };
-        outputs.iter().map(find).collect()
+            ))
+        })
     }
 }
 
@@ -151,7 +138,13 @@ impl Search<'_> {
     async fn find(&self, path: &StorePath) -> Result<Result<(&CacheView, Served), Vec<Diagnosis>>> {
         let mut diagnoses = Vec::new();
         for cache in self.caches {
-            let mut diagnosis = self.viewer.diagnosis(&cache.name, path.hash()).await?;
+            let mut diagnosis = match self.viewer.diagnosis(&cache.name, path.hash()).await {
+                // A token may be for only some of the public caches. Those that Nix uses come first.
+                Err(error) if error.is(ErrorKind::Forbidden) && !diagnoses.is_empty() => {
+                    Diagnosis::default()
+                }
+                diagnosis => diagnosis?,
+            };
             match diagnosis.served.take() {
                 Some(served) => return Ok(Ok((cache, served))),
                 None => diagnoses.push(diagnosis),
@@ -297,9 +290,12 @@ impl Search<'_> {
                         );
                         return vec![Error.of(title, why, remedy)];
                     }
-                    let why = sharing.offer.cannot_sign.unwrap_or_else(|| {
-                        "builds are shared through a cache that you may not read".to_owned()
-                    });
+                    let why = if self.caches.iter().any(|cache| cache.shared) {
+                        "builds are shared through a cache that you may not read"
+                    } else {
+                        "builds are offered only in a cluster, which `attic-node cluster init` makes"
+                    };
+                    let why = sharing.offer.cannot_sign.unwrap_or(why.to_owned());
                     let remedy = "Push it with `attic-node push CACHE PATH`.";
                     return vec![Error.of(title, why, remedy)];
                 }

@@ -96,6 +96,11 @@ pub(crate) fn other_nodes(dir: &Path) -> Vec<PathBuf> {
     others
 }
 
+/// Whether `install` has set the service up with its data in `dir`, and that data is gone.
+pub(crate) fn has_vanished(dir: &Path) -> bool {
+    service::dir_in_drop_in().as_deref() == Some(dir) && is_empty(dir)
+}
+
 pub(crate) fn warn_of_other_nodes(ui: &Ui, dir: &Path) {
     for other in other_nodes(dir) {
         ui.warn(format_args!(

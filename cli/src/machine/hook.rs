@@ -28,6 +28,11 @@ impl Hook {
             is_set: true,
         }
     }
+
+    /// Whether Nix is set to run a script that is gone, and so fails every build.
+    pub(crate) fn lacks_script(&self) -> bool {
+        self.is_set && self.script.is_none()
+    }
 }
 
 /// One of the hooks whose script lies beside nix.conf.
@@ -116,6 +121,11 @@ pub(crate) fn configured(settings: &Settings) -> Option<&str> {
     settings.get(SETTING).filter(|path| !path.is_empty())
 }
 
+/// By its name, since the file may be gone.
+pub(crate) fn is_of_install(script: &str) -> bool {
+    script.ends_with(PUSH.script_name)
+}
+
 pub(crate) fn is_of_job(script: &str) -> bool {
     script.ends_with(JOB.script_name)
 }
@@ -130,7 +140,7 @@ pub(crate) fn write_script(file: &Path, script: &str) -> io::Result<()> {
 pub(crate) fn refuse_other() -> Result<()> {
     let settings = Settings::of_system().map_err(CliError::NixSettings)?;
     match configured(&settings) {
-        Some(path) if !is_ours(path) => Err(CliError::Incomplete(format!(
+        Some(path) if !is_ours(path) && !is_of_install(path) => Err(CliError::Incomplete(format!(
             "Nix runs only one {SETTING}, and has {path}: remove that setting, or call the script of `attic-node queue hook` from it"
         ))),
         _ => Ok(()),

@@ -91,27 +91,25 @@ pub(crate) fn data_dir() -> PathBuf {
     if let Some(dir) = named.and_then(|dir| configured_path(&dir)) {
         return dir;
     }
-    // Each start writes the address.
-    let started = |dir: &PathBuf| DataDir::new(dir).address().metadata()?.modified();
-    let last = former_data_dirs()
-        .into_iter()
-        .max_by_key(|dir| started(dir).ok());
-    last.unwrap_or_else(|| DATA_DIR.into())
+    let usual = dir_in_drop_in().unwrap_or_else(|| DATA_DIR.into());
+    // A node changes this directory whenever it starts or stops.
+    let used_at = |dir: &Path| DataDir::new(dir).store().metadata()?.modified();
+    if used_at(NESTED_DIR.as_ref()).ok() > used_at(&usual).ok() {
+        return NESTED_DIR.into();
+    }
+    usual
 }
 
 /// The directories in which the service has run, as far as they can be known.
 pub(super) fn former_data_dirs() -> Vec<PathBuf> {
-    let mut dirs = Vec::new();
+    let mut dirs = vec![DATA_DIR.into(), NESTED_DIR.into()];
     dirs.extend(dir_in_drop_in());
-    // Released versions took this one if the configuration named none.
-    dirs.push(Path::new(DATA_DIR).join(".local/share/attic-node"));
-    dirs.push(DATA_DIR.into());
     dirs.retain(|dir| has_node(dir));
     dirs
 }
 
 /// The directory for which `install` has written [`DATA_DROP_IN`].
-fn dir_in_drop_in() -> Option<PathBuf> {
+pub(super) fn dir_in_drop_in() -> Option<PathBuf> {
     let text = fs::read_to_string(DATA_DROP_IN).ok()?;
     let word = text
         .lines()
@@ -186,6 +184,8 @@ pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
 const MODULE_LINES: &str = "/etc/attic-node/nix.conf";
 /// The service's home, and its usual data directory.
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
+/// Released versions took this one if the configuration named none.
+const NESTED_DIR: &str = "/var/lib/attic-node/.local/share/attic-node";
 /// The unit and the plist name it to the node.
 pub(crate) const GUEST_SOCKET: &str = if cfg!(target_os = "macos") {
     "/var/run/attic-node.sock"

@@ -35,6 +35,13 @@ pub(crate) fn inputs(derivation: &str) -> Vec<(&str, Vec<&str>)> {
     inputs
 }
 
+/// Splits `a.drv^dev,out`, or `a.drv!dev` as older Nix writes it, into the derivation and the names.
+pub(crate) fn split_outputs(argument: &str) -> Option<(&str, Vec<String>)> {
+    let (derivation, names) = argument.rsplit_once(['^', '!'])?;
+    let names = names.split(',').map(str::to_owned).collect();
+    derivation.ends_with(".drv").then_some((derivation, names))
+}
+
 /// Whether its inputs fix all output paths, and Nix may substitute them.
 pub(crate) fn is_substitutable_by_inputs(derivation: &str) -> bool {
     let is_plain = |[_, path, algorithm, _]: [&str; 4]| !path.is_empty() && algorithm.is_empty();

@@ -197,25 +197,6 @@ impl LocalStore {
         Ok(unused.cloned().collect())
     }
 
-    /// The outputs of a derivation by their names, as far as they are known before the build.
-    pub(crate) fn named_outputs(
-        &self,
-        derivation: &StorePath,
-    ) -> Result<BTreeMap<String, StorePath>, NixError> {
-        let text = self.read_derivation(derivation)?;
-        let parse = |(name, path): (&str, &str)| {
-            let path = StorePath::parse_full(&self.store_dir, path).ok()?;
-            Some((name.to_owned(), path))
-        };
-        Ok(named_outputs(&text).into_iter().filter_map(parse).collect())
-    }
-
-    fn read_derivation(&self, derivation: &StorePath) -> Result<String, NixError> {
-        let file = self.physical_dir.join(derivation.to_string());
-        let bytes = fs::read(&file).map_err(|error| NixError::Read(file, error))?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
-    }
-
     fn flake_command(&self, words: &[&str], flake: &str) -> Command {
         let mut command = nix("nix-command flakes");
         command.args(words).args(&self.options).args(["--", flake]);

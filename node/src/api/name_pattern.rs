@@ -45,10 +45,6 @@ pub struct RegexLike {
 impl RegexLike {
     /// `None` for a plain pattern. In `*.tar.*`, `app.tar.*` and `python3.*` the dot is part of a name.
     pub fn find(pattern: &str) -> Option<RegexLike> {
-        // That would exclude everything, so it stands for names that begin with a dot.
-        if pattern == ".*" {
-            return None;
-        }
         let mut meant = pattern
             .trim_start_matches('^')
             .trim_end_matches('$')
@@ -123,6 +119,7 @@ mod tests {
     #[test]
     fn a_regular_expression_is_told_from_a_pattern() {
         for (written, meant) in [
+            (".*", "*"),
             (".*-vendor", "*-vendor"),
             (".*docker-image.*", "*docker-image*"),
             ("docker-image-.*", "docker-image-*"),
@@ -141,7 +138,6 @@ mod tests {
         }
         for plain in [
             "*",
-            ".*",
             "*.tar.*",
             "app.tar.*",
             "python3.*",

@@ -79,7 +79,10 @@ fn doctor_looks_for_the_outputs_that_nix_wants() {
     for outputs in ["!doc", "^out,doc", "^*"] {
         assert!(misses_doc(doctor(outputs)), "{outputs}");
     }
-    doctor("^man").exits_with(2).prints("no output \"man\"");
+    doctor("^man").fails().prints("no output \"man\"");
+
+    node.push(&[format!("{}!doc", project.library)]).succeeds();
+    assert_eq!(narinfo_status(&node, &project.doc), 200);
 }
 
 #[test]

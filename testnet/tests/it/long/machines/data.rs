@@ -78,6 +78,30 @@ fn a_configuration_without_a_data_directory_leads_to_the_data_of_the_service() {
     assert_ne!(restart_with(r#"data-dir = "/var/lib/attic-node""#), key);
     machine.root_ok("journalctl -u attic-node | grep 'new node.*stay behind in /srv/data'");
     shows(machine.root("attic-node doctor"), "another node before");
+    assert_eq!(restart_with(""), key);
+
+    machine.root_ok("systemctl stop attic-node; mv /srv/data /srv/unmounted");
+    machine
+        .root("attic-node install")
+        .prints("its data is no longer in /srv/data");
+}
+
+#[test]
+fn install_writes_its_missing_hook_again() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    for options in ["--push main", "", "--push main"] {
+        machine.root_ok(&format!("attic-node install {options}"));
+        await_path(
+            &machine,
+            &build(&machine, &format!("with{}", options.len())),
+        );
+        machine.root_ok("rm /etc/nix/attic-node-push-hook");
+        shows(
+            machine.user("attic-node doctor"),
+            "Run `sudo attic-node install`",
+        );
+    }
 }
 
 #[test]
