@@ -24,7 +24,7 @@ use crate::push::private::PrivatePaths;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::queue::Queue;
 use crate::queue::backlog::{Backlog, Batch, Entry, pause};
-use crate::queue::claims::Claims;
+use crate::queue::claims::ExecClaims;
 use crate::ui::progress::{Bars, JsonLines};
 use crate::ui::{Ui, unix_now};
 
@@ -197,7 +197,7 @@ pub(crate) struct BatchPusher<'a> {
     pub(crate) store: LocalStore,
     observer: Arc<dyn Observer>,
     /// Paths among these count as done, and are not pushed.
-    pub(crate) claims: Option<Claims>,
+    pub(crate) claims: Option<ExecClaims>,
     /// Collects the excluded paths, for a command that names them at its end.
     pub(crate) excluded: Option<Queue>,
     /// The start of a CI job. What the job makes from then on is pushed even if no member can tell

@@ -47,7 +47,7 @@ use std::collections::BTreeSet;
 
 use attic_store::PackId;
 
-use crate::collector::claims::Claims;
+use crate::collector::claims::PackClaims;
 use crate::collector::reading::Reading;
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, condemnations_key, read_condemnations_key};
@@ -135,7 +135,7 @@ pub struct CheckReplacements {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Review {
     step: ReadJournals,
-    claims: Claims,
+    claims: PackClaims,
 }
 
 /// The next step is deleting packs, which can no longer be saved.

@@ -12,7 +12,7 @@
 //!   for them ([`Refused::Waiting`]). Checkpoints that name each other take effect together.
 //! - Trust is checked at query time, against the certificates and keys valid then. A certificate
 //!   counts only in its own node's log.
-//! - A node that forks its log is quarantined, and all its records are ignored. A revocation states
+//! - All records of a node that forks its log are ignored. A revocation states
 //!   how much of the revoked node's log counts.
 //! - The log of a CI job is dropped once an administrator has repeated its live records.
 //! - Records of private caches are folded by nodes with the keys ([`crate::private`]). Their state
@@ -176,8 +176,8 @@ pub struct Stats {
     pub touches: usize,
     /// Caches that were ever named.
     pub caches: usize,
-    /// Nodes in quarantine.
-    pub quarantined: usize,
+    /// Nodes that have forked their log.
+    pub forked: usize,
     /// Records stored in the log but not folded: unknown, damaged, over a limit, or sealed with a
     /// key that this node lacks.
     pub ignored: u64,
@@ -286,7 +286,7 @@ impl Directory {
         base.map_or(1, |run| run.start)
     }
 
-    /// The tips of all logs, sorted by node. Omits empty and quarantined logs.
+    /// The tips of all logs, sorted by node. Omits empty and forked logs.
     pub fn tips(&self) -> Vec<LogTip> {
         let known = self.authors.keys().map(|number| self.nodes.name(*number));
         let mut tips: Vec<LogTip> = known
@@ -314,7 +314,7 @@ impl Directory {
             durable: self.durable.len(),
             touches: self.touches.len(),
             caches: self.cache_numbers.names.len(),
-            quarantined: self.forks.len(),
+            forked: self.forks.len(),
             ignored: self.ignored,
         }
     }

@@ -45,7 +45,7 @@ use attic_store::NarHash;
 use attic_store::split_mix::SplitMix64;
 
 use crate::fetch::chunks::ChunkMap;
-use crate::fetch::claims::Claims;
+use crate::fetch::claims::SegmentClaims;
 use crate::fetch::rendezvous::Rendezvous;
 use crate::fetch::requests::{Requests, Settled};
 use crate::fetch::sources::Sources;
@@ -99,7 +99,7 @@ pub struct Fetch {
     sources: Sources,
     requests: Requests,
     rendezvous: Rendezvous,
-    claims: Claims,
+    claims: SegmentClaims,
     random: SplitMix64,
     reader: u32,
     hedge_left: u64,
@@ -132,7 +132,7 @@ impl Fetch {
             sources: Sources::new(options.nar, layout.segments()),
             requests: Requests::default(),
             rendezvous: Rendezvous::new(now),
-            claims: Claims::default(),
+            claims: SegmentClaims::default(),
             random: SplitMix64::new(options.seed),
             layout,
             reader: 0,

@@ -439,7 +439,7 @@ impl<L: Log> Replica<L> {
 
     /// Enables writing once the tip of this node's log is known.
     fn settle(&mut self, now: Millis) {
-        if self.directory.is_quarantined(self.me) || self.directory.is_forgotten(self.me) {
+        if self.directory.has_forked(self.me) || self.directory.is_forgotten(self.me) {
             self.phase = Phase::Retired;
         }
         let last = self.log.last_seq(self.me);

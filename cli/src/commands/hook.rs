@@ -21,7 +21,7 @@ use crate::format::chain;
 use crate::nix::LocalStore;
 use crate::nix::roots::add_root;
 use crate::queue::backlog::{Batch, Entry};
-use crate::queue::claims::Claims;
+use crate::queue::claims::ExecClaims;
 use crate::queue::{Queue, QueueError};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::run::Run;
@@ -132,7 +132,7 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
     Run::at(queue.dir()).add_rooted(&batch)?;
     for dir in &args.claims {
         for path in batch.keys() {
-            Claims(dir.clone()).add(path);
+            ExecClaims(dir.clone()).add(path);
         }
     }
     Ok(())

@@ -300,7 +300,7 @@ fn may_only_pull(token: &str) -> bool {
 }
 
 #[derive(Deserialize)]
-struct Claims {
+struct TokenClaims {
     sub: Option<String>,
     #[serde(rename = "https://jwt.attic.rs/v1")]
     attic: AtticClaim,
@@ -312,7 +312,7 @@ struct AtticClaim {
 }
 
 /// The token's claims, unverified, so that no node is needed. `None` for the admin token.
-fn claims(token: &str) -> Option<Claims> {
+fn claims(token: &str) -> Option<TokenClaims> {
     let payload = BASE64URL_NOPAD.decode(token.split('.').nth(1)?.as_bytes());
     serde_json::from_slice(&payload.ok()?).ok()
 }

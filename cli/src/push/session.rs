@@ -205,9 +205,9 @@ impl SentChunks {
         self: &Arc<Self>,
         ids: impl Iterator<Item = &'a ChunkId>,
         wanted: &HashSet<ChunkId>,
-    ) -> (Vec<ChunkAction>, Claims) {
+    ) -> (Vec<ChunkAction>, ChunkClaims) {
         let mut chunks = self.lock();
-        let mut claims = Claims {
+        let mut claims = ChunkClaims {
             ids: Vec::new(),
             sent_chunks: Arc::clone(self),
         };
@@ -273,14 +273,14 @@ impl SentChunks {
     }
 }
 
-/// Chunks the holder must send. Dropping this without [`Claims::received`] marks them unsure.
+/// Chunks the holder must send. Dropping this without [`ChunkClaims::received`] marks them unsure.
 #[derive(Debug)]
-pub(super) struct Claims {
+pub(super) struct ChunkClaims {
     ids: Vec<ChunkId>,
     sent_chunks: Arc<SentChunks>,
 }
 
-impl Claims {
+impl ChunkClaims {
     /// Marks all claimed chunks as received by the node.
     pub(super) fn received(mut self) {
         self.settle(State::Received);
@@ -296,7 +296,7 @@ impl Claims {
     }
 }
 
-impl Drop for Claims {
+impl Drop for ChunkClaims {
     fn drop(&mut self) {
         self.settle(State::Unsure);
     }
@@ -318,7 +318,7 @@ mod tests {
         sent_chunks: &Arc<SentChunks>,
         ids: &[ChunkId],
         wanted: &[ChunkId],
-    ) -> (Vec<ChunkAction>, Claims) {
+    ) -> (Vec<ChunkAction>, ChunkClaims) {
         sent_chunks.decide(ids.iter(), &wanted.iter().copied().collect())
     }
 

@@ -33,7 +33,7 @@ use crate::push::encode::Encoders;
 use crate::push::event::{Event, Observer};
 use crate::push::meter::{Meter, Transfer};
 use crate::push::objects::{self, Source};
-use crate::push::session::{ChunkAction, Claims, Session, Sessions};
+use crate::push::session::{ChunkAction, ChunkClaims, Session, Sessions};
 use crate::push::state::PushState;
 use crate::push::window::{Piece, Unreadable, Window, WindowPool, read};
 
@@ -329,7 +329,7 @@ impl Upload {
         session: &Session,
         hint: Option<&StorePath>,
         window: &Window,
-    ) -> Result<(Vec<ChunkAction>, Claims), RoundError> {
+    ) -> Result<(Vec<ChunkAction>, ChunkClaims), RoundError> {
         let ids = || window.pieces.iter().map(|piece| &piece.id);
         let unknown = session.sent_chunks.unknown(ids());
         let mut wanted = HashSet::new();
@@ -389,7 +389,7 @@ impl Upload {
         window: Arc<Window>,
         pieces: Vec<Piece>,
         chunks: Vec<(usize, u64)>,
-        claims: Claims,
+        claims: ChunkClaims,
     ) -> Result<(), RoundError> {
         let encoded = self.encoders.encode(&window, pieces, self.body_max).await;
         let bodies =

@@ -13,9 +13,9 @@ use attic_store::StorePath;
 use tokio::time::sleep;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Claims(pub(crate) PathBuf);
+pub(crate) struct ExecClaims(pub(crate) PathBuf);
 
-impl Claims {
+impl ExecClaims {
     pub(crate) fn create(&self) -> io::Result<()> {
         fs::create_dir_all(&self.0)?;
         fs::set_permissions(&self.0, Permissions::from_mode(0o1733))

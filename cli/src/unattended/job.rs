@@ -34,7 +34,7 @@ use crate::nix::built::Mark;
 use crate::nix_conf::node_url;
 use crate::path_filter::FilterArgs;
 use crate::queue::backlog::KEPT_MAX;
-use crate::queue::claims::Claims;
+use crate::queue::claims::ExecClaims;
 use crate::ui::Ui;
 use crate::unattended::process::Background;
 use crate::unattended::run::{Run, state_home};
@@ -112,8 +112,8 @@ impl JobDir {
         self.0.join("runs")
     }
 
-    pub(crate) fn claims(&self) -> Claims {
-        Claims(self.0.join("claims"))
+    pub(crate) fn claims(&self) -> ExecClaims {
+        ExecClaims(self.0.join("claims"))
     }
 
     /// Records why a job has not pushed all, for each later `ci finish` of it; `None` forgets that.

@@ -70,7 +70,7 @@ pub(crate) enum Issuer {
 
 /// The claims this node uses. Others are ignored.
 #[derive(Deserialize)]
-struct Claims {
+struct TokenClaims {
     sub: Option<String>,
     iat: Option<f64>,
     nbf: Option<f64>,
@@ -133,7 +133,7 @@ impl TokenKeys {
             if !validation.algorithms.contains(&header.alg) {
                 continue;
             }
-            match decode::<Claims>(text, key, validation) {
+            match decode::<TokenClaims>(text, key, validation) {
                 Ok(data) => return Ok(Token::new(text, data.claims, Issuer::Configured)),
                 Err(error) => match reason_of(error.kind()) {
                     TokenError::UnknownKey => {}
@@ -147,7 +147,7 @@ impl TokenKeys {
 }
 
 impl Token {
-    fn new(text: &str, claims: Claims, issuer: Issuer) -> Token {
+    fn new(text: &str, claims: TokenClaims, issuer: Issuer) -> Token {
         // Fractional seconds are truncated.
         let seconds = |time: f64| time as u64;
         Token {
@@ -203,7 +203,7 @@ fn verify_issued(text: &str) -> Result<Token, TokenError> {
     let mut validation = validation(&key, None, &[]);
     validation.set_required_spec_claims(&["exp"]);
     let data =
-        decode::<Claims>(text, &key, &validation).map_err(|error| reason_of(error.kind()))?;
+        decode::<TokenClaims>(text, &key, &validation).map_err(|error| reason_of(error.kind()))?;
     Ok(Token::new(text, data.claims, Issuer::Node(issuer)))
 }
 

@@ -8,7 +8,7 @@ use attic_store::PackId;
 ///
 /// **Memory**: 4 bytes per pack of each alternative. Settled claims take no memory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Claims {
+pub(super) struct PackClaims {
     /// Condemned packs needed by records without an alternative.
     pub(super) saved: BTreeSet<PackId>,
     open: Vec<Claim>,
@@ -25,16 +25,16 @@ pub(super) struct Claim {
     pub(super) alternatives: Vec<Vec<u32>>,
 }
 
-impl Claims {
+impl PackClaims {
     /// `pack` maps pack numbers to ids.
-    pub(super) fn new(open: Vec<Claim>, pack: impl Fn(u32) -> PackId) -> Claims {
+    pub(super) fn new(open: Vec<Claim>, pack: impl Fn(u32) -> PackId) -> PackClaims {
         let packs = open
             .iter()
             .flat_map(Claim::packs)
             .map(|number| (number, pack(number)))
             .collect();
         let saved = BTreeSet::new();
-        Claims { saved, open, packs }.settle()
+        PackClaims { saved, open, packs }.settle()
     }
 
     /// The packs of all alternatives.
@@ -45,7 +45,7 @@ impl Claims {
     }
 
     /// Drops alternatives that rely on one of these packs.
-    pub(super) fn without(mut self, unreliable: &BTreeSet<PackId>) -> Claims {
+    pub(super) fn without(mut self, unreliable: &BTreeSet<PackId>) -> PackClaims {
         let is_reliable = |number: &u32| !unreliable.contains(&self.packs[number]);
         for Claim { alternatives, .. } in &mut self.open {
             alternatives.retain(|packs| packs.iter().all(is_reliable));
@@ -54,7 +54,7 @@ impl Claims {
     }
 
     /// Saves the packs of claims without an alternative, and drops settled claims.
-    fn settle(mut self) -> Claims {
+    fn settle(mut self) -> PackClaims {
         for claim in &self.open {
             if claim.alternatives.is_empty() {
                 let needs = claim.needs.iter().map(|number| self.packs[number]);

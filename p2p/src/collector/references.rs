@@ -6,7 +6,7 @@ use std::hash::Hash;
 use attic_store::PackId;
 use thiserror::Error;
 
-use crate::collector::claims::{Claim, Claims};
+use crate::collector::claims::{Claim, PackClaims};
 use crate::directory::Liveness;
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, Reference};
@@ -89,7 +89,7 @@ impl References {
         &self,
         sets: &Condemnations,
         mut liveness: impl FnMut(&Dot) -> Liveness,
-    ) -> Claims {
+    ) -> PackClaims {
         let condemned = self.numbers(&sets.condemned);
         let doomed = self.numbers(&sets.doomed);
         let mut records: BTreeMap<_, Vec<Vec<u32>>> = BTreeMap::new();
@@ -115,7 +115,7 @@ impl References {
             }
         };
         let open = records.into_values().map(claim).collect();
-        Claims::new(open, |number| self.packs.values[number as usize])
+        PackClaims::new(open, |number| self.packs.values[number as usize])
     }
 
     /// The records, dead or live, that need any of `packs`. Once the packs are doomed, their

@@ -649,7 +649,7 @@ impl Directory {
         }
     }
 
-    /// Removes quarantined logs and truncates revoked logs.
+    /// Removes forked logs and truncates revoked logs.
     ///
     /// Removing a log cannot restore another, since proofs and revocations are never forgotten.
     fn enforce(&mut self, log: &mut dyn Log) -> Result<(), LogError> {

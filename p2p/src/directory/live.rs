@@ -267,10 +267,7 @@ impl Walk<'_> {
     fn needed_removals(&mut self, dots: &[Dot]) -> Result<Vec<Dot>, LogError> {
         let directory = self.directory;
         let mut needed = Vec::new();
-        for dot in dots
-            .iter()
-            .filter(|dot| !directory.is_quarantined(dot.node))
-        {
+        for dot in dots.iter().filter(|dot| !directory.has_forked(dot.node)) {
             let author = directory.author(dot.node);
             if let Some(end) = directory.checkpoint_that_forgets(dot.node, self.author) {
                 self.live.require(end.node, end.seq);

@@ -319,7 +319,7 @@ impl Directory {
         else {
             return Ok(Liveness::Unknown);
         };
-        if dot.seq > known.head.seq || self.is_quarantined(dot.node) {
+        if dot.seq > known.head.seq || self.has_forked(dot.node) {
             return Ok(Liveness::Unknown);
         }
         let Some(seq) = known.segment_of(position) else {

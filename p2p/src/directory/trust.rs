@@ -70,7 +70,7 @@ impl Directory {
     }
 
     /// Whether `node` forked its log.
-    pub fn is_quarantined(&self, node: NodeId) -> bool {
+    pub fn has_forked(&self, node: NodeId) -> bool {
         self.forks.contains(&node)
     }
 

@@ -13,7 +13,7 @@ use crate::wire::DELTA_MAX;
 pub const CLAIM_LASTS: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
-pub(super) struct Claims {
+pub(super) struct SegmentClaims {
     own: BTreeSet<u32>,
     renew_at: Duration,
     /// At most one for each source.
@@ -28,7 +28,7 @@ struct Claim {
     owed_since: Option<Duration>,
 }
 
-impl Claims {
+impl SegmentClaims {
     pub(super) fn add_own(&mut self, segment: u32) {
         if self.own.insert(segment) {
             self.renew_at = Duration::ZERO;

@@ -103,7 +103,7 @@ impl<L: Log> Replica<L> {
             .get(&want.node)
             .is_some_and(|until| now < *until);
         !is_refused
-            && !self.directory.is_quarantined(want.node)
+            && !self.directory.has_forked(want.node)
             && !self.directory.is_forgotten(want.node)
             && (want.contradicts || self.missing(want) > 0)
     }

@@ -626,7 +626,7 @@ fn a_fork_takes_the_whole_log_out_whichever_branch_came_first() {
     right.append(&[Record::Path(CLUSTER.path(9))]);
     let one = fold(&[&honest, &left, &right]);
     let two = fold(&[&right, &left, &honest]);
-    assert!(one.directory.is_quarantined(left.node()));
+    assert!(one.directory.has_forked(left.node()));
     assert!(one.has(1));
     assert!(!one.has(7));
     assert_eq!(one.directory.digest(), two.directory.digest());
@@ -637,7 +637,7 @@ fn a_fork_takes_the_whole_log_out_whichever_branch_came_first() {
     let mut carrier = CLUSTER.writer(3);
     carrier.append(&[proof]);
     remote.take_all(left.segments.iter().chain(&carrier.segments));
-    assert!(remote.directory.is_quarantined(left.node()));
+    assert!(remote.directory.has_forked(left.node()));
     assert!(remote.directory.uncarried().is_empty());
     let outcome = remote.take(&right.segments[0]);
     assert!(matches!(outcome, Err(Refused::Quarantined)));

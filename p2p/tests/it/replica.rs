@@ -426,7 +426,7 @@ fn it_converges_through_loss_partition_and_restarts() {
         assert_eq!(world.digests().len(), 1, "seed {seed}");
         world.assert_converged();
         let stats = world.nodes[&1].directory().stats();
-        assert_eq!(stats.quarantined, 0, "seed {seed}");
+        assert_eq!(stats.forked, 0, "seed {seed}");
     }
 }
 
@@ -481,7 +481,7 @@ fn disk_rollback_does_not_fork_the_log() {
     world.publish(1, vec![world.path(3)]);
     world.run(60_000);
     world.assert_converged();
-    assert_eq!(world.nodes[&2].directory().stats().quarantined, 0);
+    assert_eq!(world.nodes[&2].directory().stats().forked, 0);
     assert!(world.knows(3, 2) && world.knows(3, 3));
     assert!(!world.nodes[&1].is_retired());
 }
@@ -536,7 +536,7 @@ fn a_cloned_node_is_quarantined_by_all_and_knows_it() {
     world.run(5 * 60_000);
     world.assert_converged();
     for (number, replica) in &world.nodes {
-        assert!(replica.directory().is_quarantined(node), "node {number}");
+        assert!(replica.directory().has_forked(node), "node {number}");
     }
     assert!(world.nodes[&1].is_retired());
     assert!(!world.nodes[&2].is_retired());

@@ -26,7 +26,7 @@ use crate::nix::daemon_proxy::{self, EndedBuild, Reports};
 use crate::nix::effect::Settings;
 use crate::nix::{Extent, LocalStore};
 use crate::queue::backlog::{Batch, Entry};
-use crate::queue::claims::Claims;
+use crate::queue::claims::ExecClaims;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::JobDir;
 use crate::unattended::run::Run;
@@ -58,7 +58,7 @@ impl Watcher {
         run: &Run,
     ) -> Result<Watcher> {
         let settings = Settings::of_user().map_err(CliError::NixSettings)?;
-        let claims: Vec<Claims> = JobDir::all().iter().map(JobDir::claims).collect();
+        let claims: Vec<ExecClaims> = JobDir::all().iter().map(JobDir::claims).collect();
         for claims in &claims {
             claims.announce();
         }
@@ -160,7 +160,7 @@ struct Queuer {
     ui: Ui,
     store: LocalStore,
     run: Run,
-    claims: Vec<Claims>,
+    claims: Vec<ExecClaims>,
 }
 
 impl Queuer {

@@ -692,8 +692,8 @@ impl DirectoryView {
     }
 
     /// Whether a node forked its log.
-    pub(crate) fn is_quarantined(&self, node: NodeId) -> bool {
-        self.directory().is_quarantined(node)
+    pub(crate) fn has_forked(&self, node: NodeId) -> bool {
+        self.directory().has_forked(node)
     }
 
     /// Whether a node was a CI job whose log is dropped.
@@ -713,7 +713,7 @@ impl DirectoryView {
     /// Whether a node is revoked or has forked its log.
     pub(crate) fn is_excluded(&self, node: NodeId) -> bool {
         let directory = self.directory();
-        directory.is_revoked(node) || directory.is_quarantined(node)
+        directory.is_revoked(node) || directory.has_forked(node)
     }
 
     pub(crate) fn may_read(&self, node: NodeId, cache: CacheId) -> bool {

@@ -132,7 +132,7 @@ fn missing(context: &ClusterContext) -> BTreeSet<NodeId> {
     let status = context.network.status();
     let members = context.view.members().into_iter().map(|member| member.node);
     members
-        .filter(|node| *node != context.me && !context.view.is_quarantined(*node))
+        .filter(|node| *node != context.me && !context.view.has_forked(*node))
         .filter(|node| {
             !status.is_on_demand(node) || context.view.directory().contact(*node).is_none()
         })

@@ -129,7 +129,7 @@ impl Attachments {
         Ok(())
     }
 
-    /// Does for a path what takes no other member.
+    /// Announces or deletes the attachments of a path, and returns the work that needs another member.
     pub(crate) fn follow(
         &self,
         cache: &SharedCache,

@@ -75,7 +75,7 @@ impl MemberRecords {
             last.agrees_with(&presence)
                 && last.at.0.abs_diff(presence.at.0) < PRESENCE_EVERY.as_secs()
         });
-        if !is_current && !directory.is_quarantined(me) {
+        if !is_current && !directory.has_forked(me) {
             records.push(Record::Presence(presence));
         }
         drop(directory);

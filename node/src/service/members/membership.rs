@@ -157,7 +157,7 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
 /// membership or rights, and needs a new one to come back.
 async fn shares_id(cluster: &Cluster) -> bool {
     let clones = Arc::clone(&cluster.members.clones);
-    cluster.view.is_quarantined(cluster.context.me)
+    cluster.view.has_forked(cluster.context.me)
         || cluster.view.is_forgotten(cluster.context.me)
         || blocking(move || clones.has_run()).await
 }
@@ -172,7 +172,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         let message = "this is the node itself: use `attic-node leave`";
         return Err(Failure::new(ErrorKind::BadRequest, message));
     }
-    if cluster.view.member(node).is_none() && !cluster.view.is_quarantined(node) {
+    if cluster.view.member(node).is_none() && !cluster.view.has_forked(node) {
         let message = "no member of the cluster has this id";
         return Err(Failure::new(ErrorKind::NoSuchPeer, message));
     }

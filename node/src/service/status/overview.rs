@@ -149,7 +149,7 @@ pub(crate) fn is_shut_out(cluster: &Cluster) -> bool {
 }
 
 fn is_forked(cluster: &Cluster) -> bool {
-    cluster.view.is_quarantined(cluster.context.me) || cluster.members.clones.is_running()
+    cluster.view.has_forked(cluster.context.me) || cluster.members.clones.is_running()
 }
 
 /// A cluster summary; `None` outside a cluster.

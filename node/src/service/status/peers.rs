@@ -141,7 +141,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         behind: lag.map(|lag| lag.behind),
         lacks: lag.map(|lag| lag.lacks),
         strikes: cluster.exchange.strikes(&node),
-        quarantined: cluster.view.is_quarantined(node),
+        quarantined: cluster.view.has_forked(node),
         temporary: cluster.view.is_temporary(node),
         log_too_long: cluster.view.is_too_long(node),
         shares_store: peer.is_some() && cluster.sources.nix_stores.has_offer_of(&node),

@@ -316,7 +316,7 @@ fn a_log_that_decayed_while_a_node_was_stopped_is_whole_again() {
         world.event(1, Event::Local(vec![Record::Hold(vec![tag(9_999)])]));
         world.run(2 * MINUTE);
         world.assert_equal();
-        assert_eq!(world.nodes[0].directory().stats().quarantined, 0);
+        assert_eq!(world.nodes[0].directory().stats().forked, 0);
         assert_eq!(world.nodes[0].directory().holders(tag(9_999)), [node(2)]);
     }
 }
@@ -431,7 +431,7 @@ fn refolding_a_damaged_log_loses_no_state() {
     assert!(!world.nodes[1].is_starting());
     let holders = world.nodes[0].directory().holders(tag(9_999));
     assert_eq!(holders, [node(2)]);
-    assert_eq!(world.nodes[0].directory().stats().quarantined, 0);
+    assert_eq!(world.nodes[0].directory().stats().forked, 0);
 }
 
 #[test]

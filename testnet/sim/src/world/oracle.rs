@@ -64,7 +64,7 @@ impl World {
         for other in &self.hosts {
             let floor = floors.entry(other.node).or_default();
             let seq = directory.seq(other.node);
-            let excused = directory.is_quarantined(other.node) || directory.is_revoked(other.node);
+            let excused = directory.has_forked(other.node) || directory.is_revoked(other.node);
             if seq < *floor && !excused {
                 shorter.push(format!("log of {} went from {floor} to {seq}", other.node));
             }
@@ -212,7 +212,7 @@ impl World {
         };
         let mut found = Vec::new();
         for (other, host) in self.hosts.iter().enumerate() {
-            if host.behaviour.is_honest() && directory.is_quarantined(host.node) {
+            if host.behaviour.is_honest() && directory.has_forked(host.node) {
                 found.push(("honest", format!("has {other} in quarantine")));
             }
         }
@@ -273,7 +273,7 @@ impl World {
 
 /// Whether a record is among those that a directory has folded.
 pub(crate) fn counts(directory: &Directory, dot: &Dot) -> bool {
-    directory.seq(dot.node) >= dot.seq && !directory.is_quarantined(dot.node)
+    directory.seq(dot.node) >= dot.seq && !directory.has_forked(dot.node)
 }
 
 const INSPECT_EVERY: Duration = Duration::from_secs(1);

@@ -79,8 +79,7 @@ impl Applier {
             // This node's records are void. It announces them again after rejoining with a new
             // identity.
             Some(_)
-                if self.view.is_quarantined(self.view.me)
-                    || self.view.is_forgotten(self.view.me) =>
+                if self.view.has_forked(self.view.me) || self.view.is_forgotten(self.view.me) =>
             {
                 Ok(Pruned::Kept)
             }

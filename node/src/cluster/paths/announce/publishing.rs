@@ -31,7 +31,7 @@ impl Announce for PathAnnouncer {
         if self.view.is_forgotten(self.view.me) {
             return Some(FORGOTTEN);
         }
-        let forked = self.view.is_quarantined(self.view.me).then_some(FORKED);
+        let forked = self.view.has_forked(self.view.me).then_some(FORKED);
         forked.or_else(|| self.members.own_revocation().map(|_| REVOKED))
     }
 
