@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::link::Links;
+use attic_p2p::link_speed::LinkSpeed;
 use attic_p2p::network::Network;
 use attic_p2p::peer_stats::PeerTable;
 use attic_store::Backoff;
@@ -17,7 +18,6 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::exchange::link::{Call, Link, LinkParts, Listener, MEMORY_UNIT, Request};
-use crate::exchange::link_speed::LinkSpeed;
 use crate::exchange::stream::LinkError;
 use crate::exchange::traffic::Traffic;
 use crate::exchange::uploads::Uploads;
@@ -26,7 +26,6 @@ use crate::sys::task::Tasks;
 
 pub(crate) mod announced;
 pub(crate) mod link;
-pub(crate) mod link_speed;
 mod rate_limit;
 pub(crate) mod stream;
 pub(crate) mod traffic;
@@ -45,15 +44,15 @@ struct Inner {
     peers: Mutex<PeerTable>,
     /// When the table last got the state of the links.
     observed_at: Mutex<Duration>,
-    streams: Mutex<BTreeMap<NodeId, PeerLink>>,
+    streams: Mutex<BTreeMap<NodeId, StreamSlot>>,
     bans: [AtomicU64; BanCause::ALL.len()],
     tasks: Mutex<Tasks>,
     uploads: Uploads,
 }
 
-/// A peer's link and backoff state.
+/// The stream to a peer, or the pause before the next attempt to open one.
 #[derive(Default)]
-struct PeerLink {
+struct StreamSlot {
     link: Option<Arc<Link>>,
     failures: u32,
     retry_at: Option<Instant>,
@@ -189,7 +188,7 @@ impl Exchange {
     pub(crate) fn link_to(&self, node: &NodeId) -> Option<(LinkSpeed, Option<Duration>)> {
         let status = self.0.parts.network.status();
         let peer = status.peer(node)?;
-        Some((self.traffic().speed(node, peer.since), peer.rtt))
+        Some((self.links().to(*node).speed(peer.since), peer.rtt))
     }
 
     /// Number of bans since startup.
@@ -254,7 +253,7 @@ impl Exchange {
     }
 }
 
-impl PeerLink {
+impl StreamSlot {
     /// Updates the backoff after a link ends. Only a failed open or a stuck stream backs off.
     fn back_off(&mut self, outcome: &Result<(), LinkError>) {
         (self.failures, self.retry_at) = match outcome {

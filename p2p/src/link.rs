@@ -1,17 +1,26 @@
-//! The one owner of "is this peer alive?", which all connections and requests to a peer share.
+//! The one record of whether a peer is alive and how fast it is. All connections and requests share it.
 //!
-//! [`Progress`] has the rule. This module gives it a clock, and lets tasks wait by it.
+//! Get a [`Link`] from the network. Wait for an answer with [`Link::wait`]. Ask [`Link::is_silent`] before
+//! you make a client wait, and [`Link::speed`] for the rate. Report what only the caller can see with
+//! [`Link::expect_answer`], [`Link::failed_client`], [`Link::was_late`] and [`Link::measure`].
+//!
+//! Two facts outlive connections, and lie elsewhere: a peer's abilities are in its signed log
+//! ([`Directory::has_ability`](crate::directory::Directory::has_ability)), and its strikes in the
+//! [`PeerTable`](crate::peer_stats::PeerTable).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 
+use crate::control::REQUEST_DEADLINE;
 use crate::ids::NodeId;
+use crate::link_speed::{Answer, LinkSpeed};
+use crate::peer_state::PeerState;
 use crate::progress::Progress;
 use crate::request_queue::RequestQueue;
 
@@ -31,8 +40,15 @@ pub struct Link {
 
 #[derive(Debug, Default)]
 struct LinkState {
-    progress: Mutex<Progress>,
+    peer: Mutex<PeerState>,
     requests: RequestQueue,
+}
+
+/// An open request. It has failed if this is dropped before [`ExpectedAnswer::arrived`].
+#[derive(Debug)]
+pub struct ExpectedAnswer {
+    link: Link,
+    has_arrived: bool,
 }
 
 /// A link was silent for too long, or stayed below the lowest rate.
@@ -79,7 +95,7 @@ impl Links {
             .lock()
             .values()
             .filter_map(Weak::upgrade)
-            .any(|link| link.progress.lock().is_congested(self.now()))
+            .any(|link| link.peer.lock().progress.is_congested(self.now()))
     }
 
     /// Like [`Link::wait`], for an answer that any of `nodes` may give.
@@ -110,6 +126,59 @@ impl Link {
         unless(self.stalled(patience), answer).await
     }
 
+    /// Notes a request that a living peer answers at once.
+    pub fn expect_answer(&self) -> ExpectedAnswer {
+        self.peer().expect_answer(self.links.now());
+        ExpectedAnswer {
+            link: self.clone(),
+            has_arrived: false,
+        }
+    }
+
+    /// Notes that a client has waited for the peer in vain.
+    pub fn failed_client(&self) {
+        self.peer().failed_client(self.links.now());
+    }
+
+    /// Whether the peer owes an answer, and its link has made no progress for `patience`.
+    pub fn is_silent(&self, patience: Duration) -> bool {
+        let since = self.peer().unanswered_since(self.links.now());
+        since.is_some_and(|since| self.is_stalled(self.links.epoch + since, patience))
+    }
+
+    /// Whether it has been silent for longer than any request waits. A frozen peer stays connected
+    /// for up to a minute.
+    pub fn is_asleep(&self) -> bool {
+        self.is_silent(REQUEST_DEADLINE)
+    }
+
+    /// Notes that a look-up had no answer after `late_after`.
+    pub fn was_late(&self, late_after: Duration) {
+        self.peer().was_late(self.links.now(), late_after);
+    }
+
+    /// Notes that a look-up was answered in time.
+    pub fn was_prompt(&self) {
+        self.peer().was_prompt();
+    }
+
+    /// Whether the last look-ups were all late.
+    pub fn is_always_late(&self) -> bool {
+        self.peer().is_always_late()
+    }
+
+    /// Measures the rate by a chunk or a piece that has just arrived.
+    pub fn measure(&self, answer: Answer) {
+        self.peer().speed.note(answer, std::time::Instant::now());
+    }
+
+    /// The speed that was measured since `connected_at`.
+    pub fn speed(&self, connected_at: std::time::Instant) -> LinkSpeed {
+        let mut peer = self.peer();
+        peer.speed.forget_before(connected_at);
+        peer.speed
+    }
+
     /// Whether a [`Link::wait`] that began at `since` would give up now.
     pub fn is_stalled(&self, since: Instant, patience: Duration) -> bool {
         self.stalls_at(since, patience) <= Instant::now()
@@ -122,45 +191,44 @@ impl Link {
 
     /// A snapshot, which takes the node's other links into account.
     pub fn progress(&self) -> Progress {
-        let mut progress = *self.state.progress.lock();
+        let mut progress = self.peer().progress;
         if !progress.is_far() {
             return progress;
         }
         for other in self.links.by_node.lock().values().filter_map(Weak::upgrade) {
             if !Arc::ptr_eq(&other, &self.state) {
-                progress.beside(&other.progress.lock());
+                progress.beside(&other.peer.lock().progress);
             }
         }
         progress
     }
 
     pub(crate) fn answered(&self, bytes: usize) {
-        self.state
-            .progress
-            .lock()
-            .answered(self.links.now(), bytes as u64);
+        self.peer().answered(self.links.now(), bytes as u64);
     }
 
     pub(crate) fn received(&self, bytes: usize) {
-        self.state
+        self.peer()
             .progress
-            .lock()
             .received(self.links.now(), bytes as u64);
     }
 
     pub(crate) fn moved(&self, since: Instant) {
-        self.state
+        self.peer()
             .progress
-            .lock()
             .moved(self.links.now(), since.elapsed());
     }
 
     pub(crate) fn pinged(&self, round_trip: Duration) {
-        self.state.progress.lock().pinged(round_trip);
+        self.peer().progress.pinged(round_trip);
     }
 
     pub(crate) fn requests(&self) -> &RequestQueue {
         &self.state.requests
+    }
+
+    fn peer(&self) -> MutexGuard<'_, PeerState> {
+        self.state.peer.lock()
     }
 
     async fn stalled(&self, patience: Duration) {
@@ -176,6 +244,20 @@ impl Link {
             + self
                 .progress()
                 .stalls_at(self.links.now(), since - epoch, patience)
+    }
+}
+
+impl ExpectedAnswer {
+    /// The peer has answered.
+    pub fn arrived(mut self) {
+        self.has_arrived = true;
+    }
+}
+
+impl Drop for ExpectedAnswer {
+    fn drop(&mut self) {
+        let now = self.link.links.now();
+        self.link.peer().stop_expecting(now, self.has_arrived);
     }
 }
 

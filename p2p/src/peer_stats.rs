@@ -1,6 +1,7 @@
-//! Per-peer throughput, latency and reliability.
+//! The chunk scheduler's accounts of each source, and the strikes of peers that have lied.
 //!
-//! One table serves all downloads of a node. Times are durations since any fixed moment.
+//! One table serves all downloads of a node. It outlives connections, so a ban does too. Whether a
+//! peer is alive comes from its [`Link`](crate::link::Link). Times are durations since any fixed moment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use attic_store::Backoff;
 
 use crate::ids::NodeId;
+use crate::link_speed::RATE_UNKNOWN;
 use crate::progress::Progress;
 
 /// Maximum tracked peers. The least recently used is evicted, unbanned peers first.
@@ -270,7 +272,7 @@ impl Peer {
     /// Goodput divided by bytes in flight, scaled so that less than a block hardly matters.
     fn score(&self) -> u64 {
         let goodput = match self.goodput {
-            0 => GOODPUT_UNKNOWN,
+            0 => RATE_UNKNOWN,
             known => known,
         };
         goodput.saturating_mul(SCORE_SCALE) / (SCORE_SCALE + self.outstanding)
@@ -313,8 +315,6 @@ impl Peer {
 
 /// Arrivals are averaged over at least this long.
 const SAMPLE_SPAN: Duration = Duration::from_millis(20);
-/// Bytes per second: a slow office link, so that a peer known to be good is preferred.
-const GOODPUT_UNKNOWN: u64 = 12_500_000;
 const SCORE_SCALE: u64 = 64 << 10;
 
 #[cfg(test)]

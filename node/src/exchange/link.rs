@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::bulk::{BulkReceiver, BulkSender};
 use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::link_speed::Answer;
 use attic_p2p::network::Network;
 use attic_p2p::wire::{
     BaseRegions, CREDIT_WINDOW, ChunkRange, CreditMeter, Encoded, Frame, Have, MANIFEST_LEN_MAX,
@@ -28,7 +29,6 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-use crate::exchange::link_speed::Answer;
 use crate::exchange::stream::{FrameReader, LinkError, Violation, greeting, send};
 use crate::exchange::traffic::Traffic;
 
@@ -368,7 +368,7 @@ impl Link {
                     is_delta: frame.is_delta,
                     asked_at: caller.asked_at,
                 };
-                parts.traffic.answered(self.node, answer);
+                parts.network.link(self.node).measure(answer);
                 let units = (frame.bytes.len() / MEMORY_UNIT + 1) as u32;
                 let memory = Arc::clone(&parts.memory).acquire_many_owned(units).await;
                 frame.memory = Some(memory.map_err(|_| LinkError::Ended)?);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
+use attic_p2p::link_speed::RATE_UNKNOWN;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
@@ -62,8 +63,6 @@ impl FarMembers {
     }
 }
 
-/// Bytes a second until a link is measured: 50 Mbit/s.
-const RATE_UNKNOWN: u64 = 6_250_000;
 /// For the manifest, and for the chunks.
 const ROUND_TRIPS: u32 = 2;
 /// A guess for a NAR from a Nix store, whose compressed length is unknown.

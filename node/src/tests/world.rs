@@ -12,6 +12,7 @@ use attic_p2p::fetch::Tier;
 use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
+use attic_p2p::link_speed::Answer;
 use attic_p2p::network::{Network, NetworkOptions};
 use attic_p2p::wire::{BaseName, Object};
 pub(super) use attic_store::seed::noise;
@@ -37,7 +38,6 @@ use crate::download::spec::{DownloadSpec, NarEncoding, Purpose};
 use crate::download::table::Stats;
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::link_speed::Answer;
 use crate::exchange::uploads::Uploads;
 use crate::local::base::{Base, NoBase};
 use crate::metrics::Origin;
@@ -392,8 +392,10 @@ pub(super) fn slow_down(exchange: &Exchange, peer: NodeId) {
         is_delta: false,
         asked_at: std::time::Instant::now() - Duration::from_secs(10),
     };
-    exchange.traffic().forget_speed(peer);
-    exchange.traffic().answered(peer, answer);
+    let link = exchange.links().to(peer);
+    // As for a new connection, this forgets the earlier samples.
+    link.speed(std::time::Instant::now());
+    link.measure(answer);
     assert!(exchange.is_slow(&peer));
 }
 

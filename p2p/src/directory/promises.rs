@@ -7,6 +7,7 @@ use attic_store::StorePathHash;
 use crate::directory::Directory;
 use crate::directory::changes::Change;
 use crate::ids::{CacheId, Dot, NodeId};
+use crate::record::Abilities;
 use crate::record::{BuildTag, Contact, Frontier, NarTag, Presence, Promises};
 
 impl Directory {
@@ -31,6 +32,12 @@ impl Directory {
     /// The latest sign of life of a member. `None` for one of a version without promises.
     pub fn presence(&self, node: NodeId) -> Option<Presence> {
         self.author(node)?.derived.presence
+    }
+
+    /// Whether a member's program has an ability.
+    pub fn has_ability(&self, node: NodeId, ability: Abilities) -> bool {
+        self.presence(node)
+            .is_some_and(|presence| presence.abilities.contains(ability))
     }
 
     /// Where a member has last said that it can be dialed.

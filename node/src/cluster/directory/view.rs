@@ -538,9 +538,7 @@ impl DirectoryView {
 
     /// Whether a member's program has an ability.
     pub(crate) fn has_ability(&self, node: NodeId, ability: Abilities) -> bool {
-        self.directory()
-            .presence(node)
-            .is_some_and(|presence| presence.abilities.contains(ability))
+        self.directory().has_ability(node, ability)
     }
 
     /// Whether a member has asked to be used only if no other can help.

@@ -48,12 +48,8 @@ pub(crate) struct State {
     results: VecDeque<QueryResult>,
     /// Local removals that the directory may not reflect yet.
     removed: BTreeMap<PathKey, Instant>,
-    /// Peers that failed to deliver a NAR to a waiting client and have not answered a query since.
-    /// A peer with a living link has failed only for the named NAR.
-    unresponsive: BTreeMap<(NodeId, Option<NarHash>), Instant>,
-    /// How many queries, one after the other, a peer has answered late or not at all, and when the
-    /// last was.
-    late: BTreeMap<NodeId, (u8, Instant)>,
+    /// The NARs that a living peer has failed to deliver to a waiting client, until it answers a query.
+    undelivered: BTreeMap<(NodeId, NarHash), Instant>,
 }
 
 /// A path record received from a peer.
@@ -223,26 +219,28 @@ impl Finder {
     }
 
     fn responsive(&self, nar: &NarHash, mut holders: Vec<NodeId>) -> Vec<NodeId> {
-        let unresponsive = &self.state.lock().unresponsive;
-        let has_failed = |key| {
-            unresponsive
-                .get(&key)
-                .is_some_and(|at| at.elapsed() < UNRESPONSIVE_FOR)
-        };
-        holders.retain(|node| !has_failed((*node, None)) && !has_failed((*node, Some(*nar))));
+        holders.retain(|node| !self.context.network.link(*node).is_asleep());
+        let undelivered = &self.state.lock().undelivered;
+        holders.retain(|node| {
+            undelivered
+                .get(&(*node, *nar))
+                .is_none_or(|at| at.elapsed() >= UNDELIVERED_FOR)
+        });
         holders
     }
 
-    /// Marks a NAR's holders as unresponsive after a client received nothing. A frozen node stays
-    /// connected for up to a minute. Until it answers, paths with no other holder are misses, so
-    /// that more clients do not wait.
+    /// Notes that a client received nothing from a NAR's holders. Until they answer, the NAR is a
+    /// miss, and so is all that only a silent one has. More clients then do not wait.
     pub(crate) fn mark_holders_unresponsive(&self, nar: &NarHash) {
         let holders = self.holders(nar);
-        let unresponsive = &mut self.state.lock().unresponsive;
-        unresponsive.retain(|_, at| at.elapsed() < UNRESPONSIVE_FOR);
+        let undelivered = &mut self.state.lock().undelivered;
+        undelivered.retain(|_, at| at.elapsed() < UNDELIVERED_FOR);
         for node in holders {
-            let is_alive = self.context.network.link(node).silence() < STALLED_AFTER;
-            unresponsive.insert((node, is_alive.then_some(*nar)), Instant::now());
+            undelivered.insert((node, *nar), Instant::now());
+            let link = self.context.network.link(node);
+            if link.silence() >= STALLED_AFTER {
+                link.failed_client();
+            }
         }
     }
 
@@ -353,20 +351,25 @@ impl PathQuery {
         let mut timer = pin!(sleep(late_after));
         let mut is_late = false;
         while !open.is_empty() {
-            if open.iter().all(|node| self.state.lock().is_slow(node)) {
+            if open
+                .iter()
+                .all(|node| context.network.link(*node).is_always_late())
+            {
                 self.answer(None);
             }
             let (from, reply) = tokio::select! {
                 Some(reply) = requests.next() => reply,
                 () = &mut timer, if !is_late => {
                     is_late = true;
-                    self.state.lock().mark_late(&open, late_after);
+                    for node in &open {
+                        context.network.link(*node).was_late(late_after);
+                    }
                     continue;
                 }
             };
             open.retain(|node| *node != from);
             if reply.is_ok() && !is_late {
-                self.state.lock().late.remove(&from);
+                context.network.link(from).was_prompt();
             }
             let view = context.view.clone();
             if let Ok(Some(record)) = reply
@@ -390,32 +393,12 @@ impl PathQuery {
 
 impl State {
     fn remember(&mut self, from: NodeId, record: Arc<PathRecord>) {
-        self.unresponsive.retain(|(node, _), _| *node != from);
+        self.undelivered.retain(|(node, _), _| *node != from);
         if self.results.len() == CACHED_MAX {
             self.results.pop_front();
         }
         let at = Instant::now();
         self.results.push_back(QueryResult { record, from, at });
-    }
-
-    /// Queries that overlap count once, so that one pause does not make a peer slow.
-    fn mark_late(&mut self, nodes: &[NodeId], late_after: Duration) {
-        if self.late.len() >= CACHED_MAX {
-            self.late.clear();
-        }
-        for node in nodes {
-            let (count, at) = self.late.entry(*node).or_insert((1, Instant::now()));
-            if at.elapsed() >= late_after {
-                *count = count.saturating_add(1);
-                *at = Instant::now();
-            }
-        }
-    }
-
-    fn is_slow(&self, node: &NodeId) -> bool {
-        self.late
-            .get(node)
-            .is_some_and(|(count, _)| *count >= SLOW_AFTER)
     }
 }
 
@@ -430,13 +413,10 @@ fn verified(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRecord>>
 
 /// Peers asked about one path.
 const ASKED_MAX: usize = 8;
-/// Late answers in a row after which no miss waits for a peer.
-const SLOW_AFTER: u8 = 3;
 /// Maximum lookups in flight. Beyond this, a path missing from the directory is a miss.
 const QUERIES_MAX: usize = 1024;
 /// Lifetime of a cached reply. Exceeds the gossip delay.
 const CACHED_FOR: Duration = Duration::from_secs(30);
-/// Longer than a connection to an unresponsive peer lasts.
-const UNRESPONSIVE_FOR: Duration = Duration::from_secs(60);
+const UNDELIVERED_FOR: Duration = Duration::from_secs(60);
 /// Maximum cached replies.
 const CACHED_MAX: usize = 1024;

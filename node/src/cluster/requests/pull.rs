@@ -54,7 +54,7 @@ impl PullClient {
     pub(crate) async fn pull_nar(&self, nar: NarPull<'_>) -> Result<(), &'static str> {
         let mut pull = nar.pull;
         let nar_size = nar.nar_size;
-        let mut progress = Progress::new(Instant::now(), pull.from, nar_size, nar.time_limit);
+        let mut progress = PullPace::new(Instant::now(), pull.from, nar_size, nar.time_limit);
         while pull.from < nar_size {
             let reply = tokio::select! {
                 biased;
@@ -95,8 +95,8 @@ impl PullClient {
     }
 }
 
-/// The progress of a transfer.
-struct Progress {
+/// Whether a pull will end in time. That depends on the peer's upstream as well as on its link.
+struct PullPace {
     size: u64,
     /// Current offset in the NAR.
     at: u64,
@@ -109,9 +109,9 @@ struct Progress {
     limit: Option<TimeLimit>,
 }
 
-impl Progress {
-    fn new(now: Instant, from: u64, size: u64, limit: Option<TimeLimit>) -> Progress {
-        Progress {
+impl PullPace {
+    fn new(now: Instant, from: u64, size: u64, limit: Option<TimeLimit>) -> PullPace {
+        PullPace {
             size,
             at: from,
             moved: now,
@@ -185,7 +185,7 @@ mod tests {
         let mib = 1 << 20;
         let begun = Instant::now();
         let is_too_slow = |max, took, came, size| {
-            let mut progress = Progress::new(begun, 0, size, limit(max, 0));
+            let mut progress = PullPace::new(begun, 0, size, limit(max, 0));
             progress.answered(begun, came, false);
             progress.is_too_slow(begun + Duration::from_secs(took))
         };
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn a_peer_on_a_slower_line_is_abandoned_although_it_downloads_for_itself() {
         let begun = Instant::now();
-        let mut progress = Progress::new(begun, 0, 100_000, limit(2, 6));
+        let mut progress = PullPace::new(begun, 0, 100_000, limit(2, 6));
         let left_at = (1..100).find(|&second| {
             let now = begun + Duration::from_secs(second);
             progress.answered(now, second * 1000, true);
@@ -219,12 +219,12 @@ mod tests {
         let size = 24_000_000;
         let begun = Instant::now();
         let after = |seconds| begun + Duration::from_secs(seconds);
-        let is_left = |progress: &Progress, seconds| {
+        let is_left = |progress: &PullPace, seconds| {
             let now = after(seconds);
             progress.is_stalled(now) || progress.is_too_slow(now)
         };
         let slowly = |is_all| {
-            let mut progress = Progress::new(begun, 0, size, limit(150, u64::MAX));
+            let mut progress = PullPace::new(begun, 0, size, limit(150, u64::MAX));
             // The peer sends nothing until it has 2 MB.
             let mut answers = (1..=200).map(|second: u64| {
                 let at = (second * 100_000).saturating_sub(2_000_000);

@@ -225,7 +225,7 @@ impl RemoteSigning {
                     Some(signed) => return self.store(signed).await,
                     None => outage = outage.or(Some(self.unanswered())),
                 },
-                // An older member signs only for a token.
+                // The first version signs only for a token. Only this text tells its refusal from others.
                 Some(SignReply::Refused(why)) if issuer.is_none() && why == WRONG_TOKEN => {}
                 // A refusal by the token's issuer is final.
                 Some(SignReply::Refused(why)) if issuer == Some(Issuer::Node(signer)) => {

@@ -54,7 +54,7 @@ impl Transfer for ChunkTransfer {
             download_changed: download.changes(),
             peers: BTreeMap::new(),
             downloaders: BTreeSet::new(),
-            broken: BTreeMap::new(),
+            stream_broke_at: BTreeMap::new(),
             reuses: false,
             has_sought_base: false,
             is_reported: false,
@@ -80,7 +80,7 @@ struct ChunkSession {
     /// Peers that download the same NAR, or did.
     downloaders: BTreeSet<NodeId>,
     /// When the stream of each holder broke that has not answered since.
-    broken: BTreeMap<NodeId, Instant>,
+    stream_broke_at: BTreeMap<NodeId, Instant>,
     /// Whether local chunks and the bucket may be used.
     reuses: bool,
     has_sought_base: bool,
@@ -326,7 +326,7 @@ impl ChunkSession {
 
     /// A stream breaks when its link changes its route, and a new one waits for the next route.
     fn is_resuming(&self) -> bool {
-        self.broken.iter().any(|(node, at)| {
+        self.stream_broke_at.iter().any(|(node, at)| {
             at.elapsed() < RESUME_MAX && self.context.exchange.link_to(node).is_some()
         })
     }
@@ -477,9 +477,11 @@ impl ChunkSession {
         };
         peer.is_answered = true;
         if peer.is_holder && matches!(response.body, ResponseBody::Gone) {
-            self.broken.entry(node).or_insert_with(Instant::now);
+            self.stream_broke_at
+                .entry(node)
+                .or_insert_with(Instant::now);
         } else {
-            self.broken.remove(&node);
+            self.stream_broke_at.remove(&node);
         }
         let event = match (response.body, &mut peer.have) {
             // The scheduler would take it for progress.

@@ -9,13 +9,13 @@ use std::time::Duration;
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
+use attic_p2p::link::Link;
+use attic_p2p::link_speed::Answer;
 use attic_p2p::record::Abilities;
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::exchange::link_speed::Answer;
 use crate::exchange::{BanCause, Exchange};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::source::nix_stores::window::{PIECES_MAX, Permit, Piece, Window};
@@ -26,16 +26,9 @@ pub(super) struct StoreLink {
     pub(super) window: Arc<Window>,
     context: ClusterContext,
     exchange: Exchange,
-    requests: Mutex<Requests>,
+    link: Link,
     /// The pieces, of all members, that have been on their way for [`LATE_AFTER`].
     late_pieces: Arc<AtomicUsize>,
-}
-
-#[derive(Default)]
-struct Requests {
-    open: usize,
-    /// Outlasts a request that fails, so that a sleeping member is waited for only once.
-    unanswered_since: Option<Instant>,
 }
 
 impl StoreLink {
@@ -48,9 +41,9 @@ impl StoreLink {
         StoreLink {
             node,
             window: Arc::default(),
+            link: context.network.link(node),
             context,
             exchange,
-            requests: Mutex::default(),
             late_pieces,
         }
     }
@@ -92,7 +85,7 @@ impl StoreLink {
     /// Whether look-ups have stopped waiting for it. Pieces fill the line, those of other members
     /// too, and cause pauses that the last ping does not show.
     pub(super) fn is_silent(&self) -> bool {
-        self.is_stalled(self.patience()) && (!self.may_line_be_full() || self.is_asleep())
+        self.link.is_silent(self.patience()) && (!self.may_line_be_full() || self.is_asleep())
     }
 
     fn may_line_be_full(&self) -> bool {
@@ -103,22 +96,12 @@ impl StoreLink {
 
     /// Whether downloads have stopped waiting for it.
     pub(super) fn is_asleep(&self) -> bool {
-        self.is_stalled(REQUEST_DEADLINE.max(self.patience()))
+        self.link.is_silent(REQUEST_DEADLINE.max(self.patience()))
     }
 
     /// Whether a request may have failed only because the link changed its route.
     pub(super) fn is_worth_retrying(&self) -> bool {
         self.context.is_connected(&self.node) && !self.is_older() && !self.is_asleep()
-    }
-
-    fn is_stalled(&self, patience: Duration) -> bool {
-        let since = self.requests.lock().unanswered_since;
-        since.is_some_and(|since| {
-            self.context
-                .network
-                .link(self.node)
-                .is_stalled(since, patience)
-        })
     }
 
     pub(super) async fn fallen_silent(&self) {
@@ -171,7 +154,7 @@ impl StoreLink {
                 asked_at,
             };
             self.exchange.traffic().received(self.node, answer.len);
-            self.exchange.traffic().answered(self.node, answer);
+            self.link.measure(answer);
             permit.answered(answer.len, self.round_trip());
         }
         Some(reply)
@@ -189,18 +172,10 @@ impl StoreLink {
     }
 
     async fn request(&self, query: StoreQuery) -> Option<StoreReply> {
-        {
-            let mut requests = self.requests.lock();
-            requests.open += 1;
-            requests.unanswered_since.get_or_insert_with(Instant::now);
-        }
+        let expected = self.link.expect_answer();
         let reply = self.context.call(self.node, query).await.ok();
-        {
-            let mut requests = self.requests.lock();
-            requests.open -= 1;
-            if reply.is_some() {
-                requests.unanswered_since = (requests.open > 0).then(Instant::now);
-            }
+        if reply.is_some() {
+            expected.arrived();
         }
         if reply == Some(StoreReply::Later) {
             sleep(LATER_PAUSE).await;

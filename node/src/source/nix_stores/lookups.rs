@@ -27,7 +27,7 @@ pub(super) struct Lookups {
     requests: Arc<Semaphore>,
     answers: Mutex<Recent<PathKey, Arc<PathInfo>>>,
     /// When the member was last found awake, but unable to read its store.
-    stuck_at: Mutex<Option<Instant>>,
+    unreadable_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -52,7 +52,7 @@ impl Lookups {
             queue: Mutex::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             answers: Mutex::new(Recent::new(ANSWERS)),
-            stuck_at: Mutex::default(),
+            unreadable_at: Mutex::default(),
         })
     }
 
@@ -106,7 +106,7 @@ impl Lookups {
         let mut cache = None;
         let mut batch = Vec::new();
         for waiter in std::mem::take(&mut queue.waiting) {
-            if waiter.answer.is_closed() || self.is_stuck() {
+            if waiter.answer.is_closed() || self.is_unreadable() {
                 continue;
             }
             if let Some(info) = self.remembered(waiter.key) {
@@ -138,7 +138,7 @@ impl Lookups {
             for Waiter { key, answer } in batch {
                 let _ = answer.send(found.get(&key.1).cloned());
             }
-        } else if !self.is_stuck() && !self.link.is_silent() {
+        } else if !self.is_unreadable() && !self.link.is_silent() {
             // Also if the narinfos do not fit one answer, or the member was downgraded just now.
             drop(permit);
             join_all(batch.into_iter().map(|waiter| self.send_single(waiter))).await;
@@ -158,7 +158,7 @@ impl Lookups {
             }
         }
         tracing::warn!(peer = %self.link.node, "a member cannot read its Nix store in time: it is skipped for five minutes");
-        *self.stuck_at.lock() = Some(Instant::now());
+        *self.unreadable_at.lock() = Some(Instant::now());
         None
     }
 
@@ -183,10 +183,10 @@ impl Lookups {
         info
     }
 
-    fn is_stuck(&self) -> bool {
-        self.stuck_at
+    fn is_unreadable(&self) -> bool {
+        self.unreadable_at
             .lock()
-            .is_some_and(|at| at.elapsed() < STUCK_FOR)
+            .is_some_and(|at| at.elapsed() < UNREADABLE_FOR)
     }
 }
 
@@ -201,6 +201,6 @@ const LONG_ROUND_TRIP: Duration = Duration::from_millis(20);
 const GATHER_MAX: Duration = Duration::from_millis(100);
 /// The member works for a quarter of a second on each.
 const ATTEMPTS_MAX: usize = 60;
-const STUCK_FOR: Duration = Duration::from_secs(300);
+const UNREADABLE_FOR: Duration = Duration::from_secs(300);
 /// Well below the five minutes after which Nix gives a request up.
 const WAIT_MAX: Duration = Duration::from_secs(120);

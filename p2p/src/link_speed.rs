@@ -3,19 +3,25 @@
 
 use std::time::{Duration, Instant};
 
-use attic_p2p::progress::FAR_ROUND_TRIP;
+use crate::progress::FAR_ROUND_TRIP;
+
+/// The rate that is assumed until one is measured, in bytes a second: 50 Mbit/s.
+pub const RATE_UNKNOWN: u64 = 6_250_000;
 
 /// A chunk or a piece that a peer has sent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Answer {
-    pub(crate) len: u64,
-    pub(crate) is_delta: bool,
-    pub(crate) asked_at: Instant,
+pub struct Answer {
+    /// Its bytes on the line.
+    pub len: u64,
+    /// Whether it came as a delta.
+    pub is_delta: bool,
+    /// When it was requested.
+    pub asked_at: Instant,
 }
 
 /// Measured by plain frames alone, since a delta may have waited for a processor.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LinkSpeed {
+pub struct LinkSpeed {
     /// Bytes per second, and when they were measured.
     rate: Option<(u64, Instant)>,
     last_answer_at: Option<Instant>,
@@ -25,7 +31,7 @@ pub(crate) struct LinkSpeed {
 }
 
 impl LinkSpeed {
-    pub(super) fn note(&mut self, answer: Answer, now: Instant) {
+    pub(crate) fn note(&mut self, answer: Answer, now: Instant) {
         let previous = self.last_answer_at.replace(now);
         if answer.is_delta || answer.len < ANSWER_LEN_MIN {
             return;
@@ -44,20 +50,20 @@ impl LinkSpeed {
     }
 
     /// Forgets what was measured on an earlier connection.
-    pub(super) fn forget_before(&mut self, connected_at: Instant) {
+    pub(crate) fn forget_before(&mut self, connected_at: Instant) {
         if self.last_answer_at.is_some_and(|at| at < connected_at) {
             *self = LinkSpeed::default();
         }
     }
 
     /// Bytes per second, if they are known.
-    pub(crate) fn rate(&self) -> Option<u64> {
+    pub fn rate(&self) -> Option<u64> {
         self.rate.map(|(rate, _)| rate)
     }
 
     /// While the rate is unknown, a long round trip stands for a slow link. A low rate is forgotten
     /// after a while, as deltas would never correct it.
-    pub(super) fn is_slow(&self, round_trip: Option<Duration>, now: Instant) -> bool {
+    pub fn is_slow(&self, round_trip: Option<Duration>, now: Instant) -> bool {
         match self.rate {
             Some((rate, _)) if rate >= FAST_RATE => false,
             Some((_, at)) if now.saturating_duration_since(at) < SLOW_FOR => true,

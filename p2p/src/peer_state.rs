@@ -1,0 +1,134 @@
+//! All that a node knows of a connected peer. Pure: times are durations since any fixed moment.
+
+use std::time::Duration;
+
+use crate::link_speed::LinkSpeed;
+use crate::progress::Progress;
+
+#[derive(Debug, Default)]
+pub(crate) struct PeerState {
+    pub(crate) progress: Progress,
+    pub(crate) speed: LinkSpeed,
+    /// The open requests that a living peer answers at once.
+    expected: usize,
+    /// Stays set when a request fails, so that a sleeping peer is waited for only once.
+    unanswered_since: Option<Duration>,
+    failed_at: Duration,
+    /// The look-ups that it has answered late or never, one after the other, and the time of the last.
+    late: Option<(u8, Duration)>,
+}
+
+impl PeerState {
+    /// Bytes of any answer have arrived.
+    pub(crate) fn answered(&mut self, now: Duration, bytes: u64) {
+        self.progress.answered(now, bytes);
+        if self.expected == 0 {
+            self.unanswered_since = None;
+        }
+    }
+
+    pub(crate) fn expect_answer(&mut self, now: Duration) {
+        self.unanswered_since = self.unanswered_since(now).or(Some(now));
+        self.expected += 1;
+    }
+
+    /// Ends one [`PeerState::expect_answer`].
+    pub(crate) fn stop_expecting(&mut self, now: Duration, is_answered: bool) {
+        self.expected -= 1;
+        if is_answered {
+            self.unanswered_since = (self.expected > 0).then_some(now);
+        } else {
+            self.failed_at = now;
+        }
+    }
+
+    /// A client has waited for the peer in vain, so all of its present silence counts.
+    pub(crate) fn failed_client(&mut self, now: Duration) {
+        self.unanswered_since = Some(Duration::ZERO);
+        self.failed_at = now;
+    }
+
+    /// Since when the peer owes an answer.
+    pub(crate) fn unanswered_since(&self, now: Duration) -> Option<Duration> {
+        let is_forgotten = self.expected == 0 && now >= self.failed_at + FAILURE_COUNTS_FOR;
+        self.unanswered_since.filter(|_| !is_forgotten)
+    }
+
+    /// Look-ups that overlap count once, so that one pause does not make a peer late for good.
+    pub(crate) fn was_late(&mut self, now: Duration, late_after: Duration) {
+        let (count, at) = self.late.get_or_insert((1, now));
+        if now >= *at + late_after {
+            *count = count.saturating_add(1);
+            *at = now;
+        }
+    }
+
+    pub(crate) fn was_prompt(&mut self) {
+        self.late = None;
+    }
+
+    pub(crate) fn is_always_late(&self) -> bool {
+        self.late.is_some_and(|(count, _)| count >= LATE_IN_A_ROW)
+    }
+}
+
+/// Longer than a connection to a sleeping peer lasts.
+const FAILURE_COUNTS_FOR: Duration = Duration::from_secs(60);
+const LATE_IN_A_ROW: u8 = 3;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn after_a_failed_request() -> PeerState {
+        let mut peer = PeerState::default();
+        peer.expect_answer(SECOND);
+        peer.stop_expecting(6 * SECOND, false);
+        peer
+    }
+
+    #[test]
+    fn the_wait_of_a_failed_request_counts_for_the_next_one() {
+        let mut peer = after_a_failed_request();
+        peer.expect_answer(10 * SECOND);
+        assert_eq!(peer.unanswered_since(10 * SECOND), Some(SECOND));
+    }
+
+    #[test]
+    fn any_answer_or_a_minute_ends_the_effect_of_a_failure() {
+        let mut peer = after_a_failed_request();
+        peer.answered(7 * SECOND, 1);
+        assert_eq!(peer.unanswered_since(7 * SECOND), None);
+
+        let mut peer = after_a_failed_request();
+        peer.expect_answer(66 * SECOND);
+        assert_eq!(peer.unanswered_since(66 * SECOND), Some(66 * SECOND));
+    }
+
+    #[test]
+    fn an_answer_restarts_the_wait_of_the_other_open_requests() {
+        let mut peer = PeerState::default();
+        peer.expect_answer(SECOND);
+        peer.expect_answer(SECOND);
+        peer.stop_expecting(2 * SECOND, true);
+        assert_eq!(peer.unanswered_since(99 * SECOND), Some(2 * SECOND));
+        peer.stop_expecting(3 * SECOND, true);
+        assert_eq!(peer.unanswered_since(3 * SECOND), None);
+    }
+
+    #[test]
+    fn a_peer_is_always_late_after_three_pauses_until_it_is_prompt() {
+        let mut peer = PeerState::default();
+        for _ in 0..10 {
+            peer.was_late(SECOND, SECOND);
+        }
+        peer.was_late(2 * SECOND, SECOND);
+        assert!(!peer.is_always_late());
+        peer.was_late(3 * SECOND, SECOND);
+        assert!(peer.is_always_late());
+        peer.was_prompt();
+        assert!(!peer.is_always_late());
+    }
+}
