@@ -1,6 +1,7 @@
 //! Finds out why Nix does not use a cache.
 
 use attic_node_core::api::CacheView;
+use attic_node_core::api::advice::Shell;
 use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
 use attic_node_core::api::insight::{About, Problem};
 use attic_store::clock_offset::ClockOffset;
@@ -198,7 +199,7 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")
     } else {
         let hint = CliError::from(error)
-            .hint()
+            .hint(Shell::Owner)
             .unwrap_or("Check the address and any proxy, and upgrade an older node.".into());
         Error.of("The node gives no usable answer", detail, hint)
     }

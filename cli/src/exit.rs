@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use attic_node_core::S3Error;
 use attic_node_core::api::ErrorKind;
+use attic_node_core::api::advice::Shell;
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
 use attic_node_core::sys::data_dir::FileError;
@@ -161,13 +162,15 @@ impl CliError {
     }
 
     /// A suggested remedy, if one is known.
-    pub(crate) fn hint(&self) -> Option<String> {
+    pub(crate) fn hint(&self, shell: Shell) -> Option<String> {
         let hint: &str = match self {
             Self::MayNotPush(cache, _) => &format!(
                 "on the node's machine, `sudo attic-node token create --sub NAME --validity 1y --push {cache}` prints a token that \
                  may; pass it with --token-file or ATTIC_NODE_TOKEN. Or use sudo, or name the node's data directory with --data-dir"
             ),
-            Self::Client(error) | Self::Push(PushError::Client(error)) => &client_hint(error)?,
+            Self::Client(error) | Self::Push(PushError::Client(error)) => {
+                &client_hint(error, shell)?
+            }
             Self::Start(error) => &start_hint(error)?,
             Self::DataFile(error) => &data_file_hint(error)?,
             Self::Nix(NixError::Database(..)) => {
@@ -190,15 +193,18 @@ impl CliError {
             Self::Queue(QueueError::Owner(_, id)) => {
                 &format!("run as that user: sudo -u '#{id}' …")
             }
-            Self::Queue(QueueError::Full(_)) => "push the queue with: attic-node queue run CACHE",
+            Self::Queue(QueueError::Full(_)) => {
+                &format!("push the queue with: {}", shell.command("queue run CACHE"))
+            }
             Self::Push(PushError::StoreDir { ours, .. }) => &format!(
-                "create a cache for it: attic-node cache create NAME --store-dir {}",
+                "create a cache for it: {} {}",
+                shell.command("cache create NAME --store-dir"),
                 quote(ours.as_str())
             ),
             Self::Push(PushError::Chunker(_)) => VERSION_HINT,
-            Self::Push(PushError::Quota { .. }) => QUOTA_HINT,
+            Self::Push(PushError::Quota { .. }) => &quota_hint(shell),
             Self::NotConfirmed => "pass --no-confirm when running non-interactively",
-            Self::WhichPeer(_) => PEERS_HINT,
+            Self::WhichPeer(_) => &peers_hint(shell),
             Self::Ticket(_) => COPY_HINT,
             Self::OtherCluster(_) => LEAVE_HINT,
             Self::Interrupted => "run the same command again; uploaded data is not sent twice",
@@ -208,7 +214,7 @@ impl CliError {
     }
 }
 
-fn client_hint(error: &ClientError) -> Option<String> {
+fn client_hint(error: &ClientError, shell: Shell) -> Option<String> {
     let hint: &str = match error {
         ClientError::Unreachable(endpoint, cause) => match cause.to_string() {
             cause if cause.contains("certificate") => CERTIFICATE_HINT,
@@ -232,7 +238,7 @@ fn client_hint(error: &ClientError) -> Option<String> {
             "stop that program, then start the service with `sudo systemctl start attic-node`"
         }
         ClientError::DataFile(error) => return data_file_hint(error),
-        ClientError::Refused { .. } => refusal_hint(error)?,
+        ClientError::Refused { .. } => return refusal_hint(error, shell),
         ClientError::BadResponse(..) => VERSION_HINT,
         ClientError::Setup(_)
         | ClientError::ConnectionLost(..)
@@ -243,38 +249,61 @@ fn client_hint(error: &ClientError) -> Option<String> {
     Some(hint.to_owned())
 }
 
-fn refusal_hint(error: &ClientError) -> Option<&'static str> {
-    if error.is_unknown_route() {
-        return Some("the node is older than this program: upgrade it");
-    }
-    Some(match error.kind() {
+fn refusal_hint(error: &ClientError, shell: Shell) -> Option<String> {
+    let hint: &str = match error.kind() {
+        _ if error.is_unknown_route() => "the node is older than this program: upgrade it",
         Some(ErrorKind::NotIssuer) => {
             "with a backup, `attic-node cluster restore FILE` makes this node an administrator"
         }
         Some(ErrorKind::NotAdmitted | ErrorKind::TicketExpired | ErrorKind::TicketUsedUp) => {
-            TICKET_HINT
+            &format!(
+                "ask for a new ticket: {}, on an administrator",
+                shell.command("invite")
+            )
         }
         Some(ErrorKind::BadTicket) => COPY_HINT,
         Some(ErrorKind::NobodyReached) => REACH_HINT,
         Some(ErrorKind::NoBucket) => BUCKET_HINT,
-        Some(ErrorKind::NoCluster) => CLUSTER_HINT,
-        Some(ErrorKind::InCluster) => {
-            "see it with: attic-node cluster info; leave it with: attic-node leave"
-        }
-        Some(ErrorKind::HoldsClusterKey) => {
-            "hand it over with `attic-node admin add NODE`, or delete it with the membership: attic-node leave --delete-cluster-key"
-        }
-        Some(ErrorKind::NoSuchPeer) => PEERS_HINT,
+        Some(ErrorKind::NoCluster) => &format!(
+            "make one with: {}; join one with: {}",
+            shell.command("cluster init"),
+            shell.command("join TICKET")
+        ),
+        Some(ErrorKind::InCluster) => &format!(
+            "see it with: {}; leave it with: {}",
+            shell.command("cluster info"),
+            shell.command("leave")
+        ),
+        Some(ErrorKind::HoldsClusterKey) => &format!(
+            "hand it over with `attic-node admin add NODE`, or delete it with the membership: {}",
+            shell.command("leave --delete-cluster-key")
+        ),
+        Some(ErrorKind::NoSuchPeer) => &peers_hint(shell),
         Some(ErrorKind::Unauthorized | ErrorKind::WrongToken) => TOKEN_HINT,
-        Some(ErrorKind::NoSuchCache) => "see the caches with: attic-node cache list",
+        Some(ErrorKind::NoSuchCache) => {
+            &format!("see the caches with: {}", shell.command("cache list"))
+        }
         Some(ErrorKind::CapReached) => CAP_HINT,
-        Some(ErrorKind::QuotaReached) => QUOTA_HINT,
+        Some(ErrorKind::QuotaReached) => &quota_hint(shell),
         _ if error.is_token_insufficient() => {
             "`attic-node token create --help` lists a token's rights; or on the node's machine, leave out ATTIC_NODE_TOKEN and --token-file, and use sudo for the service"
         }
-        _ if error.status() == Some(507) => SPACE_HINT,
+        _ if error.status() == Some(507) => &format!(
+            "make room with: {}; if gc has no working space, delete something else on that disk",
+            shell.command("gc")
+        ),
         _ => return None,
-    })
+    };
+    Some(hint.to_owned())
+}
+
+fn peers_hint(shell: Shell) -> String {
+    format!("see them with: {}", shell.command("peers"))
+}
+
+fn quota_hint(shell: Shell) -> String {
+    let command = shell.command("cache configure CACHE --quota SIZE");
+    format!("remove paths, or have the quota raised: {command}")
 }
 
 fn start_hint(error: &StartError) -> Option<String> {
@@ -340,23 +369,15 @@ const LOG_HINT: &str = "atticd runs, or was killed: run as its user, or copy the
 const SCHEMA_HINT: &str = "a database of before 2023 must have been opened by a newer atticd once";
 const CAP_HINT: &str =
     "raise store.size-cap, or remove pins or paths; pushes under way hold space as well";
-const QUOTA_HINT: &str =
-    "remove paths, or have the quota raised: attic-node cache configure CACHE --quota SIZE";
-const SPACE_HINT: &str = "make room with: attic-node gc; if gc has no working space, delete something else on that \
-     disk";
 const TOKEN_HINT: &str = "on the node's machine, use sudo or name its data directory with --data-dir; \
                           elsewhere pass a token with --token-file or ATTIC_NODE_TOKEN";
-const TICKET_HINT: &str = "ask for a new ticket: attic-node invite, on an administrator";
 const REACH_HINT: &str =
     "check that a node of the cluster is up and its port (mesh.listen) is reachable from here";
 const BUCKET_HINT: &str =
     "name a bucket in the configuration: attic-node config show --defaults, section [s3]";
-const CLUSTER_HINT: &str =
-    "make one with: attic-node cluster init; join one with: attic-node join TICKET";
 const LEAVE_HINT: &str = "to change clusters, run `attic-node leave` while the node runs, \
                           and then this command again";
 const COPY_HINT: &str = "copy the whole ticket, it is one long word";
-const PEERS_HINT: &str = "see them with: attic-node peers";
 const BUILD_HINT: &str = "build or fetch it first, for example with: nix-store --realise PATH";
 
 #[cfg(test)]
@@ -382,7 +403,11 @@ mod tests {
             (StatusCode::UNAUTHORIZED, "Unauthorized", Some(TOKEN_HINT)),
             (StatusCode::FORBIDDEN, "WrongToken", Some(TOKEN_HINT)),
             (StatusCode::FORBIDDEN, "Forbidden", None),
-            (StatusCode::FORBIDDEN, "NotAdmitted", Some(TICKET_HINT)),
+            (
+                StatusCode::FORBIDDEN,
+                "NotAdmitted",
+                Some("ask for a new ticket: attic-node invite, on an administrator"),
+            ),
             (StatusCode::FORBIDDEN, "Revoked", None),
         ] {
             let error = CliError::Client(ClientError::Refused {
@@ -394,7 +419,7 @@ mod tests {
                 },
                 retry_after: None,
             });
-            assert_eq!(error.hint().as_deref(), hint, "{name}");
+            assert_eq!(error.hint(Shell::Owner).as_deref(), hint, "{name}");
         }
     }
 }

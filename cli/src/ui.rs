@@ -9,7 +9,7 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::ops::Range;
 
 use attic_node_core::api::Revoked;
-use attic_node_core::api::advice::with_sudo;
+use attic_node_core::api::advice::Shell;
 pub(crate) use attic_node_core::sys::clock::unix_now;
 use attic_node_core::sys::redact::redact;
 use indicatif::{MultiProgress, ProgressDrawTarget};
@@ -84,13 +84,22 @@ impl Ui {
         Waiting::new(&self.bars, step)
     }
 
-    /// `text` with its commands as they work on this machine.
-    pub(crate) fn advice(&self, text: &str) -> String {
+    pub(crate) fn shell(&self) -> Shell {
         if self.is_for_service {
-            with_sudo(text)
+            Shell::BesideService
         } else {
-            text.to_owned()
+            Shell::Owner
         }
+    }
+
+    /// The command line that runs this program with `arguments` on this machine.
+    pub(crate) fn command(&self, arguments: impl Display) -> String {
+        self.shell().command(&arguments.to_string())
+    }
+
+    /// `text` with the commands in backticks as they work on this machine.
+    pub(crate) fn advice(&self, text: &str) -> String {
+        self.shell().fit(text)
     }
 
     /// Writes one line to stdout. A closed pipe is an error that exits with 0.
@@ -190,7 +199,7 @@ impl Ui {
             inline
         };
         self.labelled(RED, "error:", &escape(chain(error)));
-        if let Some(hint) = error.hint() {
+        if let Some(hint) = error.hint(self.shell()) {
             self.hint(hint);
         }
     }

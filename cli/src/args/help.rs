@@ -249,7 +249,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
 mod tests {
     use std::path::Path;
 
-    use attic_node_core::api::advice::with_sudo;
+    use attic_node_core::api::advice::Shell;
 
     use super::*;
 
@@ -264,7 +264,9 @@ mod tests {
             .filter(|(heading, _)| *heading != "Without the service");
         for entry in groups.flat_map(|(_, entries)| *entries) {
             for example in entry.examples {
-                assert_eq!(with_sudo(example), *example);
+                if let Some(arguments) = example.strip_prefix("attic-node ") {
+                    assert_eq!(Shell::BesideService.command(arguments), *example);
+                }
             }
         }
     }

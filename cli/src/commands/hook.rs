@@ -79,7 +79,7 @@ pub(crate) fn run(context: &Context, args: &HookArgs) {
             let _ = Run::at(dir).add_lost(derivation);
         }
         if let HookError::Queue(error) = error
-            && let Some(hint) = CliError::from(error).hint()
+            && let Some(hint) = CliError::from(error).hint(ui.shell())
         {
             ui.hint(hint);
         }

@@ -41,7 +41,11 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
         .ok()
         .and_then(|status| status.cluster);
     if cluster.is_some_and(|cluster| cluster.admins == 1 && !cluster.has_backup) {
-        ui.note("This is the only administrator, and there is no backup: attic-node cluster backup FILE, or attic-node admin add NODE");
+        ui.note(format_args!(
+            "This is the only administrator, and there is no backup: {}, or {}",
+            ui.command("cluster backup FILE"),
+            ui.command("admin add NODE")
+        ));
     }
     if args.json {
         return ui.json(&reply);

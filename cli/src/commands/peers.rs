@@ -25,7 +25,10 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     if let Some(screen) = ui.data_screen() {
         members.sort_by_key(|peer| peer.name.as_deref().map(str::to_lowercase));
         ui.lines(fit(screen, &members))?;
-        ui.lines(screen.wrap("", &ui.advice("All columns: attic-node peers | less -S")))?;
+        ui.lines(screen.wrap(
+            "",
+            &format!("All columns: {} | less -S", ui.command("peers")),
+        ))?;
     } else {
         ui.table(HEAD, 4..10, members.into_iter().map(row))?;
     }

@@ -45,7 +45,7 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
         ui.warn(format_args!(
             "with the open ticket {id}, it can join again under a new id"
         ));
-        ui.hint(format_args!("attic-node ticket revoke {id}"));
+        ui.hint(ui.command(format_args!("ticket revoke {id}")));
     }
     for cache in &reply.caches {
         ui.warn(format_args!(
@@ -54,15 +54,17 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     }
     if let Some(cache) = reply.caches.first() {
         ui.hint(format_args!(
-            "replace each of these caches by one of the same name, and push again: \
-             attic-node cache destroy {cache}, then attic-node cache create {cache}"
+            "replace each of these caches by one of the same name, and push again: {}, then {}",
+            ui.command(format_args!("cache destroy {cache}")),
+            ui.command(format_args!("cache create {cache}"))
         ));
     }
     if reply.was_admin {
         ui.warn("it was an administrator, and may still have the cluster key");
-        ui.hint(
-            "if somebody else may read its disk, move to a new cluster: attic-node cluster refound",
-        );
+        ui.hint(format_args!(
+            "if somebody else may read its disk, move to a new cluster: {}",
+            ui.command("cluster refound")
+        ));
     }
     advise_rotation(ui, &reply.keys_to_rotate);
     Ok(())

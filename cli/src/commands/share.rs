@@ -57,20 +57,17 @@ async fn status(context: &Context, json: bool) -> Result<()> {
         offer,
     } in &missing
     {
+        let push = ui.command(format_args!("push CACHE /nix/store/{reference}"));
         if *offer == StoreOffer::Source {
             ui.note(format_args!(
                 "{build} needs the source or download {reference}, which is not offered: members get it from their own checkout"
             ));
-            ui.hint(format_args!(
-                "for those without one, run: attic-node push CACHE /nix/store/{reference}"
-            ));
+            ui.hint(format_args!("for those without one, run: {push}"));
         } else if let Some((why, remedy)) = why_withheld(offer) {
             ui.warn(format_args!(
                 "to fetch {build}, members must build {reference} or get it elsewhere: it is not offered, as {why}"
             ));
-            ui.hint(format_args!(
-                "{remedy}, or run: attic-node push CACHE /nix/store/{reference}"
-            ));
+            ui.hint(format_args!("{remedy}, or run: {push}"));
         }
     }
     hint_at_builds(ui, &status);

@@ -72,9 +72,10 @@ pub(crate) async fn store(
         return Ok(true);
     }
     let Some(token) = client.token_text().filter(|token| may_only_pull(token)) else {
-        let remedy = format!(
-            "use one from: attic-node token create --sub NAME --validity 1y --pull {cache}"
-        );
+        let command = changes
+            .ui
+            .command("token create --sub NAME --validity 1y --pull");
+        let remedy = format!("use one from: {command} {cache}");
         return refuse("yours allows more than to pull", &remedy);
     };
     for lost in used.readable_with(tokens.of_machine(host).unwrap_or_default(), host) {

@@ -176,7 +176,10 @@ fn show_redeemed(ui: &Ui, name: &str, redeemed: &RedeemReply) {
             ui.warn(format_args!(
                 "it keeps its rights, which differ from this ticket's: {why}"
             ));
-            ui.hint("an administrator changes them with: attic-node member set NODE --write CACHE");
+            let command = ui.command("member set NODE --write CACHE");
+            ui.hint(format_args!(
+                "an administrator changes them with: {command}"
+            ));
         }
     }
 }

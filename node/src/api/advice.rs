@@ -1,24 +1,39 @@
-//! Fits the commands in a message to the machine on which they are typed.
+//! Fits the commands in a remedy to the machine on which they are typed.
 //!
-//! Messages name a command as the owner of a node types it. The admin token of the service is closed
-//! to ordinary users, so there the same command needs `sudo`.
+//! The admin token of the service is closed to ordinary users, so there some commands need `sudo`.
+//! Make a command with [`Shell::command`]. A message that crosses the API is text, and marks its
+//! commands with backticks for [`Shell::fit`].
 
-/// `text` with `sudo` before each command that an ordinary user cannot run against the service.
-pub fn with_sudo(text: &str) -> String {
-    let mut pieces = text.split(PROGRAM);
-    let mut fitted = pieces.next().unwrap_or_default().to_owned();
-    for arguments in pieces {
-        if begins_command(&fitted) && needs_root(arguments) {
-            fitted.push_str("sudo ");
-        }
-        fitted.extend([PROGRAM, arguments]);
-    }
-    fitted
+/// Who types the commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Shell {
+    /// The owner of the node.
+    #[default]
+    Owner,
+    /// Any user of a machine on which the node is the service.
+    BesideService,
 }
 
-/// After other text, the program's name is part of a path, a sentence or a longer command.
-fn begins_command(before: &str) -> bool {
-    before.is_empty() || LEADS.iter().any(|lead| before.ends_with(lead))
+impl Shell {
+    /// The command line that runs the program with `arguments`.
+    pub fn command(self, arguments: &str) -> String {
+        if self == Shell::BesideService && needs_root(arguments) {
+            format!("sudo {PROGRAM}{arguments}")
+        } else {
+            format!("{PROGRAM}{arguments}")
+        }
+    }
+
+    /// `text` with the commands in backticks as they are typed here.
+    pub fn fit(self, text: &str) -> String {
+        let mut spans: Vec<String> = text.split('`').map(str::to_owned).collect();
+        for span in spans.iter_mut().skip(1) {
+            if let Some(arguments) = span.strip_prefix(PROGRAM) {
+                *span = self.command(arguments);
+            }
+        }
+        spans.join("`")
+    }
 }
 
 fn needs_root(arguments: &str) -> bool {
@@ -29,7 +44,6 @@ fn needs_root(arguments: &str) -> bool {
 }
 
 const PROGRAM: &str = "attic-node ";
-const LEADS: [&str; 4] = ["`", ": ", " or ", " then "];
 /// Without `exec`, which would build as root; its error names the token that it needs.
 const ROOT_COMMANDS: &[&str] = &[
     "admin",
@@ -74,21 +88,36 @@ const ROOT_COMMANDS: &[&str] = &[
 
 #[cfg(test)]
 mod tests {
-    use super::with_sudo;
+    use super::Shell;
 
     #[test]
-    fn only_commands_that_need_root_get_sudo_and_only_once() {
+    fn only_commands_that_need_root_get_sudo_and_only_beside_the_service() {
+        assert_eq!(
+            Shell::BesideService.command("share on"),
+            "sudo attic-node share on"
+        );
+        assert_eq!(
+            Shell::BesideService.command("share status"),
+            "attic-node share status"
+        );
+        assert_eq!(Shell::BesideService.command("pinch"), "attic-node pinch");
+        assert_eq!(Shell::Owner.command("share on"), "attic-node share on");
+    }
+
+    #[test]
+    fn a_message_is_fitted_only_inside_its_backticks_and_only_once() {
         for fitted in [
             "Run `sudo attic-node leave`, and see `attic-node status`.",
-            "no backup: sudo attic-node cluster backup FILE, or sudo attic-node admin add NODE",
-            "sudo attic-node ticket revoke 1",
             "`attic-node share status`, `sudo attic-node share on`",
             "ExecStart=/usr/bin/attic-node gc",
-            "ATTIC_NODE_TOKEN=TOKEN attic-node push main",
-            "attic-node pushes each build",
+            "`ATTIC_NODE_TOKEN=TOKEN attic-node push main`",
+            "failed: attic-node push is not a path",
         ] {
-            assert_eq!(with_sudo(&fitted.replace("sudo ", "")), fitted);
-            assert_eq!(with_sudo(fitted), fitted);
+            assert_eq!(
+                Shell::BesideService.fit(&fitted.replace("sudo ", "")),
+                fitted
+            );
+            assert_eq!(Shell::BesideService.fit(fitted), fitted);
         }
     }
 }

@@ -78,7 +78,10 @@ pub(super) async fn restore(context: &Context, backup: &BackupText, args: JsonAr
                 cache.from, cache.to
             ));
         }
-        ui.hint("if a machine is lost, shut it out: attic-node revoke NODE");
+        ui.hint(format_args!(
+            "if a machine is lost, shut it out: {}",
+            ui.command("revoke NODE")
+        ));
     }
     refresh(ui, &client, &reply.renamed).await
 }

@@ -90,7 +90,7 @@ fn print_node(ui: &Ui, status: &Status) -> Result<()> {
         (Some(bucket), None) => ui.data(format_args!(
             "Bucket: {}, only used in a cluster: {}",
             bucket.name,
-            ui.advice("attic-node cluster init")
+            ui.command("cluster init")
         ))?,
         (None, _) => {}
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use url::Url;
 
-use crate::api::advice::with_sudo;
+use crate::api::advice::Shell;
 use crate::api::failure::Failure;
 use crate::api::insight::{About, ReadableCache};
 use crate::auth::Caller;
@@ -35,8 +35,8 @@ pub(crate) async fn about(
             problem.detail.clear();
         }
         if service {
-            problem.detail = with_sudo(&problem.detail);
-            problem.remedy = with_sudo(&problem.remedy);
+            problem.detail = Shell::BesideService.fit(&problem.detail);
+            problem.remedy = Shell::BesideService.fit(&problem.remedy);
         }
     }
     let caches = local.caches.snapshot();
