@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crate::caches::Caches;
 use crate::nix_store::NixStore;
 use crate::nix_store::scan::{Scan, Seen};
+use crate::sys::worker::Pace;
 
 impl NixStore {
     /// Whether the store is shared, or there is a hook to run.
@@ -68,7 +69,7 @@ impl NixStore {
             scan.seen = Some(Seen { state, first, last });
         }
         // A huge store that keeps changing takes at most a tenth of a processor.
-        scan.paused_until = Some(started + started.elapsed() * 10);
+        scan.paused_until = Some(Instant::now() + Pace::Awaited.rest(started.elapsed()));
     }
 }
 

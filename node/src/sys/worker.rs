@@ -3,7 +3,7 @@
 //! Implement [`Worker`], and pass it to [`Workers::spawn`], or to `ClusterTasks::start` if it needs a
 //! cluster. A worker runs one step at a time, and returns the time until the next. A step that fails or
 //! panics is logged, shown by `status`, and repeated after a pause. Keep pending work in a
-//! [`WorkQueue`](super::work_queue::WorkQueue).
+//! [`WorkQueue`](super::work_queue::WorkQueue), and rest after long work by a [`Pace`].
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -41,6 +41,21 @@ pub(crate) trait Worker: Send + 'static {
 }
 
 pub(crate) const UNTIL_WOKEN: Duration = Duration::MAX;
+
+/// The share of a processor that a job may take, which it keeps to by resting after its work.
+#[derive(Clone, Copy)]
+pub(crate) enum Pace {
+    /// Somebody may be waiting for the result.
+    Awaited = 10,
+    Unhurried = 20,
+}
+
+impl Pace {
+    /// The rest after work that `took` this long.
+    pub(crate) fn rest(self, took: Duration) -> Duration {
+        took * (self as u32 - 1)
+    }
+}
 
 /// The workers that fail now, each with its last cause. Cheap to clone.
 #[derive(Clone, Default)]

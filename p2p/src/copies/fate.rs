@@ -26,6 +26,8 @@ pub struct StoredPath {
     pub is_doubtful: bool,
     /// The build that replaces it, if one does.
     pub rival: Rival,
+    /// Whether the stored build has a record beside the rival's.
+    pub is_announced: bool,
     /// Whether this node has found no room for that build.
     pub is_full: bool,
 }
@@ -65,8 +67,8 @@ pub enum Fate {
     Announce,
     /// Fetch the rival in its place.
     Swap,
-    /// The rival is lost. Announce this build if it has no record, and else remove the rival's.
-    Outlast,
+    /// Remove the record of the rival, which is lost.
+    RemoveRival,
     /// Delete it.
     Delete,
 }
@@ -105,7 +107,11 @@ impl StoredPath {
             && self.may_write
             && self.knowledge == Knowledge::CaughtUp
         {
-            Fate::Outlast
+            if self.is_announced {
+                Fate::RemoveRival
+            } else {
+                Fate::Announce
+            }
         } else if !rival.is_in_reach {
             Fate::Wait
         } else if rival.has_copies && (!self.is_bound || self.is_full) {

@@ -69,17 +69,14 @@ impl Directory {
                     && (member.issuer == Issuer::Cluster
                         || now <= member.not_after.plus(RENEWAL_GRACE))
             };
-            may_return
-                && self
-                    .presence(member.node)
-                    .is_none_or(|presence| !presence.abilities.contains(Abilities::FORGETS_JOBS))
+            may_return && !self.has_ability(member.node, Abilities::FORGETS_JOBS)
         });
         older.map(|member| member.node)
     }
 
-    /// Whether the log of `heir` has all that is live in that of `job`. Adds to `repeats` what it
-    /// should get. Reads the job's whole log.
-    pub fn has_inherited<L: Log>(
+    /// Adds to `repeats` the live records of `job` that the log of `heir` lacks. Returns true if it lacks
+    /// none, so that the job's log can go. Reads that whole log.
+    pub fn collect_repeats<L: Log>(
         &self,
         log: &L,
         heir: NodeId,

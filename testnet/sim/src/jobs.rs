@@ -273,7 +273,7 @@ impl Year {
         inherited.retain(|job| {
             admin
                 .directory()
-                .has_inherited(admin.replica.log(), admin.id, *job, &mut repeats)
+                .collect_repeats(admin.replica.log(), admin.id, *job, &mut repeats)
                 .expect(IN_MEMORY)
         });
         (inherited, repeats)

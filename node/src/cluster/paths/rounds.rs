@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::cluster::directory::events::{ClusterEvent, Events, Subscription};
 use crate::cluster::directory::view::PathKey;
 use crate::sys::work_queue::WorkQueue;
-use crate::sys::worker::UNTIL_WOKEN;
+use crate::sys::worker::{Pace, UNTIL_WOKEN};
 
 pub(crate) fn path_queue() -> WorkQueue<PathKey> {
     WorkQueue::new(PATHS_MAX)
@@ -59,7 +59,9 @@ impl Rounds {
         left: Vec<PathKey>,
     ) -> Duration {
         if round.paths.values().any(|failures| *failures > 0) {
-            self.rest = (round.begun.elapsed() * 10).min(self.retry.max);
+            self.rest = Pace::Awaited
+                .rest(round.begun.elapsed())
+                .min(self.retry.max);
         }
         for path in left {
             let failures = round.paths.get(&path).copied().unwrap_or(0);

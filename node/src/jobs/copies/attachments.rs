@@ -27,7 +27,7 @@ use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::ask::{begin_searches, run_searches};
 use crate::sys::recent::{Recent, recent};
-use crate::sys::worker::{UNTIL_WOKEN, Worker};
+use crate::sys::worker::{Pace, UNTIL_WOKEN, Worker};
 
 pub(crate) struct AttachmentCopier {
     context: ClusterContext,
@@ -54,7 +54,7 @@ impl Worker for AttachmentReviewer {
         self.0.writer().written().await;
         let begun = Instant::now();
         self.0.blocking(Attachments::review).await?;
-        sleep(begun.elapsed() * 30).await;
+        sleep(Pace::Unhurried.rest(begun.elapsed())).await;
         Ok(UNTIL_WOKEN)
     }
 

@@ -25,7 +25,7 @@ use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::state::JobsCluster;
 use crate::local::Local;
 use crate::sys::clock::until_next_second;
-use crate::sys::worker::Worker;
+use crate::sys::worker::{Pace, Worker};
 
 /// Hands promises over when they take too much of the size cap, or a push needs their room.
 pub(super) struct HandoverJob {
@@ -145,7 +145,7 @@ impl Worker for PromiseReviewer {
                 .await?;
             reviewed?;
             self.reviewed = losses;
-            self.rested_at = Some(Instant::now() + begun.elapsed() * 30);
+            self.rested_at = Some(Instant::now() + Pace::Unhurried.rest(begun.elapsed()));
         }
         Ok(until_next_second())
     }

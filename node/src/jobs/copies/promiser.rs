@@ -147,6 +147,27 @@ impl Promiser {
         answers
     }
 
+    /// Starts the downloads of `builds`, to promise them here. Returns those that have no room.
+    pub(crate) async fn fetch_copies(
+        self: &Arc<Self>,
+        cache: CacheId,
+        builds: Vec<Build>,
+    ) -> Vec<Build> {
+        let request = KeepRequest {
+            cache,
+            builds: builds.clone(),
+            is_handover: false,
+            frontiers: Vec::new(),
+        };
+        let answers = self.answer(self.context.me, request).await;
+        builds
+            .into_iter()
+            .zip(answers)
+            .filter(|(_, answer)| *answer == Answer::NoRoom)
+            .map(|(build, _)| build)
+            .collect()
+    }
+
     /// Answers an older member, which names no builds: fetches paths or, for a handover, promises
     /// those that are stored.
     pub(crate) async fn answer_older(

@@ -33,7 +33,7 @@ use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::copies::shortfalls::{
     SOLE_MAX, count_shortfalls, due_builds, due_page, is_at_risk, is_from_upstream, sole_paths,
 };
-use crate::sys::worker::Worker;
+use crate::sys::worker::{Pace, Worker};
 
 /// Has members keep the paths of this node.
 pub(crate) struct Replicator {
@@ -352,7 +352,7 @@ impl Schedule {
 
     fn after_count(&mut self, took: Duration) {
         let now = Instant::now();
-        self.rested_at = self.rested_at.max(now + took * 20);
+        self.rested_at = self.rested_at.max(now + Pace::Unhurried.rest(took));
         self.progress_at = now + SETTLE.max(took * 200);
         self.count_at = now + COUNT_EVERY.max(took * 1000);
     }
@@ -374,7 +374,9 @@ impl Schedule {
         } else {
             self.sweep_at = Instant::now() + RETRY.pause(self.failures);
             self.failures = self.failures.saturating_add(1);
-            self.rested_at = self.rested_at.max(Instant::now() + took * 10);
+            self.rested_at = self
+                .rested_at
+                .max(Instant::now() + Pace::Awaited.rest(took));
         }
     }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::Answer;
 use attic_p2p::ids::CacheId;
 use attic_store::{Backoff, StoreError};
 
@@ -14,7 +13,7 @@ use crate::cluster::caches::apply::prune::{Pruned, RoomForRival};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_build::Build;
-use crate::cluster::network::query::{HASHES_MAX, KeepRequest};
+use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::rounds::{Round, Rounds};
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
@@ -98,18 +97,8 @@ async fn settle(
     }
     let mut without_room = Vec::new();
     for (cache, builds) in rivals {
-        let request = KeepRequest {
-            cache,
-            builds: builds.clone(),
-            is_handover: false,
-            frontiers: Vec::new(),
-        };
-        let answers = promiser.answer(promiser.context.me, request).await;
-        for (build, answer) in builds.iter().zip(answers) {
-            if answer == Answer::NoRoom {
-                without_room.push((cache, build.hash));
-            }
-        }
+        let too_large = promiser.fetch_copies(cache, builds).await;
+        without_room.extend(too_large.iter().map(|build| (cache, build.hash)));
     }
     prune(applier, without_room, RoomForRival::Lacking).await;
     left.into_keys().collect()

@@ -101,7 +101,8 @@ fn review(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, Repeats) {
     let mut inherited = Vec::new();
     let mut repeats = Repeats::default();
     for &job in jobs {
-        match view.read(|directory, log| directory.has_inherited(log, view.me, job, &mut repeats)) {
+        match view.read(|directory, log| directory.collect_repeats(log, view.me, job, &mut repeats))
+        {
             Ok(true) => inherited.push(job),
             Ok(false) => {}
             Err(error) => {

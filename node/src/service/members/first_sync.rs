@@ -29,6 +29,7 @@ pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     introduce(&cluster).await;
     let _ = timeout(MEETING_MAX, meet_members(&cluster.context)).await;
     let _ = timeout(MEETING_MAX, cluster.sources.nix_stores.fetch_offers()).await;
+    cluster.join_state.send_replace(JoinState::Adopting);
     loop {
         // `leave` must not meet caches that are half adopted.
         let membership = services.membership.lock().await;
@@ -68,6 +69,7 @@ pub(crate) async fn wait(
                 return Err(Failure::new(ErrorKind::Internal, message));
             }
             JoinState::Syncing => {}
+            JoinState::Adopting => progressed_at = Instant::now(),
         }
         if services.cluster.get().is_none() {
             return Err(no_cluster());
@@ -75,8 +77,8 @@ pub(crate) async fn wait(
         let view = cluster.view.clone();
         let SyncProgress { fetched, left } = blocking(move || view.replica().sync_progress()).await;
         step.reached(fetched, left.map_or(0, |left| fetched.saturating_add(left)));
-        // The network ends a request that makes no progress. The lock is held while caches are renamed.
-        if fetched > fetched_before || services.membership.try_lock().is_err() {
+        // The network ends a request that makes no progress.
+        if fetched > fetched_before {
             fetched_before = fetched;
             progressed_at = Instant::now();
         } else if left.is_none() && progressed_at.elapsed() >= patience(cluster) {

@@ -7,6 +7,8 @@ use crate::api::cluster::RenamedCache;
 #[derive(Clone)]
 pub(crate) enum JoinState {
     Syncing,
+    /// The logs are here, and local caches with the names of the cluster's are being renamed.
+    Adopting,
     /// The logs are here, but the caches cannot be adopted for this reason.
     Failing(String),
     /// The changes are empty once a client has got them, or if the join ended before this process began.

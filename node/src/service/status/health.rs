@@ -125,7 +125,7 @@ fn membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
 pub(crate) fn joining(state: &JoinState) -> Option<Problem> {
     let title = "This node is still joining, and lacks the cluster's caches";
     Some(match state {
-        JoinState::Syncing => Warning.of(
+        JoinState::Syncing | JoinState::Adopting => Warning.of(
             title,
             "",
             "Leave it running and connected to a member. Until then, pushes stay on this node.",

@@ -253,7 +253,7 @@ fn a_killed_job_ends_when_every_member_was_heard_since() {
 fn inherit(fold: &mut Fold, admin: &mut Writer) -> bool {
     let review = |fold: &Fold, repeats: &mut Repeats| {
         fold.directory
-            .has_inherited(&fold.log, node(1), node(JOB), repeats)
+            .collect_repeats(&fold.log, node(1), node(JOB), repeats)
             .unwrap()
     };
     let mut repeats = Repeats::default();

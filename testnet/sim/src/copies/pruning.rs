@@ -186,6 +186,9 @@ impl World {
             is_pinned: false,
             is_doubtful: false,
             rival: Rival::default(),
+            is_announced: member
+                .build(path)
+                .is_some_and(|build| member.find_build(build).is_some()),
             is_full: false,
         };
         if let Standing::Replaced(_, record) = standing {
@@ -232,14 +235,16 @@ impl World {
                 member.unsettled.insert(path);
                 return Some(path.build(&rival));
             }
-            (Fate::Outlast, Standing::Replaced(dot, _)) if member.find_build(build).is_some() => {
+            (Fate::RemoveRival, Standing::Replaced(dot, _)) => {
                 member.append(vec![Record::Del(Del {
                     dots: vec![dot],
                     reason: DelReason::Expired,
                 })]);
             }
-            (Fate::Announce | Fate::Outlast, _) => member.announce_again(path),
-            (Fate::Wait | Fate::Report | Fate::Swap, _) => _ = member.unsettled.insert(path),
+            (Fate::Announce, _) => member.announce_again(path),
+            (Fate::Wait | Fate::Report | Fate::Swap | Fate::RemoveRival, _) => {
+                _ = member.unsettled.insert(path)
+            }
         }
         None
     }

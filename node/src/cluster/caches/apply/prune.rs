@@ -160,11 +160,18 @@ impl Applier {
             is_pinned: false,
             is_doubtful: false,
             rival: Rival::default(),
+            is_announced: false,
             is_full: room == RoomForRival::Lacking,
         };
         // These facts are dear, and each matters for one standing only.
         match standing {
-            Standing::Replaced(_, record) => facts.rival = self.promises.rival(record),
+            Standing::Replaced(_, record) => {
+                facts.rival = self.promises.rival(record);
+                facts.is_announced = self
+                    .view
+                    .build(cache.id, hash, Build::of(&row.info).nar)
+                    .is_some();
+            }
             Standing::Expired => {
                 facts.is_used = self.retention.is_needed_here(cache, hash, Needed::ByUse)?
             }
@@ -186,7 +193,7 @@ impl Applier {
         standing: &Standing,
         fate: Fate,
     ) -> Result<Pruned, StoreError> {
-        let Build { hash, nar } = Build::of(&row.info);
+        let hash = *row.info.path.hash();
         match (fate, standing) {
             (Fate::Keep, _) => return Ok(Pruned::Kept),
             (Fate::Swap, Standing::Replaced(_, rival)) => {
@@ -197,22 +204,20 @@ impl Applier {
                     return Ok(Pruned::Deleted);
                 }
             }
-            (Fate::Outlast, Standing::Replaced(dot, _))
-                if self.view.build(cache.id, &hash, nar).is_some() =>
-            {
+            (Fate::RemoveRival, Standing::Replaced(dot, _)) => {
                 self.announcer
                     .remove_records(&[*dot], DelReason::Expired)
                     .detach();
                 return Ok(Pruned::Kept);
             }
             // Its record would not count, and the rival would still win.
-            (Fate::Outlast, _) if !is_signed(cache, &row.info) => {}
-            (Fate::Announce | Fate::Outlast, _) => match self.announcer.repeat(cache, &[hash]) {
+            (Fate::Announce, Standing::Replaced(..)) if !is_signed(cache, &row.info) => {}
+            (Fate::Announce, _) => match self.announcer.repeat(cache, &[hash]) {
                 Ok(()) => return Ok(Pruned::Kept),
                 Err(error) => tracing::error!(%error, "the outbox cannot be written"),
             },
             (Fate::Report, _) => _ = self.unrecorded.lock().insert((cache.id, hash)),
-            (Fate::Wait | Fate::Swap, _) => {}
+            (Fate::Wait | Fate::Swap | Fate::RemoveRival, _) => {}
         }
         Ok(Pruned::Undecided)
     }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::sys::worker::Pace;
 use attic_p2p::copies::Room;
 use attic_store::{Store, StoreError};
 use parking_lot::{Condvar, Mutex};
@@ -180,7 +181,8 @@ struct Bound {
 impl Bound {
     fn is_fresh(&self, pack_bytes: u64) -> bool {
         let age = self.counted_at.elapsed();
-        age < self.took * 30 || (pack_bytes == self.pack_bytes && age < UNCHANGED_FOR)
+        age < Pace::Unhurried.rest(self.took)
+            || (pack_bytes == self.pack_bytes && age < UNCHANGED_FOR)
     }
 }
 
