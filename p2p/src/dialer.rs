@@ -34,7 +34,7 @@ pub(crate) const OUTBOUND_MAX: usize = 256;
 /// Maximum known targets. When full, the least reachable target that is not configured is evicted.
 pub(crate) const TARGETS_MAX: usize = 512;
 
-/// Maximum addresses per node. When full, the oldest is evicted.
+/// Maximum addresses per node. When full, the oldest private one is evicted, or else the oldest.
 pub(crate) const ADDRESSES_MAX: usize = 8;
 
 /// Attempts in progress at a time, to public and to private addresses each. Away from the office, its
@@ -251,7 +251,8 @@ impl Dialer {
         });
         entry.origin = entry.origin.min(origin);
         if entry.addresses.len() == ADDRESSES_MAX {
-            entry.addresses.remove(0);
+            let private = entry.addresses.iter().position(|known| !is_public(known));
+            entry.addresses.remove(private.unwrap_or(0));
         }
         entry.addresses.push(address);
         self.selection.is_stale = true;

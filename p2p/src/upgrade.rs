@@ -194,7 +194,8 @@ async fn accept_reply<C: AsyncWrite + Unpin>(
     reply: &[u8],
     channel: &mut C,
 ) -> Result<(), UpgradeError> {
-    gate.accept(remote, reply).map_err(UpgradeError::Refused)?;
+    gate.accept(remote, reply)
+        .map_err(|refusal| UpgradeError::Refused { remote, refusal })?;
     channel.write_all(&[ACCEPTED]).await?;
     Ok(channel.flush().await?)
 }
@@ -251,8 +252,8 @@ async fn receive<C: AsyncRead + Unpin>(channel: &mut C) -> Result<Vec<u8>, Upgra
 #[derive(Debug, Error)]
 pub(crate) enum UpgradeError {
     /// Either side refused an outbound connection.
-    #[error("{0}")]
-    Refused(Refusal),
+    #[error("{refusal}")]
+    Refused { remote: NodeId, refusal: Refusal },
     /// Our gate refused a hello and sent the reason.
     #[error("the remote is not admitted")]
     Denied,

@@ -95,7 +95,7 @@ struct Attempt {
     target: Option<Target>,
     /// The expected node.
     node: Option<NodeId>,
-    /// The other addresses of a host name.
+    /// The addresses that are left if the present one leads nowhere, or to the wrong node.
     fallbacks: Vec<Multiaddr>,
     /// Returns the result to the caller.
     reply: Option<Reply<NodeId, DialError>>,

@@ -417,6 +417,48 @@ async fn a_gate_that_panics_ends_one_connection_and_nothing_else() {
     assert_eq!(a.network.status().counters.restarts, 0);
 }
 
+/// Regression: the wrong node answered first, and the right one was dialed again after minutes.
+#[tokio::test]
+async fn a_wrong_node_at_one_address_hides_no_other() {
+    let wanted = Node::start(1).await;
+    let wrong = Node::start(2).await;
+    let with_id = |address: Multiaddr| address.with(Protocol::P2p(wanted.id.peer_id().unwrap()));
+    let mut misleading = wrong.address.clone();
+    misleading.pop();
+    let gateway = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = gateway.local_addr().unwrap().port();
+    let right = format!("/ip4/127.0.0.1/tcp/{port}").parse().unwrap();
+    let options = NetworkOptions {
+        peers: vec![with_id(misleading), with_id(right)],
+        ..options()
+    };
+    let mut dialer = Node::with(3, options, Arc::new(PasswordGate("word"))).await;
+
+    // The right address is silent until the wrong node has ended the first attempt.
+    let (_silent, _) = gateway.accept().await.unwrap();
+    let (mut second, _) = timeout(TIMEOUT, gateway.accept()).await.unwrap().unwrap();
+    let Some(Protocol::Tcp(port)) = wanted.address.iter().nth(1) else {
+        panic!("{}", wanted.address);
+    };
+    let mut onward = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    tokio::spawn(async move { copy_bidirectional(&mut second, &mut onward).await });
+    dialer.up(wanted.id).await;
+    assert_eq!(dialer.network.status().counters.dials_failed, 0);
+}
+
+#[tokio::test]
+async fn a_stranger_at_the_address_of_a_node_is_no_refusal_by_that_node() {
+    let dialer = Node::start(1).await;
+    let stranger = Node::with(2, options(), Arc::new(PasswordGate("other"))).await;
+    let mut address = stranger.address.clone();
+    address.pop();
+    address.push(Protocol::P2p(Identity::from_seed([3; 32]).peer_id()));
+    assert_eq!(
+        dialer.network.dial(address).await,
+        Err(DialError::Other(stranger.id))
+    );
+}
+
 #[tokio::test]
 async fn dial_errors_name_the_cause() {
     let a = Node::start(1).await;

@@ -142,7 +142,20 @@ impl Task<'_> {
             .filter(|address| self.state.options.uses_relays() || !is_circuit(address))
             .collect();
         let dialer = &mut self.state.dialer;
-        for address in &listening {
+        // A machine with many bridges lists more addresses than are kept, so the one in use comes last.
+        let in_use = peer.direct().map(|connection| &connection.address);
+        let is_dialed = peer
+            .direct()
+            .is_some_and(|connection| connection.is_dialable);
+        let host = in_use.and_then(|address| address.iter().next());
+        let working = listening
+            .iter()
+            .filter(|address| address.iter().next() == host);
+        for address in listening
+            .iter()
+            .chain(working)
+            .chain(in_use.filter(|_| is_dialed))
+        {
             dialer.add(now, &join(Some(node), address), Origin::Remembered);
         }
         dialer.set_relayed(node, peer.relay().is_some());

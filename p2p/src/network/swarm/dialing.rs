@@ -10,7 +10,7 @@ use libp2p::{Multiaddr, noise};
 
 use crate::dialer::Target;
 use crate::ids::NodeId;
-use crate::multiaddr::{is_dialable, is_public, split};
+use crate::multiaddr::{bare, is_circuit, is_dialable, is_public, split};
 use crate::network::behaviour::PENDING_MAX;
 use crate::network::command::Reply;
 use crate::network::error::DialError;
@@ -95,14 +95,17 @@ impl Task<'_> {
         if addresses.is_empty() {
             return self.on_dial_failed(attempt, &Failure::NoAddresses);
         }
-        if attempt.node.is_none() && self.listen_addresses.contains(&addresses[0]) {
-            let address = addresses.remove(0);
-            return self.on_dial_failed(attempt, &Failure::LocalPeerId { address });
+        let first = addresses[0].clone();
+        // All that use one relay have the same circuit address.
+        addresses.retain(|address| is_circuit(address) || !self.listen_addresses.contains(address));
+        if addresses.is_empty() {
+            return self.on_dial_failed(attempt, &Failure::LocalPeerId { address: first });
         }
         // A peer beyond the router sees what becomes of the port for hole punching.
         let keep_port = addresses.iter().any(is_public);
         let opts = match peer {
             Some(peer) => {
+                attempt.fallbacks.clone_from(&addresses);
                 let opts = DialOpts::peer_id(peer).condition(PeerCondition::Always);
                 if keep_port {
                     opts.addresses(addresses).build()
@@ -132,22 +135,18 @@ impl Task<'_> {
 
     pub(super) fn on_dial_failed(&mut self, mut attempt: Attempt, failure: &Failure) {
         let now = Instant::now();
-        let error = dial_error(failure);
+        let error = dial_error(failure, attempt.node);
         tracing::debug!(target = ?attempt.target, %error, "dial");
-        // Private addresses are not unique, so the dial may have reached another node or this node.
-        if let DialError::Unreachable(_)
-        | DialError::TurnedAway(_)
-        | DialError::Other(_)
-        | DialError::Myself = &error
-            && !attempt.fallbacks.is_empty()
-        {
-            let fallbacks = std::mem::take(&mut attempt.fallbacks);
-            return self.dial(attempt, fallbacks);
+        let untried = untried(&mut attempt, failure, &error);
+        if !untried.is_empty() {
+            return self.dial(attempt, untried);
         }
-        let wanted = matches!(
-            error,
-            DialError::Unreachable(_) | DialError::TurnedAway(_) | DialError::Denied
-        );
+        let wanted = match error {
+            DialError::Unreachable(_) | DialError::TurnedAway(_) | DialError::Denied => true,
+            // The member has refused nothing, and may soon answer at another address.
+            DialError::Other(_) | DialError::Myself => attempt.node.is_some(),
+            DialError::Refused(_) | DialError::Address(_) | DialError::Unavailable => false,
+        };
         match (&attempt.target, wanted) {
             (Some(target), true) => self.state.dialer.failed(now, target),
             (Some(target), false) => self.state.dialer.refused(now, target),
@@ -169,7 +168,29 @@ impl Task<'_> {
     }
 }
 
-fn dial_error(failure: &Failure) -> DialError {
+/// The addresses to dial at once after a failure. Private addresses are not unique, so the dial may
+/// have reached another node or this node.
+fn untried(attempt: &mut Attempt, failure: &Failure, error: &DialError) -> Vec<Multiaddr> {
+    let mut addresses = std::mem::take(&mut attempt.fallbacks);
+    if attempt.node.is_none() {
+        if matches!(error, DialError::Refused(_) | DialError::Denied) {
+            addresses.clear();
+        }
+        return addresses;
+    }
+    // libp2p dials all addresses of a node together, and drops the others when any node answers.
+    let (Failure::LocalPeerId { address } | Failure::WrongPeerId { address, .. }) = failure else {
+        return Vec::new();
+    };
+    let wrong = bare(address.clone());
+    if !addresses.contains(&wrong) {
+        return Vec::new();
+    }
+    addresses.retain(|address| *address != wrong);
+    addresses
+}
+
+fn dial_error(failure: &Failure, expected: Option<NodeId>) -> DialError {
     match failure {
         Failure::LocalPeerId { .. } => DialError::Myself,
         Failure::WrongPeerId { obtained, .. } => match NodeId::from_peer_id(obtained) {
@@ -181,9 +202,13 @@ fn dial_error(failure: &Failure) -> DialError {
             DialError::Denied
         }
         Failure::Transport(errors) => {
+            let mut stranger = None;
             for cause in errors.iter().flat_map(|(_, error)| causes(error)) {
-                if let Some(UpgradeError::Refused(refusal)) = cause.downcast_ref() {
-                    return DialError::Refused(refusal.clone());
+                if let Some(UpgradeError::Refused { remote, refusal }) = cause.downcast_ref() {
+                    if expected.is_none_or(|node| node == *remote) {
+                        return DialError::Refused(refusal.clone());
+                    }
+                    stranger = Some(*remote);
                 }
             }
             if errors
@@ -193,7 +218,10 @@ fn dial_error(failure: &Failure) -> DialError {
             {
                 return DialError::TurnedAway(unreachable_text(errors));
             }
-            DialError::Unreachable(unreachable_text(errors))
+            match stranger {
+                Some(node) => DialError::Other(node),
+                None => DialError::Unreachable(unreachable_text(errors)),
+            }
         }
     }
 }

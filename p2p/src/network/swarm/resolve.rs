@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::future::join_all;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-/// For all names of an attempt together.
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// Addresses one name may stand for. The others are not tried.
@@ -25,13 +25,14 @@ pub(super) fn is_named(address: &Multiaddr) -> bool {
 /// Replaces host names with their IP addresses, dropping names that do not resolve.
 pub(super) async fn resolve(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
     let (named, mut resolved): (Vec<_>, Vec<_>) = addresses.iter().cloned().partition(is_named);
-    let lookups = async {
-        for address in &named {
-            resolved.extend(look_up(address).await.unwrap_or_default());
+    let lookups = named
+        .iter()
+        .map(|address| timeout(DEADLINE, look_up(address)));
+    for found in join_all(lookups).await {
+        match found {
+            Ok(found) => resolved.extend(found.unwrap_or_default()),
+            Err(_) => tracing::debug!(?addresses, "a name was not resolved in time"),
         }
-    };
-    if timeout(DEADLINE, lookups).await.is_err() {
-        tracing::debug!(?addresses, "names not resolved in time");
     }
     resolved
 }
