@@ -1,7 +1,8 @@
 //! libp2p's relay, with a limit on the circuits at both ends.
 //!
 //! A circuit takes a stream on the connections to both, and one stream too many closes a connection.
-//! libp2p counts only those of the caller.
+//! libp2p counts only those of the caller. It also opens ten circuits to a callee at a time, and drops
+//! further requests without an answer, so here these wait for their turn.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
@@ -13,7 +14,7 @@ use std::time::Duration;
 
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
-use libp2p::swarm::behaviour::ExternalAddrConfirmed;
+use libp2p::swarm::behaviour::{ConnectionClosed, ExternalAddrConfirmed};
 use libp2p::swarm::derive_prelude::Either;
 use libp2p::swarm::{
     ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, THandler, THandlerInEvent,
@@ -32,9 +33,19 @@ pub(crate) struct RelayServer {
     relay: relay::Behaviour,
     /// Caller and callee of each circuit, from its request to its end.
     circuits: Vec<[PeerId; 2]>,
+    /// Those of `circuits` that the callee has not answered yet.
+    opening: Vec<[PeerId; 2]>,
+    /// The requests of those that `relay` has not got yet, oldest first.
+    waiting: Vec<Request>,
     limits: HashMap<PeerId, usize>,
     /// Tells `relay` whether to grant the request that it is being handed.
     has_room: Arc<AtomicBool>,
+}
+
+struct Request {
+    ends: [PeerId; 2],
+    connection: ConnectionId,
+    event: THandlerOutEvent<relay::Behaviour>,
 }
 
 impl RelayServer {
@@ -66,6 +77,8 @@ impl RelayServer {
         RelayServer {
             relay,
             circuits: Vec::new(),
+            opening: Vec::new(),
+            waiting: Vec::new(),
             limits: HashMap::new(),
             has_room,
         }
@@ -78,6 +91,58 @@ impl RelayServer {
 
     pub(crate) fn relays_for(&self, peer: &PeerId) -> bool {
         self.circuits.iter().any(|ends| ends.contains(peer))
+    }
+
+    fn receive(&mut self, request: Request) {
+        let has_room = request.ends.iter().all(|end| self.has_room_at(end));
+        self.circuits.push(request.ends);
+        if has_room {
+            self.open_or_wait(request);
+        } else {
+            self.hand_over(request, false);
+        }
+    }
+
+    fn open_or_wait(&mut self, request: Request) {
+        let [_, callee] = request.ends;
+        let opening = self.opening.iter().filter(|[_, other]| *other == callee);
+        if opening.count() < OPENING_MAX {
+            self.opening.push(request.ends);
+            self.hand_over(request, true);
+        } else {
+            self.waiting.push(request);
+        }
+    }
+
+    fn hand_over(&mut self, request: Request, has_room: bool) {
+        let [caller, _] = request.ends;
+        self.has_room.store(has_room, Ordering::Relaxed);
+        self.relay
+            .on_connection_handler_event(caller, request.connection, request.event);
+    }
+
+    fn open_waiting(&mut self) {
+        for request in std::mem::take(&mut self.waiting) {
+            self.open_or_wait(request);
+        }
+    }
+
+    fn on_closed(&mut self, closed: &ConnectionClosed<'_>) {
+        let is_gone = |ends: &[PeerId; 2]| {
+            closed.remaining_established == 0 && ends.contains(&closed.peer_id)
+        };
+        let is_void = |request: &mut Request| {
+            request.connection == closed.connection_id || is_gone(&request.ends)
+        };
+        for request in self.waiting.extract_if(.., is_void) {
+            remove_one(&mut self.circuits, request.ends);
+        }
+        // No event ends an attempt whose connection has closed.
+        self.opening.retain(|ends| !ends.contains(&closed.peer_id));
+        self.circuits.retain(|ends| !is_gone(ends));
+        if closed.remaining_established == 0 {
+            self.limits.remove(&closed.peer_id);
+        }
     }
 
     fn has_room_at(&self, peer: &PeerId) -> bool {
@@ -123,13 +188,11 @@ impl NetworkBehaviour for RelayServer {
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
         match event {
             FromSwarm::ExternalAddrConfirmed(_) | FromSwarm::ExternalAddrExpired(_) => return,
-            FromSwarm::ConnectionClosed(closed) if closed.remaining_established == 0 => {
-                self.limits.remove(&closed.peer_id);
-                self.circuits.retain(|ends| !ends.contains(&closed.peer_id));
-            }
+            FromSwarm::ConnectionClosed(closed) => self.on_closed(&closed),
             _ => {}
         }
         self.relay.on_swarm_event(event);
+        self.open_waiting();
     }
 
     fn on_connection_handler_event(
@@ -144,22 +207,37 @@ impl NetworkBehaviour for RelayServer {
         }) = &event
         {
             let ends = [peer, inbound_circuit_req.dst()];
-            let has_room = ends.iter().all(|end| self.has_room_at(end));
-            self.has_room.store(has_room, Ordering::Relaxed);
-            self.circuits.push(ends);
+            return self.receive(Request {
+                ends,
+                connection: id,
+                event,
+            });
         }
         self.relay.on_connection_handler_event(peer, id, event);
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ToSwarm<relay::Event, THandlerInEvent<Self>>> {
         let action = ready!(self.relay.poll(cx));
-        if let ToSwarm::GenerateEvent(event) = &action
-            && let Some(ended) = ended_circuit(event)
-            && let Some(index) = self.circuits.iter().position(|ends| *ends == ended)
-        {
-            self.circuits.swap_remove(index);
+        if let ToSwarm::GenerateEvent(event) = &action {
+            if let relay::Event::CircuitReqAccepted {
+                src_peer_id,
+                dst_peer_id,
+            } = *event
+            {
+                remove_one(&mut self.opening, [src_peer_id, dst_peer_id]);
+            } else if let Some(ends) = ended_circuit(event) {
+                remove_one(&mut self.opening, ends);
+                remove_one(&mut self.circuits, ends);
+            }
+            self.open_waiting();
         }
         Poll::Ready(action)
+    }
+}
+
+fn remove_one(circuits: &mut Vec<[PeerId; 2]>, ends: [PeerId; 2]) {
+    if let Some(index) = circuits.iter().position(|other| *other == ends) {
+        circuits.swap_remove(index);
     }
 }
 
@@ -201,6 +279,8 @@ impl<L, R> Sides for Either<L, R> {
     type Left = L;
 }
 
+/// Two below libp2p's limit, which also counts the attempts of callers that have gone.
+const OPENING_MAX: usize = 8;
 const CIRCUITS_MAX: usize = 4096;
 /// Reservations and circuits end with their connections.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);

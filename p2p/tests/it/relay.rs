@@ -242,6 +242,23 @@ async fn dials_to_offline_nodes_do_not_exhaust_relay_limits() {
     assert_eq!(b.network.dial(address).await, Ok(a.id));
 }
 
+/// Regression: the relay opened ten circuits to a callee at a time, and dropped the other requests.
+#[tokio::test]
+async fn thirty_callers_reach_one_callee_at_once() {
+    let relay = relay(1).await;
+    let (callee, address) = behind(&relay, 2, PasswordGate("word")).await;
+    let mut callers = Vec::new();
+    for seed in 10..40 {
+        callers.push(behind(&relay, seed, PasswordGate("word")).await.0);
+    }
+    let dials = callers
+        .iter()
+        .map(|caller| caller.network.dial(address.clone()));
+    for outcome in futures::future::join_all(dials).await {
+        assert_eq!(outcome, Ok(callee.id));
+    }
+}
+
 /// Circuits ended after 4 MiB, both directions together: less than a log that a new member fetches.
 #[tokio::test]
 async fn a_relay_carries_long_logs() {

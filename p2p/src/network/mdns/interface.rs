@@ -60,8 +60,6 @@ impl Interface {
     /// Bound to the group, it takes no unicast packets away from the machine's own responder.
     pub(super) fn receiver(&self) -> io::Result<UdpSocket> {
         let socket = self.socket()?;
-        socket.set_reuse_address(true)?;
-        socket.set_reuse_port(true)?;
         socket.bind(&self.group().into())?;
         match self.source {
             IpAddr::V4(ip) => {
@@ -75,19 +73,29 @@ impl Interface {
         UdpSocket::from_std(socket.into())
     }
 
-    pub(super) fn sender(&self) -> io::Result<UdpSocket> {
+    /// Responders such as avahi discard an answer from another port (RFC 6762, section 6). A socket that
+    /// stayed open on that port would take their unicast packets.
+    pub(super) fn send(&self, packet: &[u8]) -> io::Result<()> {
         let socket = self.socket()?;
-        socket.bind(&SocketAddr::new(self.source, 0).into())?;
+        socket.bind(&SocketAddr::new(self.source, PORT).into())?;
         match self.source {
-            IpAddr::V4(ip) => socket.set_multicast_if_v4(&ip)?,
-            IpAddr::V6(_) => socket.set_multicast_if_v6(self.index)?,
+            IpAddr::V4(ip) => {
+                socket.set_multicast_if_v4(&ip)?;
+                socket.set_multicast_ttl_v4(HOPS)?;
+            }
+            IpAddr::V6(_) => {
+                socket.set_multicast_if_v6(self.index)?;
+                socket.set_multicast_hops_v6(HOPS)?;
+            }
         }
-        UdpSocket::from_std(socket.into())
+        socket.send_to(packet, &self.group().into()).map(drop)
     }
 
     fn socket(&self) -> io::Result<Socket> {
         let socket = Socket::new(Domain::for_address(self.group()), Type::DGRAM, None)?;
         socket.set_nonblocking(true)?;
+        socket.set_reuse_address(true)?;
+        socket.set_reuse_port(true)?;
         Ok(socket)
     }
 }
@@ -96,3 +104,5 @@ impl Interface {
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 const PORT: u16 = 5353;
+/// **Source**: RFC 6762, section 11.
+const HOPS: u32 = 255;

@@ -45,14 +45,27 @@ impl Packet {
             .iter()
             .find(|record| record.name == service)?;
         let ttl = Duration::from_secs(pointer.ttl.into());
-        let sightings = message
+        let named: Vec<(NodeId, Multiaddr)> = message
             .additionals
             .iter()
             .flat_map(|record| match &record.data {
                 RData::TXT(text) => &text.txt_data[..],
                 _ => &[],
             })
-            .filter_map(|text| sighting(text, source, ttl))
+            .filter_map(|text| read_address(text))
+            .collect();
+        let is_reflected = named
+            .iter()
+            .all(|(_, address)| address.iter().next() != Some(source.into()));
+        let sightings = named
+            .iter()
+            .flat_map(|(node, address)| {
+                candidates(address, source, is_reflected).map(move |address| Sighting {
+                    node: *node,
+                    address,
+                    ttl,
+                })
+            })
             .take(ADDRESSES_MAX);
         Some(Packet::Answer(sightings.collect()))
     }
@@ -85,27 +98,34 @@ pub(crate) fn answer(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Opti
     message.to_vec().ok()
 }
 
-/// The packet's source replaces the host that it names, unless the source cannot be dialed.
-fn sighting(text: &[u8], source: IpAddr, ttl: Duration) -> Option<Sighting> {
+fn read_address(text: &[u8]) -> Option<(NodeId, Multiaddr)> {
     let named = str::from_utf8(text).ok()?.strip_prefix(PREFIX)?;
     let (node, address) = split(&named.parse().ok()?)?;
-    let address = address.replace(0, |host| match source {
-        IpAddr::V6(from) if from.is_unicast_link_local() => match host {
-            Protocol::Ip6(ip) if !ip.is_unicast_link_local() && !ip.is_loopback() => {
-                Some(Protocol::Ip6(*ip))
-            }
-            _ => None,
-        },
-        _ => Some(source.into()),
-    })?;
-    if !is_dialable(&address) || is_circuit(&address) {
-        return None;
-    }
-    Some(Sighting {
-        node: node.filter(|node| node.peer_id().is_some())?,
-        address,
-        ttl,
-    })
+    Some((node.filter(|node| node.peer_id().is_some())?, address))
+}
+
+/// The packet's source replaces the host that it names, unless the source cannot be dialed. A reflector
+/// between two networks sends from its own address, so then a private host counts as well.
+fn candidates(
+    named: &Multiaddr,
+    source: IpAddr,
+    is_reflected: bool,
+) -> impl Iterator<Item = Multiaddr> {
+    let is_link_local = matches!(source, IpAddr::V6(from) if from.is_unicast_link_local());
+    let at_source = named
+        .replace(0, |_| Some(source.into()))
+        .filter(|_| !is_link_local);
+    let counts = match named.iter().next() {
+        Some(Protocol::Ip4(ip)) => source.is_ipv4() && is_reflected && ip.is_private(),
+        Some(Protocol::Ip6(ip)) => {
+            is_link_local && !ip.is_unicast_link_local() && !ip.is_loopback()
+        }
+        _ => false,
+    };
+    at_source
+        .into_iter()
+        .chain(counts.then(|| named.clone()))
+        .filter(|address| is_dialable(address) && !is_circuit(address))
 }
 
 fn service() -> Name {
@@ -157,15 +177,21 @@ mod tests {
     fn answers_of_both_versions_give_an_address_that_can_be_dialed() {
         for (named, source, wanted) in [
             (
-                "/ip4/10.0.0.9/tcp/1",
+                "/ip4/10.0.0.1/tcp/1",
                 "10.0.0.1",
-                Some("/ip4/10.0.0.1/tcp/1"),
+                &["/ip4/10.0.0.1/tcp/1"][..],
             ),
-            ("/ip6/fd00::1/tcp/1", "fe80::1", Some("/ip6/fd00::1/tcp/1")),
-            ("/ip6/fe80::2/tcp/1", "fe80::1", None),
-            ("/ip6/::1/tcp/1", "fe80::1", None),
-            ("/ip4/10.0.0.1/tcp/1", "fe80::1", None),
-            ("/ip4/10.0.0.1/udp/1", "10.0.0.1", None),
+            ("/ip4/192.0.2.9/tcp/1", "10.0.0.1", &["/ip4/10.0.0.1/tcp/1"]),
+            (
+                "/ip4/10.1.0.9/tcp/1",
+                "10.0.0.1",
+                &["/ip4/10.0.0.1/tcp/1", "/ip4/10.1.0.9/tcp/1"],
+            ),
+            ("/ip6/fd00::1/tcp/1", "fe80::1", &["/ip6/fd00::1/tcp/1"]),
+            ("/ip6/fe80::2/tcp/1", "fe80::1", &[]),
+            ("/ip6/::1/tcp/1", "fe80::1", &[]),
+            ("/ip4/10.0.0.1/tcp/1", "fe80::1", &[]),
+            ("/ip4/10.0.0.1/udp/1", "10.0.0.1", &[]),
         ] {
             let own = answer(node(), &[named.parse().unwrap()], TTL).unwrap();
             for bytes in [own, answer_of_older_member(named)] {

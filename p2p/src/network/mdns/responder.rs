@@ -3,7 +3,6 @@
 use std::io;
 use std::time::Duration;
 
-use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
@@ -29,7 +28,6 @@ impl Responder {
 
     async fn serve(&self) -> io::Result<()> {
         let receiver = self.interface.receiver()?;
-        let sender = self.interface.sender()?;
         let jitter = JITTER_MAX / 256 * u32::from(self.me.as_bytes()[0]);
         let mut schedule = Schedule::new(Instant::now(), jitter, self.answer_gap);
         let mut buffer = vec![0; PACKET_LEN_MAX];
@@ -37,13 +35,13 @@ impl Responder {
             if schedule.take_query(Instant::now())
                 && let Some(query) = packet::query()
             {
-                self.send(&sender, &query).await;
+                self.send(&query);
             }
             if schedule.take_answer(Instant::now())
                 && let Some(answer) =
                     packet::answer(self.me, &self.interface.listening, schedule.ttl())
             {
-                self.send(&sender, &answer).await;
+                self.send(&answer);
             }
             let Ok(received) =
                 timeout_at(schedule.next_wake(), receiver.recv_from(&mut buffer)).await
@@ -65,8 +63,8 @@ impl Responder {
     }
 
     /// A link takes no packets while it is down or comes up.
-    async fn send(&self, sender: &UdpSocket, packet: &[u8]) {
-        if let Err(error) = sender.send_to(packet, self.interface.group()).await {
+    fn send(&self, packet: &[u8]) {
+        if let Err(error) = self.interface.send(packet) {
             tracing::debug!(interface = ?self.interface, %error, "mDNS: send");
         }
     }
