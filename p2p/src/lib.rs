@@ -51,7 +51,6 @@ pub mod ids;
 pub mod journal;
 pub mod link;
 pub mod link_speed;
-mod local_addresses;
 pub mod log;
 pub mod member_list;
 pub mod membership;

@@ -9,6 +9,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use attic_store::local_addresses::{AddressLoss, LocalAddresses};
+use futures::AsyncWrite;
 use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 use libp2p::core::transport::{
     DialOpts, ListenerId, PortUse, Transport, TransportError, TransportEvent,
@@ -19,7 +21,6 @@ use rustix::io::Errno;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpStream;
 
-use crate::local_addresses::{AddressLoss, LocalAddresses};
 use crate::multiaddr::bare;
 use crate::send_queue::SocketLimit;
 use crate::tap::{Hook, Tap};
@@ -110,6 +111,12 @@ impl Transport for Tcp {
                 .and_then(async move |stream| prepare(stream.0, &addresses))
                 .boxed()
         }))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> Hook<T> for AddressLoss {
+    fn poll_failure(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        self.poll_unpin(cx)
     }
 }
 

@@ -45,6 +45,8 @@ pub struct HttpOptions {
     pub http2: bool,
     /// The proxies to go through.
     pub proxies: Proxies,
+    /// Whether connections fail as soon as their local address is gone. A client that reuses them needs this.
+    pub watches_addresses: bool,
 }
 
 /// Why a request got no response.
@@ -74,7 +76,7 @@ where
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(options.connect_timeout);
-        let connector = Connector::new(tcp, &options.proxies);
+        let connector = Connector::new(tcp, &options.proxies, options.watches_addresses);
         let https = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http()
@@ -143,6 +145,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const STREAM_WINDOW: u32 = 4 << 20;
 /// So large that responses with slow readers never hold up the others.
 const CONNECTION_WINDOW: u32 = 1 << 30;
-/// A dead HTTP/2 connection would otherwise get every new request, as after a change of network.
+/// A dead HTTP/2 connection would otherwise get every new request, as after a router has restarted.
 const PING_AFTER: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);

@@ -69,6 +69,8 @@ pub mod hash;
 #[cfg(feature = "backends")]
 pub mod http_client;
 pub mod liveness;
+#[cfg(feature = "sockets")]
+pub mod local_addresses;
 pub mod manifest;
 pub mod nar;
 pub mod narinfo;

@@ -5,49 +5,57 @@ use std::future::ready;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use futures::stream::{self, BoxStream};
-use futures::{AsyncWrite, FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt};
+use if_watch::IfEvent;
 use if_watch::tokio::IfWatcher;
-use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::tap::Hook;
-
 /// The addresses that sockets use, each with port 0. Cheap to clone.
-#[derive(Clone, Default)]
-pub(crate) struct LocalAddresses(Arc<Mutex<BTreeMap<SocketAddr, CancellationToken>>>);
+#[derive(Clone, Debug, Default)]
+pub struct LocalAddresses(Arc<Mutex<BTreeMap<SocketAddr, CancellationToken>>>);
 
 /// Ends with an error when an address has gone.
-pub(crate) struct AddressLoss(Pin<Box<WaitForCancellationFutureOwned>>);
+#[derive(Debug)]
+pub struct AddressLoss(Pin<Box<WaitForCancellationFutureOwned>>);
 
 impl LocalAddresses {
-    pub(crate) fn loss_of(&self, mut address: SocketAddr) -> AddressLoss {
+    /// The loss of the local address of a socket.
+    pub fn loss_of(&self, mut address: SocketAddr) -> AddressLoss {
         address.set_port(0);
-        let token = self.0.lock().entry(address).or_default().clone();
+        let token = self.lock().entry(address).or_default().clone();
         AddressLoss(Box::pin(token.cancelled_owned()))
     }
 
     /// Yields when the machine has gained or lost an address. Sockets fail only while this is polled.
-    pub(crate) fn changes(&self) -> BoxStream<'static, ()> {
+    pub fn changes(&self) -> BoxStream<'static, ()> {
         let watcher = IfWatcher::new()
             .inspect_err(|error| tracing::warn!(%error, "changes of network will be noticed late"));
         let addresses = self.clone();
         stream::iter(watcher)
             .flatten()
             .take_while(|event| ready(event.is_ok()))
-            .map(move |_| addresses.fail_lost())
+            .map(move |event| addresses.fail_lost(event.ok()))
             .fuse()
             .boxed()
     }
 
-    /// Tries each address, since the event for a point-to-point link names its other end.
-    fn fail_lost(&self) {
-        self.0.lock().retain(|address, token| {
-            let is_lost = UdpSocket::bind(address)
-                .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable);
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, CancellationToken>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Tries each address, since the event for a point-to-point link names its other end. The named
+    /// one is lost even if it is back: the next network may hand out the same address.
+    fn fail_lost(&self, event: Option<IfEvent>) {
+        self.lock().retain(|address, token| {
+            let is_named =
+                matches!(event, Some(IfEvent::Down(network)) if network.addr() == address.ip());
+            let is_lost = is_named
+                || UdpSocket::bind(address)
+                    .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable);
             if is_lost {
                 token.cancel();
             }
@@ -63,11 +71,5 @@ impl Future for AddressLoss {
         self.0
             .poll_unpin(cx)
             .map(|()| io::ErrorKind::AddrNotAvailable.into())
-    }
-}
-
-impl<T: AsyncWrite + Unpin> Hook<T> for AddressLoss {
-    fn poll_failure(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        self.poll_unpin(cx)
     }
 }

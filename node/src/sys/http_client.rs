@@ -70,6 +70,7 @@ impl Client {
             response_timeout: Some(read_timeout),
             idle_connections_max: Some(IDLE_CONNECTIONS_MAX),
             http2: true,
+            watches_addresses: true,
             proxies,
         };
         let http = HttpClient::new(tls, options);

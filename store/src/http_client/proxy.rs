@@ -1,11 +1,13 @@
 //! Connects to a server directly or through an HTTP proxy.
 
 use std::error::Error;
+use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::{fmt, io};
 
+use futures::{FutureExt, StreamExt};
 use hyper::header::PROXY_AUTHORIZATION;
 use hyper::{Request, Uri};
 use hyper_util::client::legacy::connect::proxy::Tunnel;
@@ -14,7 +16,10 @@ use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio_util::task::AbortOnDropHandle;
 use tower::{Service, ServiceExt};
+
+use crate::local_addresses::{AddressLoss, LocalAddresses};
 
 /// The proxy for each scheme; an empty URL means none. `Debug` omits them, as they may have passwords.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -39,10 +44,28 @@ impl fmt::Debug for Proxies {
 pub(super) struct Connector {
     tcp: HttpConnector,
     matcher: Arc<Matcher>,
+    watcher: Option<Arc<AddressWatcher>>,
+}
+
+/// Follows the machine's addresses from the first connection that leaves it.
+#[derive(Debug, Default)]
+struct AddressWatcher {
+    addresses: LocalAddresses,
+    task: OnceLock<AbortOnDropHandle<()>>,
+}
+
+impl AddressWatcher {
+    fn loss_of(&self, address: SocketAddr) -> AddressLoss {
+        self.task.get_or_init(|| {
+            let changes = self.addresses.changes().for_each(|()| async {});
+            AbortOnDropHandle::new(tokio::spawn(changes))
+        });
+        self.addresses.loss_of(address)
+    }
 }
 
 impl Connector {
-    pub(super) fn new(tcp: HttpConnector, proxies: &Proxies) -> Connector {
+    pub(super) fn new(tcp: HttpConnector, proxies: &Proxies, watches_addresses: bool) -> Connector {
         let matcher = Matcher::builder()
             .http(&proxies.http)
             .https(&proxies.https)
@@ -50,6 +73,7 @@ impl Connector {
         Connector {
             tcp,
             matcher: Arc::new(matcher.build()),
+            watcher: watches_addresses.then(Arc::default),
         }
     }
 
@@ -84,8 +108,12 @@ impl Connector {
                 (tunnel.oneshot(server).await?, false)
             }
         };
+        let tcp = tcp.into_inner();
+        let local = tcp.local_addr()?;
+        let watcher = self.watcher.filter(|_| !local.ip().is_loopback());
         Ok(TokioIo::new(Stream {
-            tcp: tcp.into_inner(),
+            tcp,
+            loss: watcher.map(|watcher| watcher.loss_of(local)),
             is_to_proxy,
         }))
     }
@@ -115,6 +143,7 @@ impl Service<Uri> for Connector {
 #[derive(Debug)]
 pub(super) struct Stream {
     tcp: TcpStream,
+    loss: Option<AddressLoss>,
     is_to_proxy: bool,
 }
 
@@ -130,7 +159,12 @@ impl AsyncRead for Stream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tcp).poll_read(context, buffer)
+        let read = Pin::new(&mut self.tcp).poll_read(context, buffer);
+        match &mut self.loss {
+            // hyper also reads from an idle connection, and so takes it out of the pool.
+            Some(loss) if read.is_pending() => loss.poll_unpin(context).map(Err),
+            Some(_) | None => read,
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_store::local_addresses::LocalAddresses;
 use libp2p::Multiaddr;
 use libp2p::core::transport::ListenerId;
 use libp2p::multiaddr::Protocol;
@@ -13,7 +14,6 @@ use crate::bulk::BulkStream;
 use crate::dialer::{Dialer, Origin};
 use crate::ids::NodeId;
 use crate::link::Links;
-use crate::local_addresses::LocalAddresses;
 use crate::multiaddr::{split, through};
 use crate::network::command::Command;
 use crate::network::event::NetworkEvent;

@@ -16,6 +16,7 @@ use crate::http_client::{HttpClient, HttpError, HttpOptions};
 pub(super) fn pooled(tls: ClientConfig, connect_timeout: Duration) -> SharedHttpClient {
     let options = HttpOptions {
         connect_timeout: Some(connect_timeout),
+        watches_addresses: true,
         ..HttpOptions::default()
     };
     let connector = SharedHttpConnector::new(Connector(HttpClient::new(tls, options)));
