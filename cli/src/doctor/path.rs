@@ -501,6 +501,12 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
                 diagnosis.unreachable_holders.join(", "),
                 "Both ends need a current version, and a member that both reach and that relays. See `attic-node peers`.",
             ));
+        } else if !diagnosis.silent_holders.is_empty() {
+            found.push(Error.of(
+                format!("The members that have {what} are connected, but do not answer"),
+                diagnosis.silent_holders.join(", "),
+                "Wake one of them. If it is awake, a tunnel or VPN on the way may drop large packets: lower its MTU.",
+            ));
         } else if !diagnosis.absent_holders.is_empty() {
             let title = format!("The members that have {what} are away");
             found.push(Error.of(

@@ -17,6 +17,9 @@ pub struct Diagnosis {
     /// The absent holders that are running, each with the reason why it cannot send paths.
     #[serde(default)]
     pub unreachable_holders: Vec<String>,
+    /// The members that store it and are connected, but do not answer.
+    #[serde(default)]
+    pub silent_holders: Vec<String>,
     /// Whether it was removed from the cache.
     pub removed: bool,
     /// Whether this machine's Nix store offers the path.

@@ -1,6 +1,6 @@
 //! Which of this machine's addresses other machines are likely to reach.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use if_addrs::{IfAddr, Interface};
 pub(crate) struct Rank {
     /// Its interface is down, or serves this machine's containers or virtual machines.
     is_internal: bool,
-    /// Its interface has two better addresses.
+    /// Its interface has two better addresses, one of them of its IP version.
     is_spare: bool,
     /// The first address of a private network, as a NAT bridge has it. So has a VPN server.
     is_gateway: bool,
@@ -53,22 +53,24 @@ fn rank(mut interfaces: Vec<Interface>, routes: &str) -> BTreeMap<IpAddr, Rank> 
         .map(|interface| &*interface.name)
         .collect();
     let mut counts = BTreeMap::<&str, usize>::new();
-    let rank = |interface: &'_ Interface, place| {
+    let rank = |interface: &'_ Interface, place, is_first_of_version: bool| {
         let name = &*interface.name;
         let lacks_default_route = !has_default_route(routes, name);
         let is_virtual = VIRTUAL.iter().any(|prefix| name.starts_with(prefix));
         Rank {
             is_internal: !interface.is_oper_up() || (is_virtual && lacks_default_route),
-            is_spare: place >= 2,
+            is_spare: place >= 2 && !is_first_of_version,
             is_gateway: gateways.contains(&name) && lacks_default_route,
             place,
             lacks_default_route,
         }
     };
     let mut ranks = BTreeMap::new();
+    let mut versions = BTreeSet::new();
     for interface in &interfaces {
         let count = counts.entry(&interface.name).or_default();
-        ranks.insert(interface.ip(), rank(interface, *count));
+        let is_first_of_version = versions.insert((&interface.name, interface.ip().is_ipv6()));
+        ranks.insert(interface.ip(), rank(interface, *count, is_first_of_version));
         *count += 1;
     }
     ranks

@@ -19,6 +19,7 @@ use attic_p2p::membership::ticket::{Ticket, TicketError};
 use attic_p2p::network::{DialError, Network, NetworkOptions, StartError};
 use attic_store::Backoff;
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::members::{Admission, Members, now};
+use crate::cluster::membership::responder::other_server;
 use crate::cluster::network::query::with_peer_id;
 use crate::sys::random::random;
 
@@ -171,10 +173,10 @@ async fn dial_all(
         let (address, error) = match timeout(HEAD_START, dials.next()).await {
             Ok(Some((_, Ok(node)))) => return Ok(node),
             Ok(Some((address, Err(error)))) => (address, error),
-            Ok(None) => return Err(refusal.unwrap_or(JoinError::Nobody(failures))),
+            Ok(None) => break,
             Err(_) => continue,
         };
-        failures.push(format!("{} ({})", address.multiaddr(), cause(&error)));
+        failures.push((address.clone(), error.clone()));
         let DialError::Refused(reason) = error else {
             continue;
         };
@@ -186,11 +188,18 @@ async fn dial_all(
                 }
                 refusal = Some(JoinError::Refused(why.clone()));
             }
-            None if refusals.is_empty() => refusal = Some(JoinError::Unclear(reason.to_string())),
-            // A private address has led to a node that the ticket does not name.
-            None => {}
+            None => {
+                refusal.get_or_insert_with(|| JoinError::Unclear(reason.to_string()));
+            }
         }
     }
+    if let Some(refusal) = refusal {
+        return Err(refusal);
+    }
+    let described = failures.iter().map(|(address, error)| async move {
+        format!("{} ({})", address.multiaddr(), cause(address, error).await)
+    });
+    Err(JoinError::Nobody(join_all(described).await))
 }
 
 /// Dials again for a while if the member is too busy for the handshake.
@@ -219,16 +228,22 @@ async fn dial_once(network: &Network, address: &Address) -> Result<NodeId, DialE
     let target = dialable(address).ok_or_else(|| unreachable("not an address of a node"))?;
     timeout(DIAL_TIMEOUT, network.dial(target))
         .await
-        .map_err(|_| unreachable("timed out"))?
+        .map_err(|_| unreachable(TIMED_OUT))?
 }
 
 /// Why a dial failed, without the address.
-fn cause(error: &DialError) -> String {
+async fn cause(address: &Address, error: &DialError) -> String {
     match error {
         DialError::Unreachable(text) | DialError::TurnedAway(text) => {
+            if text != TIMED_OUT
+                && let Some(address) = dialable(address)
+                && let Some(server) = other_server(&address).await
+            {
+                return format!("{server} answers there, and no member");
+            }
             text.rsplit(": ").next().unwrap_or(text).to_owned()
         }
-        DialError::Refused(_) => "another node answers there".to_owned(),
+        DialError::Other(_) => "another node answers there".to_owned(),
         other => other.to_string(),
     }
 }
@@ -239,6 +254,7 @@ fn dialable(address: &Address) -> Option<Multiaddr> {
 
 /// Longer than a member pauses between two dials of an address in `mesh.bootstrap`.
 pub(crate) const LISTEN_FOR: Duration = Duration::from_secs(60);
+const TIMED_OUT: &str = "timed out";
 const REDIAL_AFTER: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

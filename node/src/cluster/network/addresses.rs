@@ -68,34 +68,57 @@ impl AddressBook {
     }
 }
 
-/// This node's addresses, best first: the configured ones, then those that other machines most
-/// likely reach. A ticket has room for only a few.
+/// This node's addresses for tickets and contacts, which have room for only a few. The configured ones
+/// come first, then one public address of each IP version, then those that other machines most likely
+/// reach. Bridges of containers are left out while there are others.
 pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     let announced = parse_all(&context.local.config.cluster.announce);
     // The network's list includes the announced addresses.
     let mut others = context.network.listen_addresses();
     others.retain(|address| !announced.contains(address));
     let ranks = interfaces::ranks();
+    let rank = |address: &Multiaddr| ip_of(address).and_then(|ip| ranks.get(&ip).copied());
+    // An address of no interface is on a relay or was confirmed by peers.
     others.sort_by_cached_key(|address| {
-        // An address of no interface is on a relay or was confirmed by peers.
-        let rank = ip_of(address).and_then(|ip| ranks.get(&ip).copied());
-        (rank.unwrap_or(Rank::ELSEWHERE), is_circuit(address))
+        (
+            rank(address).unwrap_or(Rank::ELSEWHERE),
+            is_circuit(address),
+        )
     });
-    reachable(announced.into_iter().chain(others).collect())
+    let mut all = reachable([announced.clone(), others].concat());
+    let is_minor = |address: &Multiaddr| {
+        !announced.contains(address) && rank(address).is_some_and(|rank| rank.is_minor())
+    };
+    if all
+        .iter()
+        .any(|address| !is_minor(address) && !is_circuit(address))
+    {
+        all.retain(|address| !is_minor(address));
+    }
+    let public = public_addresses(&all);
+    all.sort_by_key(|address| (!announced.contains(address), !public.contains(address)));
+    all
+}
+
+/// The first name and the first public address of each IP version. Empty unless the member looks public.
+fn public_addresses(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
+    if !addresses.iter().any(looks_public) {
+        return Vec::new();
+    }
+    let mut by_kind = BTreeMap::new();
+    for address in addresses {
+        if is_public(address) && !is_circuit(address) {
+            let kind = ip_of(address).map(|ip| ip.is_ipv6());
+            by_kind.entry(kind).or_insert_with(|| address.clone());
+        }
+    }
+    by_kind.into_values().collect()
 }
 
 /// This node's current name and addresses, for its log.
 pub(crate) fn own_contact(context: &ClusterContext) -> Contact {
     let config = &context.local.config.cluster;
-    let ranks = interfaces::ranks();
-    let mut addresses = own_addresses(context);
-    let is_minor = |address: &Multiaddr| {
-        ip_of(address)
-            .and_then(|ip| ranks.get(&ip))
-            .is_some_and(Rank::is_minor)
-    };
-    let best = addresses.first().cloned();
-    addresses.retain(|address| best.as_ref() == Some(address) || !is_minor(address));
+    let addresses = own_addresses(context);
     let hub = match config.relay_server {
         Some(true) => Some(Hub::Configured),
         None if !config.announce.is_empty() || addresses.iter().any(looks_public) => {
@@ -106,7 +129,7 @@ pub(crate) fn own_contact(context: &ClusterContext) -> Contact {
     Contact::new(&agent(config.name.as_deref()), addresses, hub)
 }
 
-/// This node's best address, those of other members, and this node's other addresses. Any of these
+/// This node's best addresses, those of other members, and this node's other addresses. Any of these
 /// nodes can admit the holder of an open ticket. Members that outsiders can reach come first.
 pub(crate) fn addresses_of_all(
     context: &ClusterContext,
@@ -116,10 +139,19 @@ pub(crate) fn addresses_of_all(
     for peer in context.network.peers() {
         let (circuits, direct): (Vec<_>, _) = addresses_of(&peer).into_iter().partition(is_circuit);
         let best = direct
-            .into_iter()
+            .iter()
             .min_by_key(|address| Exposure::of(&peer, address));
-        for address in best.into_iter().chain(circuits.into_iter().next()) {
-            others.push((Exposure::of(&peer, &address), peer.node, address));
+        if let Some(best) = best {
+            let exposure = Exposure::of(&peer, best);
+            let mut chosen = vec![best.clone()];
+            let public = public_addresses(&[&chosen[..], &direct].concat());
+            if exposure <= Exposure::Public && !public.is_empty() {
+                chosen = public;
+            }
+            others.push((exposure, peer.node, chosen));
+        }
+        for circuit in circuits.into_iter().take(1) {
+            others.push((Exposure::of(&peer, &circuit), peer.node, vec![circuit]));
         }
     }
     others.retain(|(_, node, _)| !context.view.is_temporary(*node));
@@ -129,20 +161,36 @@ pub(crate) fn addresses_of_all(
         if context.answers(&node) || context.view.is_temporary(node) {
             return None;
         }
-        let address = book.addresses.lock().get(&node).cloned()?;
-        looks_public(&address).then_some((Exposure::Away, node, address))
+        let reached_at = book
+            .addresses
+            .lock()
+            .get(&node)
+            .cloned()
+            .filter(is_public)?;
+        let mut known = vec![reached_at];
+        if let Some(contact) = context.view.directory().contact(node) {
+            known.extend(contact.addresses.iter().cloned());
+        }
+        let chosen = public_addresses(&known);
+        (!chosen.is_empty()).then_some((Exposure::Away, node, chosen))
     });
     others.extend(away);
     others.sort_by_key(|(exposure, ..)| *exposure);
 
-    let mut own = own_addresses(context)
-        .into_iter()
-        .map(|address| (context.me, address));
-    let mut all = Vec::from_iter(own.next());
-    all.extend(others.into_iter().map(|(_, node, address)| (node, address)));
-    // The second address may be the only one in the newcomer's network, so it gets a place.
-    let last = all.len().min(Ticket::ADDRESSES_MAX - 1);
-    all.splice(last..last, own);
+    let mut own = own_addresses(context);
+    let first_own = public_addresses(&own).len().max(1).min(own.len());
+    let later_own = own.split_off(first_own);
+    // The second address may be the only one in the newcomer's network, so it gets a place. It takes
+    // none from the first other member.
+    let first_other = others.first().map_or(0, |(.., addresses)| addresses.len());
+    let place = (first_own + first_other).max(Ticket::ADDRESSES_MAX - 1);
+    let of_me = |address| (context.me, address);
+    let mut all: Vec<_> = own.into_iter().map(of_me).collect();
+    for (_, node, addresses) in others {
+        all.extend(addresses.into_iter().map(|address| (node, address)));
+    }
+    let place = place.min(all.len());
+    all.splice(place..place, later_own.into_iter().map(of_me));
     all
 }
 
@@ -183,7 +231,7 @@ impl Exposure {
 }
 
 /// An IPv6 address proves nothing: machines behind a router's firewall have public ones too.
-fn looks_public(address: &Multiaddr) -> bool {
+pub(crate) fn looks_public(address: &Multiaddr) -> bool {
     is_public(address) && !is_circuit(address) && ip_of(address).is_none_or(|ip| ip.is_ipv4())
 }
 

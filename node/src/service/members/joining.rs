@@ -17,7 +17,7 @@ use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::join::{
     Admitted, JoinError, LISTEN_FOR, await_admission, request_admission,
 };
-use crate::cluster::network::addresses::outside_address;
+use crate::cluster::network::addresses::{looks_public, outside_address};
 use crate::cluster::start::{Occasion, listen_addresses};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -88,7 +88,12 @@ pub(crate) async fn enter_or_wait(
         TicketKind::Open(_) => (NEEDS_PUBLIC_MEMBER, "a member"),
         TicketKind::Counted(_) => (NEEDS_OPEN_TICKET, "the node that printed the ticket"),
     };
-    nobody.message += &format!(". {needed}");
+    let needed = if names_public_address(ticket) {
+        NEEDS_OPEN_PORT
+    } else {
+        needed
+    };
+    nobody.message += &format!(". {needed}. {BY_ENDPOINT}");
     if is_temporary {
         return Err(nobody);
     }
@@ -110,6 +115,17 @@ pub(crate) async fn enter_or_wait(
         Err(failure) if failure.kind == ErrorKind::NobodyReached => Err(nobody),
         entered => entered,
     }
+}
+
+/// Another ticket is then no remedy.
+fn names_public_address(ticket: &Ticket) -> bool {
+    let mut addresses = ticket.addresses().iter();
+    addresses.any(|address| {
+        address
+            .multiaddr()
+            .parse()
+            .is_ok_and(|address| looks_public(&address))
+    })
 }
 
 /// Makes this node a member. Its [`first_sync`] goes on in the background.
@@ -227,3 +243,7 @@ const NEEDS_OPEN_TICKET: &str = "Only the node that printed this ticket admits w
     network, use a ticket from `attic-node invite --open`, or from an administrator within reach";
 const NEEDS_PUBLIC_MEMBER: &str = "From another network, use a ticket that was printed after a member \
     with a public address had joined";
+const NEEDS_OPEN_PORT: &str = "The ticket names a public address: its member is off, or its TCP port \
+    (7746 by default) is blocked by a firewall at either end. A web proxy does not pass the members' traffic";
+const BY_ENDPOINT: &str = "Where only https gets through, do not join: set ATTIC_NODE_ENDPOINT to a member's \
+    URL, and ATTIC_NODE_TOKEN to a token from `attic-node token create`";

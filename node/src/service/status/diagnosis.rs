@@ -134,7 +134,7 @@ async fn ask_members(
     for (node, reply) in members.into_iter().zip(replies) {
         let is_asleep = reply.is_none() && cluster.context.is_connected(&node);
         if is_asleep && holders.contains(&node) {
-            diagnosis.absent_holders.push(cluster.name_of(node));
+            diagnosis.silent_holders.push(cluster.name_of(node));
         }
         match reply {
             Some(StoreReply::Explanation(offer)) => {

@@ -1,8 +1,11 @@
 //! Machines with several network interfaces, most of which lead nowhere from outside.
 
-use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpListener;
 use std::time::Instant;
+use std::{fs, thread};
 
+use attic_p2p::membership::ticket::Ticket;
 use testnet::cluster::Cluster;
 use testnet::program::{self, Outcome, until};
 
@@ -83,12 +86,60 @@ fn without_multicast_members_meet_again_after_all_restart_and_one_moves() {
 fn a_failed_join_names_each_address_with_its_error() {
     let mut cluster = Cluster::new(2);
     add_interface(&cluster, 0, "docker0", "172.17.0.1/16");
+    add_interface(&cluster, 0, "eth1", "172.20.0.5/16");
     let ticket = cluster.invite(0, &[]);
     cluster[0].kill();
-    let failed = cluster.join(1, &ticket).exits_with(1);
-    failed
+    let failed = cluster
+        .join(1, &ticket)
+        .exits_with(1)
         .prints("/ip4/10.77.0.1/tcp/7746 (Connection refused")
-        .prints("/ip4/172.17.0.1/tcp/7746 (Network is unreachable");
+        .prints("/ip4/172.20.0.5/tcp/7746 (Network is unreachable");
+    assert!(!failed.stderr.contains("172.17.0.1"), "{failed}");
+}
+
+#[test]
+fn a_failed_join_names_a_web_server_and_the_way_by_endpoint() {
+    let config = "[mesh]\nannounce = [\"/dns4/localhost/tcp/443\"]";
+    let mut cluster = Cluster::with_config(2, config);
+    let ticket = cluster.invite(0, &["--open"]);
+    cluster[0].kill();
+    let listener = cluster[1]
+        .place()
+        .enter(|| TcpListener::bind("127.0.0.1:443"))
+        .unwrap();
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.read(&mut [0; 256]);
+            let _ = write!(stream, "HTTP/1.1 400 Bad Request\r\n\r\n{:200}", "");
+        }
+    });
+    // A node that announces an address would wait for a member to dial it.
+    cluster[1].configure("");
+    cluster[1].crash_and_restart();
+    let failed = cluster
+        .join(1, &ticket)
+        .exits_with(1)
+        .prints("a web server or proxy answers there")
+        .prints("ATTIC_NODE_ENDPOINT");
+    assert!(!failed.stderr.contains("use a ticket"), "{failed}");
+}
+
+#[test]
+fn an_open_ticket_names_both_versions_of_a_public_member() {
+    let mut cluster = Cluster::joined(3);
+    add_interface(&cluster, 1, "wan", "203.0.113.7/24");
+    ip(&cluster, 1, "addr add 2001:db8::7/64 dev wan nodad");
+    cluster[1].crash_and_restart();
+    until("a ticket to name both addresses of the hub", || {
+        let ticket: Ticket = cluster.invite(0, &["--open"]).parse().unwrap();
+        let names = |ip| {
+            ticket
+                .addresses()
+                .iter()
+                .any(|address| address.multiaddr().contains(ip))
+        };
+        names("203.0.113.7") && names("2001:db8::7")
+    });
 }
 
 /// mDNS sends its first query at once, while IPv6 still checks that the link's address is unique.

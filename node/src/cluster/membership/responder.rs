@@ -1,0 +1,73 @@
+//! Finds out what answers at an address where a member should.
+
+use std::time::Duration;
+
+use attic_p2p::Multiaddr;
+use attic_p2p::network::is_circuit;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// The kind of server there, in words. `None` if nothing answers, or nothing known.
+pub(super) async fn other_server(address: &Multiaddr) -> Option<&'static str> {
+    if is_circuit(address) {
+        return None;
+    }
+    let text = address.to_string();
+    let ["", _, host, "tcp", port, ..] = text.split('/').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let first = timeout(ANSWER_MAX, first_bytes(host, port.parse().ok()?));
+    match &first.await.ok()?? {
+        b"HTTP" => Some("a web server or proxy"),
+        // A TLS alert.
+        [0x15, 3, ..] => Some("a web server or proxy with TLS"),
+        b"SSH-" => Some("an SSH server"),
+        _ => None,
+    }
+}
+
+/// Servers with TLS also answer a plain request, with an error.
+async fn first_bytes(host: &str, port: u16) -> Option<[u8; 4]> {
+    let mut stream = TcpStream::connect((host, port)).await.ok()?;
+    stream.write_all(b"HEAD / HTTP/1.0\r\n\r\n").await.ok()?;
+    let mut first = [0; 4];
+    stream.read_exact(&mut first).await.ok()?;
+    Some(first)
+}
+
+const ANSWER_MAX: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_is_known_by_its_first_bytes() {
+        for (answer, expected) in [
+            (
+                &b"HTTP/1.1 400 Bad Request"[..],
+                Some("a web server or proxy"),
+            ),
+            (
+                &[0x15, 3, 3, 0, 2, 2, 50],
+                Some("a web server or proxy with TLS"),
+            ),
+            (b"SSH-2.0-OpenSSH", Some("an SSH server")),
+            (b"\x13/multistream/1.0.0\n", None),
+            (b"", None),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let address = format!("/ip4/127.0.0.1/tcp/{port}").parse().unwrap();
+            let serve = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.read_exact(&mut [0; 19]).await.unwrap();
+                stream.write_all(answer).await.unwrap();
+            };
+            assert_eq!(tokio::join!(other_server(&address), serve).0, expected);
+        }
+    }
+}
