@@ -45,6 +45,14 @@ impl Link {
         link
     }
 
+    /// See [`Network::use_cubic`].
+    pub fn with_cubic(self) -> Link {
+        for host in [NEAR, FAR] {
+            self.network.use_cubic(host);
+        }
+        self
+    }
+
     /// Like [`long`](Link::long), with a third host halfway: the hub.
     pub fn past_hub(mbit: u64, round_trip: Duration) -> Link {
         let mut link = Link::lan();

@@ -1,8 +1,10 @@
 //! Packages that real Nix builds if it cannot fetch them, at the far end of a [`Link`].
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::link::Link;
+use crate::nginx::Nginx;
 use crate::nix::{KeyPair, NixClient};
 use crate::node::TestNode;
 use crate::program::{self, Outcome};
@@ -65,10 +67,19 @@ impl Packages {
 
     /// From nginx with TLS, HTTP/2 and zstd: one encrypted connection, as between two nodes.
     pub fn realise_from_nginx(&self, link: &Link) -> Realisation {
+        self.realise_from_files(link, Link::serve_https)
+    }
+
+    /// From nginx with plain HTTP/1.1, for which Nix opens many connections.
+    pub fn realise_over_http_1(&self, link: &Link) -> Realisation {
+        self.realise_from_files(link, Link::serve_http)
+    }
+
+    fn realise_from_files(&self, link: &Link, serve: fn(&Link, &Path) -> Nginx) -> Realisation {
         let cache = temp_dir();
         let url = format!("file://{}?compression=zstd", cache.path().display());
         self.store.copy_to(&url, &[&self.root]).succeeds();
-        let nginx = link.serve_https(cache.path());
+        let nginx = serve(link, cache.path());
         self.realise(link, &nginx.url(), &self.key.public)
     }
 

@@ -130,6 +130,13 @@ impl Network {
         }
     }
 
+    /// Has the connections of a host use cubic, the default of most machines, whatever this kernel's is.
+    #[track_caller]
+    pub fn use_cubic(&self, host: usize) {
+        self.take_addresses(host, Family::Six);
+        self.hosts[host].ip("route replace 10.77.0.0/24 dev eth0 congctl cubic");
+    }
+
     /// Undoes every [`cut`](Network::cut) and [`partition`](Network::partition).
     #[track_caller]
     pub fn heal_all(&self) {

@@ -12,12 +12,14 @@ use crate::program;
 use crate::sys::{env_number, in_parallel};
 
 /// Mbit/s, round trip in milliseconds, and percent of packets lost.
-const LINES: [(f64, u64, u64); 7] = [
+const LINES: [(f64, u64, u64); 9] = [
     (0.5, 30, 0),
     (0.5, 300, 0),
     (5.0, 30, 0),
     (5.0, 300, 0),
     (5.0, 30, 2),
+    (20.0, 40, 2),
+    (20.0, 40, 5),
     (50.0, 30, 0),
     (50.0, 300, 0),
 ];
@@ -27,7 +29,7 @@ pub(in crate::bench) fn lines() -> Vec<Row> {
     program::be_patient();
     let (slow, fast): (Vec<Line>, Vec<Line>) = selected()
         .into_iter()
-        .partition(|line| line.mbit <= PARALLEL_MBIT_MAX);
+        .partition(|line| line.mbit <= PARALLEL_MBIT_MAX || line.loss_percent > 0);
     let mut rows = in_parallel(0..slow.len(), |number| measure(slow[number])).concat();
     rows.extend(fast.into_iter().flat_map(measure));
     rows
@@ -52,21 +54,40 @@ fn selected() -> Vec<Line> {
 
 /// Each fetch gets a new link, so that none inherits packets or TCP's estimates.
 fn measure(line: Line) -> Vec<Row> {
-    let len = (line.bytes_per_second() * TRANSFER_SECONDS).min(CLOSURE_LEN_MAX);
+    let is_lossy = line.loss_percent > 0;
+    let len_max = if is_lossy {
+        LOSSY_CLOSURE_LEN_MAX
+    } else {
+        CLOSURE_LEN_MAX
+    };
+    let len = (line.bytes_per_second() * TRANSFER_SECONDS).min(len_max);
     let packages = Packages::build(len, Nix::selected().unwrap_or(Nix::Newer).nix_store());
+    let link = || Link::behind(line).with_cubic();
     progress(&format!("{line}, from nginx"));
-    let nginx = packages.realise_from_nginx(&Link::behind(line));
+    let nginx = packages.realise_from_nginx(&link());
     assert!(fetched_all(&nginx), "{line}: {}", nginx.outcome);
+    // A loss slows only one of the many connections of HTTP/1.1.
+    let http_1 = is_lossy.then(|| packages.realise_over_http_1(&link()));
 
-    let routes = Route::selected();
     let mut rows = Vec::new();
+    let mut add = |source: &str, ours: Realisation| {
+        let what = format!("{line}, from {source}");
+        rows.extend(compare(&what, &ours, &nginx));
+        if let Some(http_1) = &http_1 {
+            let time = Row::new(
+                format!("{what}: time against HTTP/1.1"),
+                ours.time.as_secs_f64(),
+                "s",
+            );
+            rows.push(time.against("nginx", http_1.time.as_secs_f64()));
+        }
+    };
+    let routes = Route::selected();
     if routes.contains(&Route::Cache) {
-        let ours = packages.realise_from_cache(&Link::behind(line));
-        rows.extend(compare(&format!("{line}, from a cache"), &ours, &nginx));
+        add("a cache", packages.realise_from_cache(&link()));
     }
     if routes.contains(&Route::Store) {
-        let ours = packages.realise_from_nix_store(&Link::behind(line));
-        rows.extend(compare(&format!("{line}, from a Nix store"), &ours, &nginx));
+        add("a Nix store", packages.realise_from_nix_store(&link()));
     }
     rows
 }
@@ -101,6 +122,8 @@ fn fetched_all(realisation: &Realisation) -> bool {
 const TRANSFER_SECONDS: u64 = 40;
 /// Shortens the fast lines, which take turns.
 const CLOSURE_LEN_MAX: u64 = 80_000_000;
+/// One connection with cubic gets only a small part of a lossy line.
+const LOSSY_CLOSURE_LEN_MAX: u64 = 8_000_000;
 /// Faster lines would compete for the processors.
 const PARALLEL_MBIT_MAX: f64 = 5.0;
 /// The goal for time and bytes, as a multiple of nginx's.
