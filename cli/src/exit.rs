@@ -392,7 +392,10 @@ mod tests {
     fn remote_node_is_not_to_be_started_here() {
         let endpoint = "https://cache.example.org".parse().unwrap();
         let error = ClientError::Unreachable(endpoint, "refused".into());
-        assert_eq!(client_hint(&error).as_deref(), Some(REMOTE_HINT));
+        assert_eq!(
+            client_hint(&error, Shell::Owner).as_deref(),
+            Some(REMOTE_HINT)
+        );
     }
 
     /// Regression: a client without permission to change a cache got the token hint, and a revoked

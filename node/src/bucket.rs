@@ -4,6 +4,7 @@
 //! Packs are discovered by listing at startup and periodically, and in between from keepers'
 //! durability announcements. The index may be stale: data may be gone, and is verified before use.
 
+use crate::bucket::losses::Losses;
 use crate::sys::recent::recent;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -36,10 +37,11 @@ pub(crate) mod clock;
 pub(crate) mod damage;
 pub(crate) mod examine;
 pub(crate) mod journals;
+pub(crate) mod losses;
 pub mod objects;
 pub(crate) mod outage;
 pub(crate) mod prefixed;
-mod refresh;
+pub(crate) mod refresh;
 pub(crate) mod s3;
 
 /// A bucket and its local index.
@@ -50,6 +52,9 @@ pub(crate) struct SharedBucket {
     pub(crate) cluster: ClusterId,
     pub(crate) index: BucketIndex,
     pub(crate) outage: Outage,
+    pub(crate) losses: Losses,
+    /// An entry of this node's own journal that was in the bucket.
+    pub(crate) own_entry: Mutex<Option<String>>,
     /// For each keeper, the entry of its journal up to which all packs are indexed.
     read: Mutex<BTreeMap<NodeId, String>>,
     dir: PathBuf,
@@ -85,6 +90,7 @@ impl SharedBucket {
     pub(crate) fn open(
         remote: Arc<dyn Bucket>,
         name: String,
+        endpoint: &str,
         cluster: ClusterId,
         dir: &Path,
     ) -> Result<SharedBucket, LocatorError> {
@@ -96,6 +102,8 @@ impl SharedBucket {
         })?;
         Ok(SharedBucket {
             remote,
+            losses: Losses::open(dir, format!("{name} {endpoint}")),
+            own_entry: Mutex::default(),
             name,
             cluster,
             index,
@@ -129,9 +137,25 @@ impl SharedBucket {
         &self.index
     }
 
-    /// Probes the bucket with a cheap request.
-    pub(crate) async fn probe(&self) -> Result<(), BucketError> {
-        self.remote.head(NO_OBJECT).await.map(drop)
+    /// Probes the bucket with a cheap request, which also shows whether it was emptied.
+    pub(crate) async fn probe(self: &Arc<Self>) -> Result<(), BucketError> {
+        let own = self.own_entry.lock().clone();
+        let entry = own.or_else(|| self.read.lock().values().next().cloned());
+        let len = self
+            .remote
+            .head(entry.as_deref().unwrap_or(NO_OBJECT))
+            .await?;
+        if entry.is_some() && len.is_none() {
+            self.own_entry.lock().take();
+            self.note_loss().await;
+        }
+        Ok(())
+    }
+
+    /// An entry of a journal is gone.
+    pub(crate) async fn note_loss(self: &Arc<Self>) {
+        self.blocking(|shared| shared.losses.note_sign()).await;
+        self.refresh_due.notify_one();
     }
 
     /// Whether the bucket can be read, as far as recent requests tell.
@@ -273,6 +297,7 @@ impl SharedBucket {
     pub(crate) async fn add(self: &Arc<Self>, pack: PackId, contents: PackContents) {
         let add = move |shared: &SharedBucket| {
             shared.index.add(pack, &contents);
+            shared.losses.note_pack_found();
             let indexed = shared.packs_indexed.fetch_add(1, Ordering::Relaxed) + 1;
             if indexed.is_multiple_of(UNSAVED_PACKS_MAX) {
                 shared.index.flush()?;

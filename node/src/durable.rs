@@ -2,8 +2,8 @@
 //!
 //! A keeper [writes paths behind](write_behind) into [packs](packing), and records them and the
 //! cluster's logs in its [`journal`]. It [collects](collect) the packs that no path needs, and
-//! [`scrub`]s the others. Every member with a bucket keeps its [`index`].
-//! [`bucket`](crate::bucket) has the reads that all of these share.
+//! [`scrub`]s the others. Every member with a bucket keeps its [`index`], and reads the [`logs`] there
+//! while it reaches no keeper. [`bucket`](crate::bucket) has the reads that all of these share.
 
 use std::sync::Arc;
 
@@ -18,8 +18,11 @@ pub(crate) mod check;
 pub(crate) mod collect;
 pub(crate) mod index;
 pub(crate) mod journal;
+mod logs;
 mod missing_nars;
+mod missing_segments;
 mod packing;
+mod refill;
 pub(crate) mod scrub;
 mod upload_size;
 pub(crate) mod wait;

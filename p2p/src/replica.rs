@@ -587,11 +587,18 @@ impl<L: Log> Replica<L> {
     }
 
     fn receive_from_bucket(&mut self, now: Millis, segments: Vec<Bytes>) {
+        let mut has_news = false;
         for bytes in segments {
             self.foresee(bytes.clone());
             if self.receive_one(now, self.me, bytes).is_ok() {
+                has_news = true;
                 self.retry_waiting();
             }
+        }
+        if has_news {
+            self.sync.has_news_from_bucket = true;
+            // They are not gossiped, and a peer may have no bucket.
+            self.sync.sync_with_all(now);
         }
     }
 

@@ -93,6 +93,12 @@ pub(crate) enum S3Verb {
     /// is kept or uploaded again. A pack is deleted once it has been seen unreferenced for
     /// `s3.grace`.
     Gc(S3GcArgs),
+    /// Move the cluster to the bucket in `[s3]` (administrators only)
+    ///
+    /// Keepers write nothing to a bucket that lacks the cluster's objects, unless it is the one that
+    /// they have written before. After this command they fill it from the members' copies, private
+    /// caches included. They do not read the old bucket.
+    Adopt,
 }
 
 #[derive(Args, Clone, Copy, Debug)]

@@ -200,6 +200,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         Entry { verb: "s3", page: "guides/s3.md", examples: &[
             "sudo attic-node s3 check",
             "sudo attic-node s3 gc --dry-run",
+            "sudo attic-node s3 adopt",
         ] },
     ]),
     ("Repair", &[

@@ -7,7 +7,7 @@ use attic_node_core::api::admins::{
     BackupText, RedeemReply, RefoundReply, RefoundRequest, RestoreReply, RightsChange, RightsReply,
 };
 use attic_node_core::api::bucket::{
-    BucketCheck, CollectReply, CollectRequest, DurableReply, DurableRequest,
+    BucketCheck, BucketView, CollectReply, CollectRequest, DurableReply, DurableRequest,
 };
 use attic_node_core::api::builds::{BuildAdvice, BuildRequest, HookReport, Offer};
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
@@ -427,6 +427,11 @@ impl Client {
 
     pub(crate) async fn check_bucket(&self) -> Result<BucketCheck> {
         let call = Call::post("bucket/check", &Nothing {}).without_timeout();
+        self.call(call).await?.json()
+    }
+
+    pub(crate) async fn adopt_bucket(&self) -> Result<BucketView> {
+        let call = Call::post("bucket/adopt", &Nothing {}).without_timeout();
         self.call(call).await?.json()
     }
 

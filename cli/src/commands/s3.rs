@@ -1,4 +1,4 @@
-//! `s3 check`, `s3 gc`
+//! `s3 check`, `s3 gc`, `s3 adopt`
 
 use attic_node_core::api::bucket::{BucketCheck, BucketCheckStep, CollectRequest};
 
@@ -13,7 +13,19 @@ pub(super) async fn run(context: &Context, verb: S3Verb) -> Result<()> {
     match verb {
         S3Verb::Check(json) => check(context, json).await,
         S3Verb::Gc(args) => gc(context, args).await,
+        S3Verb::Adopt => adopt(context).await,
     }
+}
+
+async fn adopt(context: &Context) -> Result<()> {
+    let name = context.client()?.adopt_bucket().await?.name;
+    context
+        .ui
+        .note(format_args!("✅ Keepers now write to {name}"));
+    context
+        .ui
+        .hint("`attic-node status` counts the paths that are not there yet");
+    Ok(())
 }
 
 async fn check(context: &Context, args: JsonArgs) -> Result<()> {

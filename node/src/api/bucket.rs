@@ -24,6 +24,15 @@ pub struct BucketView {
     pub damaged: u64,
     /// Cluster paths not yet known to be durable.
     pub waiting: u64,
+    /// This node's pushes that wait until it meets a member, since only keepers write the bucket.
+    #[serde(default)]
+    pub waiting_for_member: u64,
+    /// Whether the bucket was emptied or replaced, and is not known to be whole again.
+    #[serde(default)]
+    pub lacks_objects: bool,
+    /// Paths that were durable, and that the bucket lacks. They count as waiting too.
+    #[serde(default)]
+    pub missing: u64,
     /// Records of paths that this node made durable since the start.
     pub written: u64,
     /// The recent rate of such writes, in paths; `None` unless this node is writing now.

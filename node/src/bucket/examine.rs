@@ -226,7 +226,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let remote = Arc::new(MemoryBucket::new());
         let cluster = ClusterId::from_bytes([1; 16]);
-        let shared = SharedBucket::open(remote.clone(), "memory".to_owned(), cluster, dir.path());
+        let shared =
+            SharedBucket::open(remote.clone(), "memory".to_owned(), "", cluster, dir.path());
         let shared = Arc::new(shared.unwrap());
         let packs = [1, 2].map(|number| {
             let mut builder = PackBuilder::new([number; 24]);

@@ -4,7 +4,14 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::journal::{before_entry, journal_prefix, read_entry_key};
 use attic_store::bucket::{Bucket, BucketError, Object, Page};
 
-/// The key of a journal's last entry, or of one that was written during the call.
+pub(crate) struct JournalEnd {
+    /// The key of the last entry, or of one that was written during the search.
+    pub(crate) last: Option<String>,
+    /// Whether the entry that was given as a hint is gone.
+    pub(crate) lacks_hint: bool,
+}
+
+/// Finds the end of a journal.
 ///
 /// Takes one request if `hint` is a key within a page of the end. With any other hint, the requests
 /// grow with the logarithm of the journal's length.
@@ -12,7 +19,8 @@ pub(crate) async fn last_entry(
     remote: &dyn Bucket,
     keeper: &NodeId,
     hint: Option<&str>,
-) -> Result<Option<String>, BucketError> {
+) -> Result<JournalEnd, BucketError> {
+    let mut lacks_hint = hint.is_some();
     let mut last = None;
     // The last entry's number is in `low..high`.
     let mut low = 0;
@@ -21,13 +29,22 @@ pub(crate) async fn last_entry(
     let mut step = FIRST_STEP;
     while high.saturating_sub(low) > 1 {
         let mut page = entries_after(remote, keeper, &before_entry(keeper, from), 1).await?;
+        lacks_hint &= page.objects.iter().all(|entry| Some(&*entry.key) != hint);
         match page.objects.pop() {
-            Some(entry) if page.is_last => return Ok(Some(entry.key)),
+            Some(entry) if page.is_last => {
+                let last = Some(entry.key);
+                return Ok(JournalEnd { last, lacks_hint });
+            }
             Some(entry) => {
                 low = number_of(&entry.key).max(from);
                 last = Some(entry.key);
             }
-            None if from == 0 => return Ok(None),
+            None if from == 0 => {
+                return Ok(JournalEnd {
+                    last: None,
+                    lacks_hint,
+                });
+            }
             None => high = from,
         }
         from = low + step.min(high.saturating_sub(low) / 2);
@@ -36,7 +53,8 @@ pub(crate) async fn last_entry(
     // Several entries can have the same number.
     let after = last.clone().unwrap_or_else(|| before_entry(keeper, 0));
     let mut rest = entries_after(remote, keeper, &after, usize::MAX).await?;
-    Ok(rest.objects.pop().map(|entry| entry.key).or(last))
+    let last = rest.objects.pop().map(|entry| entry.key).or(last);
+    Ok(JournalEnd { last, lacks_hint })
 }
 
 /// Lists the entries after a key, until there are `enough` or the journal ends. Skips other objects.
@@ -66,7 +84,7 @@ fn is_entry(object: &Object) -> bool {
     read_entry_key(&object.key).is_some()
 }
 
-fn number_of(key: &str) -> u64 {
+pub(crate) fn number_of(key: &str) -> u64 {
     read_entry_key(key).map_or(0, |(_, number)| number)
 }
 
@@ -108,7 +126,7 @@ mod tests {
             for number in [0, 1, 3, 4, 99, 100, 101, 1 << 40, u64::MAX] {
                 let hint = entry_key(&keeper, number, 7);
                 let found = last_entry(&bucket, &keeper, Some(&hint)).await;
-                assert_eq!(found.unwrap(), last, "{numbers:?} from {number}");
+                assert_eq!(found.unwrap().last, last, "{numbers:?} from {number}");
             }
         }
     }

@@ -13,12 +13,26 @@ use attic_store::bucket::{BucketError, Object, Operation, each_object};
 use futures::StreamExt;
 
 use crate::bucket::clock::unix_time;
-use crate::bucket::journals::{entries_after, last_entry};
+use crate::bucket::journals::{entries_after, last_entry, number_of};
 use crate::bucket::{ReadError, SharedBucket, at_once, read_entry, warn_unwritten};
 use crate::sys::data_dir::{Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
+/// The log segments in consecutive entries of a journal.
+pub(crate) struct Stretch {
+    pub(crate) keeper: NodeId,
+    /// The entry before them; `None` at the journal's start.
+    pub(crate) after: Option<String>,
+    pub(crate) last: String,
+    pub(crate) segments: Vec<Vec<u8>>,
+}
+
 impl SharedBucket {
+    /// The last entry of a journal that was read or skipped.
+    pub(crate) fn journal_end(&self, keeper: &NodeId) -> Option<String> {
+        self.read.lock().get(keeper).cloned()
+    }
+
     /// Records the completion of a refresh started at `begun`.
     fn mark_refreshed(&self, begun: Instant) {
         self.refreshed
@@ -45,6 +59,7 @@ impl SharedBucket {
     /// Refreshes the index from a full listing.
     pub(crate) async fn index_all(self: &Arc<Self>) -> Result<(), ReadError> {
         let begun = Instant::now();
+        let signs = self.losses.signs();
         let before = self.blocking(|shared| shared.index.packs()).await;
         let damaged = self.damaged_packs();
         let mut packs = self.list_packs().await?;
@@ -66,6 +81,7 @@ impl SharedBucket {
         }
         let flushed = self.blocking(|shared| shared.index.flush());
         flushed.await.unwrap_or_else(warn_unwritten);
+        self.losses.note_listed(signs, listed.is_empty());
         self.mark_refreshed(begun);
         Ok(())
     }
@@ -92,11 +108,24 @@ impl SharedBucket {
             last_entry(&*shared.remote, &keeper, hint.as_deref()).await
         });
         let mut ends = BTreeMap::new();
-        while let Some(((keeper, _), last)) = searches.next().await {
-            if let Some(key) = last? {
+        let mut has_lost_entry = false;
+        while let Some(((keeper, _), end)) = searches.next().await {
+            let end = end?;
+            has_lost_entry |= end.lacks_hint;
+            if let Some(key) = end.last {
                 ends.insert(keeper, key);
             }
         }
+        let has_entries = !ends.is_empty();
+        self.blocking(move |shared| {
+            if has_lost_entry {
+                shared.losses.note_sign();
+            }
+            if has_entries {
+                shared.losses.note_objects_found();
+            }
+        })
+        .await;
         self.index_all().await?;
         let text: String = ends.values().map(|key| format!("{key}\n")).collect();
         *self.read.lock() = ends;
@@ -117,60 +146,116 @@ impl SharedBucket {
     }
 
     /// Indexes new packs named in the journals of `keepers`, or lists all packs if that is cheaper.
-    pub(crate) async fn index_new(self: &Arc<Self>, keepers: &[NodeId]) -> Result<(), ReadError> {
+    /// `on_read` gets the segments of the entries that are read.
+    pub(crate) async fn index_new(
+        self: &Arc<Self>,
+        keepers: &[NodeId],
+        mut on_read: impl FnMut(Stretch),
+    ) -> Result<(), ReadError> {
+        if self.read.lock().is_empty() && (keepers.is_empty() || self.own_entry.lock().is_some()) {
+            // No other request would show an outage, or a loss.
+            self.probe().await?;
+        }
         // The last entries of a former keeper may be unread.
         let has_lost_keeper = self.read.lock().keys().any(|node| !keepers.contains(node));
-        if has_lost_keeper {
+        if has_lost_keeper || !self.losses.is_listed() {
             return self.skip_journals(keepers).await;
         }
         let begun = Instant::now();
         let mut known = self.blocking(|shared| shared.index.packs()).await;
-        if keepers.is_empty() {
-            // No other request follows, so probe to detect the start or end of an outage.
-            self.probe().await?;
-        }
         let too_many = SKIPPED_ENTRIES_MIN + known.len() / LISTED_PACKS_PER_ENTRY;
         for keeper in keepers {
-            let read = self.read.lock().get(keeper).cloned();
-            let after = read.unwrap_or_else(|| before_entry(keeper, 0));
-            let unread = entries_after(&*self.remote, keeper, &after, too_many)
+            let mut read = self.journal_end(keeper);
+            // The listing includes the last known entry, which shows that it is still there.
+            let from = before_entry(keeper, read.as_deref().map_or(0, number_of));
+            let mut unread = entries_after(&*self.remote, keeper, &from, too_many + 1)
                 .await?
                 .objects;
+            if let Some(read) = &read {
+                if unread.iter().all(|entry| entry.key != *read) {
+                    self.note_loss().await;
+                    return self.skip_journals(keepers).await;
+                }
+                unread.retain(|entry| entry.key > *read);
+            }
             if unread.len() >= too_many {
                 return self.skip_journals(keepers).await;
             }
-            let longest = unread.iter().map(|entry| entry.len).fold(1, u64::max);
-            for entries in unread.chunks(ENTRY_BYTES_AT_ONCE.div_ceil(longest) as usize) {
-                self.index_entries(*keeper, entries, &mut known).await?;
+            for entries in batches(&unread) {
+                let (stretch, packs) = self.read_entries(*keeper, read, entries).await?;
+                self.index_named(packs, &mut known).await?;
+                self.read.lock().insert(*keeper, stretch.last.clone());
+                read = Some(stretch.last.clone());
+                on_read(stretch);
             }
         }
         self.mark_refreshed(begun);
         Ok(())
     }
 
-    /// Indexes the packs that the next `entries` of a journal name, unless they are `known`.
-    async fn index_entries(
+    /// Reads some of the entries after `after` that a listing has taken the place of. `None` if there are none.
+    pub(crate) async fn read_skipped(
         self: &Arc<Self>,
         keeper: NodeId,
+        after: Option<String>,
+    ) -> Result<Option<Stretch>, BucketError> {
+        let end = self.journal_end(&keeper);
+        let from = after.clone().unwrap_or_else(|| before_entry(&keeper, 0));
+        let mut skipped = entries_after(&*self.remote, &keeper, &from, 1)
+            .await?
+            .objects;
+        skipped.retain(|entry| Some(&entry.key) <= end.as_ref());
+        skipped.truncate(SKIPPED_AT_ONCE);
+        let Some(entries) = batches(&skipped).next() else {
+            return Ok(None);
+        };
+        let (stretch, _) = self.read_entries(keeper, after, entries).await?;
+        Ok(Some(stretch))
+    }
+
+    /// The segments of consecutive `entries`, and the packs that they name.
+    async fn read_entries(
+        self: &Arc<Self>,
+        keeper: NodeId,
+        after: Option<String>,
         entries: &[Object],
-        known: &mut BTreeSet<PackId>,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(Stretch, BTreeSet<PackId>), BucketError> {
         let keys: Vec<_> = entries
             .iter()
             .map(|entry| (keeper, entry.key.clone()))
             .collect();
+        let last = keys.last().map(|(_, key)| key.clone()).unwrap_or_default();
         let mut reads = at_once(self, keys, |shared, (keeper, key)| async move {
             shared.entry(&keeper, &key).await
         });
-        let mut unknown = Vec::new();
+        let mut segments = Vec::new();
+        let mut packs = BTreeSet::new();
         while let Some((_, entry)) = reads.next().await {
-            let references = entry?.into_iter().flat_map(|entry| entry.references);
-            for (pack, _) in references.flat_map(|reference| reference.packs) {
-                if known.insert(pack) {
-                    unknown.push(pack);
-                }
+            if let Some(entry) = entry? {
+                segments.extend(entry.segments);
+                let named = entry
+                    .references
+                    .into_iter()
+                    .flat_map(|reference| reference.packs);
+                packs.extend(named.map(|(pack, _)| pack));
             }
         }
+        let stretch = Stretch {
+            keeper,
+            after,
+            last,
+            segments,
+        };
+        Ok((stretch, packs))
+    }
+
+    /// Indexes the packs that exist, unless they are `known`.
+    async fn index_named(
+        self: &Arc<Self>,
+        mut unknown: BTreeSet<PackId>,
+        known: &mut BTreeSet<PackId>,
+    ) -> Result<(), ReadError> {
+        unknown.retain(|pack| known.insert(*pack));
         let mut heads = at_once(self, unknown, |shared, pack| async move {
             shared.remote.head(&pack.object_key()).await
         });
@@ -180,11 +265,7 @@ impl SharedBucket {
                 present.push((pack, len));
             }
         }
-        self.index_packs(present).await?;
-        if let Some(last) = entries.last() {
-            self.read.lock().insert(keeper, last.key.clone());
-        }
-        Ok(())
+        self.index_packs(present).await
     }
 
     /// Reads an entry of a keeper's journal. `None` if it is missing or damaged.
@@ -258,6 +339,19 @@ impl SharedBucket {
     }
 }
 
+/// Groups entries that fit in memory together.
+fn batches(entries: &[Object]) -> impl Iterator<Item = &[Object]> {
+    let mut len = 0;
+    entries.split_inclusive(move |entry| {
+        len += entry.len;
+        let is_full = len >= ENTRY_BYTES_AT_ONCE;
+        if is_full {
+            len = 0;
+        }
+        is_full
+    })
+}
+
 /// A pack whose trailer could not be read.
 struct Unread {
     pack: PackId,
@@ -265,10 +359,12 @@ struct Unread {
     error: BucketError,
 }
 
-/// The last key of each journal at the last listing. It only shortens the next search.
+/// The last key of each journal at the last listing. It shortens the next search, and shows a loss.
 const JOURNAL_ENDS: &str = "journal-ends";
 /// Fewer new entries are read, however small the bucket is.
 const SKIPPED_ENTRIES_MIN: usize = 32;
+/// New packs are indexed between two such readings.
+const SKIPPED_AT_ONCE: usize = 256;
 /// Listing so many packs takes about as long as one more entry: pages come one after the other.
 const LISTED_PACKS_PER_ENTRY: usize = 128;
 /// Limits how many long entries are in memory together.

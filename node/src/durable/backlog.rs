@@ -10,7 +10,7 @@ use attic_store::bucket::BucketError;
 use attic_store::{LocatorError, StoreError};
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::bucket::SharedBucket;
@@ -22,6 +22,8 @@ use crate::sys::work_queue::WorkQueue;
 /// The queue of paths that may need to be made durable, and its progress.
 pub(crate) struct Backlog {
     pub(crate) queue: WorkQueue<PathKey>,
+    /// Notified when an administrator has made the bucket the cluster's.
+    pub(crate) adopted: Notify,
     state: Mutex<State>,
     /// Set when the node is shutting down.
     ends: AtomicBool,
@@ -35,6 +37,7 @@ impl Default for Backlog {
     fn default() -> Backlog {
         Backlog {
             queue: WorkQueue::new(WAITING_MAX),
+            adopted: Notify::new(),
             state: Mutex::default(),
             ends: AtomicBool::default(),
             journal_requests: AtomicU64::default(),
@@ -180,6 +183,8 @@ pub(crate) enum WriteError {
     Index(#[from] LocatorError),
     #[error("store")]
     Store(#[from] StoreError),
+    #[error("nothing is written, because this is not the bucket that has the cluster's objects")]
+    OtherBucket,
     #[error("condemnations {0} cannot be read")]
     Condemnations(String),
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! Keeps the index of the bucket up to date.
+//! Reads the keepers' journals: for the index of the bucket, and for the logs.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,17 +8,22 @@ use attic_p2p::ids::NodeId;
 use attic_store::Backoff;
 use tokio::time::{Instant, timeout};
 
+use crate::bucket::ReadError;
 use crate::bucket::outage::Access;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
+use crate::durable::logs::JournalLogs;
 use crate::durable::write_behind::WriteBehind;
-use crate::sys::worker::Worker;
+use crate::sys::worker::{Pace, Worker};
 
 /// A bucket that cannot be read shows as an outage, and is no failure of this job.
 pub(super) struct Indexer {
     writer: Arc<WriteBehind>,
+    logs: JournalLogs,
     /// `None` until the first listing has succeeded.
     listed_at: Option<Instant>,
+    refresh_at: Instant,
+    count_at: Instant,
     /// Attempts in a row that have failed.
     failures: u32,
 }
@@ -27,9 +32,71 @@ impl Indexer {
     pub(super) fn new(writer: &Arc<WriteBehind>) -> Indexer {
         Indexer {
             writer: Arc::clone(writer),
+            logs: JournalLogs::open(writer),
             listed_at: None,
+            refresh_at: Instant::now(),
+            count_at: Instant::now(),
             failures: 0,
         }
+    }
+
+    /// Returns whether the journals have more for the logs.
+    async fn refresh(&mut self) -> Result<bool, ReadError> {
+        let writer = Arc::clone(&self.writer);
+        let WriteBehind {
+            bucket, context, ..
+        } = &*writer;
+        if self.listed_at.is_some() {
+            // Announcements come in bursts, so wait for more. An index miss ends the wait.
+            let _ = timeout(REFRESH_PAUSE, bucket.missed.notified()).await;
+        }
+        let keepers = other_keepers(context);
+        let begun = Instant::now();
+        let lists_all = self.listed_at.is_none_or(|at| at.elapsed() >= LIST_EVERY);
+        let outcome = if lists_all {
+            bucket.skip_journals(&keepers).await
+        } else {
+            bucket
+                .index_new(&keepers, |stretch| self.logs.add(stretch))
+                .await
+        };
+        // A later listing that fails is not repeated before its next turn.
+        if lists_all && (outcome.is_ok() || self.listed_at.is_some()) {
+            self.listed_at = Some(begun);
+        }
+        outcome?;
+        bucket.outage.record_success(&bucket.name, Access::Read);
+        if std::mem::take(&mut self.failures) > 0 {
+            writer.backlog.retry();
+        }
+        context.events.send(ClusterEvent::HoldersChanged);
+        if !keepers.is_empty() {
+            // Just after the start, a keeper may be about to connect.
+            writer.paths.finder.sync.wait().await;
+        }
+        self.logs.confirm();
+        Ok(self.logs.catch_up(&keepers, is_cut_off(context)).await?)
+    }
+
+    /// After a loss, counts the paths that are still missing. Returns the time until it may do so again.
+    async fn count_missing(&mut self) -> Option<Duration> {
+        let losses = &self.writer.bucket.losses;
+        if !losses.is_suspected() || !losses.is_listed() {
+            return None;
+        }
+        let begun = Instant::now();
+        if begun >= self.count_at {
+            let count = |writer: &WriteBehind| {
+                let losses = &writer.bucket.losses;
+                let signs = losses.signs();
+                let missing = writer.context.view.paths_missing_in_bucket().count();
+                losses.note_count(signs, missing as u64);
+            };
+            self.writer.blocking(count).await;
+            self.count_at = Instant::now() + Pace::Unhurried.rest(begun.elapsed());
+            return None;
+        }
+        Some(self.count_at - begun)
     }
 }
 
@@ -41,42 +108,36 @@ impl Worker for Indexer {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let WriteBehind {
-            bucket,
-            context,
-            backlog,
-            ..
-        } = &*self.writer;
-        if self.listed_at.is_some() {
-            // Announcements come in bursts, so wait for more. An index miss ends the wait.
-            let _ = timeout(REFRESH_PAUSE, bucket.missed.notified()).await;
+        let mut rest = LOOK_EVERY;
+        if self.refresh_at <= Instant::now() || is_cut_off(&self.writer.context) {
+            let outcome = self.refresh().await;
+            let has_more = matches!(outcome, Ok(true));
+            self.writer
+                .context
+                .view
+                .replica()
+                .set_reading_bucket(has_more);
+            if let Err(error) = outcome {
+                let bucket = &self.writer.bucket;
+                bucket
+                    .outage
+                    .record_failure(&bucket.name, Access::Read, &error);
+                self.failures += 1;
+                self.refresh_at = Instant::now();
+                // Fetches skip an unreachable bucket, so this job has to detect its recovery.
+                return Ok(BACKOFF.pause(self.failures - 1));
+            }
+            if has_more {
+                rest = Duration::ZERO;
+                self.refresh_at = Instant::now();
+            } else {
+                self.refresh_at = Instant::now() + REFRESH_EVERY;
+            }
         }
-        let keepers = other_keepers(context);
-        let begun = Instant::now();
-        let lists_all = self.listed_at.is_none_or(|at| at.elapsed() >= LIST_EVERY);
-        let outcome = if lists_all {
-            bucket.skip_journals(&keepers).await
-        } else {
-            bucket.index_new(&keepers).await
-        };
-        // A later listing that fails is not repeated before its next turn.
-        if lists_all && (outcome.is_ok() || self.listed_at.is_some()) {
-            self.listed_at = Some(begun);
-        }
-        if let Err(error) = outcome {
-            bucket
-                .outage
-                .record_failure(&bucket.name, Access::Read, &error);
-            self.failures += 1;
-            // Fetches skip an unreachable bucket, so this job has to detect its recovery.
-            return Ok(BACKOFF.pause(self.failures - 1));
-        }
-        bucket.outage.record_success(&bucket.name, Access::Read);
-        if std::mem::take(&mut self.failures) > 0 {
-            backlog.retry();
-        }
-        context.events.send(ClusterEvent::HoldersChanged);
-        Ok(REFRESH_EVERY)
+        self.logs.confirm();
+        self.logs.save().await;
+        let until_count = self.count_missing().await;
+        Ok(rest.min(until_count.unwrap_or(LOOK_EVERY)))
     }
 
     async fn woken(&mut self) {
@@ -84,7 +145,20 @@ impl Worker for Indexer {
             return std::future::pending().await;
         }
         self.writer.bucket.refresh_due.notified().await;
+        self.refresh_at = Instant::now();
     }
+}
+
+/// Whether news from the other keepers can come only through the bucket.
+fn is_cut_off(context: &ClusterContext) -> bool {
+    let keepers = other_keepers(context);
+    // In a large cluster few members are connected to a keeper, and those pass its news on.
+    let hears_from_others = context.network.dials_on_demand()
+        && !context.network.peers().is_empty()
+        && !context.am_keeper();
+    !keepers.is_empty()
+        && !hears_from_others
+        && !keepers.iter().any(|keeper| context.answers(keeper))
 }
 
 fn other_keepers(context: &ClusterContext) -> Vec<NodeId> {
@@ -100,6 +174,8 @@ const BACKOFF: Backoff = Backoff {
 };
 /// Poll interval for journals when no announcement arrives.
 const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
+/// The same while no keeper is connected. With the 30 s that a keeper waits, news takes under two minutes.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
 const REFRESH_PAUSE: Duration = Duration::from_millis(300);
 /// How often all packs are listed.
 const LIST_EVERY: Duration = Duration::from_secs(60 * 60);

@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use attic_p2p::copies::Knowledge;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, NodeId};
-use attic_p2p::journal::{Entry, Reference, entry_key, read_entry_key};
+use attic_p2p::journal::{Entry, Reference, entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::BucketError;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::bucket::SharedBucket;
-use crate::bucket::journals::last_entry;
+use crate::bucket::journals::{last_entry, number_of};
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::files::ClusterFiles;
+use crate::cluster::replica::writer::Writes;
 use crate::durable::backlog::{Backlog, RETRY, WriteError};
 use crate::sys::log::chain;
 use crate::sys::random::random;
@@ -25,57 +27,85 @@ pub(crate) struct Journal {
     next: u64,
     /// The last journaled sequence number of each log.
     journaled: BTreeMap<NodeId, u64>,
+    /// The oldest entry that this process knows of.
+    oldest: Option<String>,
+    /// Set if earlier entries are gone, and with them the references of durable paths.
+    pub(super) has_lost_references: bool,
 }
 
 impl Journal {
-    /// Finds the end of the journal. Retries until the bucket responds.
+    /// Finds the end of the journal. Retries until the bucket responds, and may be written.
     pub(crate) async fn begin(
         configs: &Arc<CacheConfigs>,
-        shared: &SharedBucket,
+        shared: &Arc<SharedBucket>,
         backlog: &Backlog,
     ) -> Journal {
         let mut failures = 0;
         loop {
-            match Journal::open(configs, shared).await {
+            let error = match Journal::open(configs, shared).await {
                 Ok(journal) => return journal,
-                Err(error) => backlog.record_failure(shared, &error.into()),
-            }
-            sleep(RETRY.pause(failures)).await;
+                Err(error) => error,
+            };
+            backlog.record_failure(shared, &error);
+            let _ = timeout(RETRY.pause(failures), backlog.adopted.notified()).await;
             failures += 1;
         }
     }
 
     async fn open(
         configs: &Arc<CacheConfigs>,
-        shared: &SharedBucket,
-    ) -> Result<Journal, BucketError> {
+        shared: &Arc<SharedBucket>,
+    ) -> Result<Journal, WriteError> {
         let saved = configs.members.files.list(JOURNALED);
         let mut lines = saved.lines();
         let last_saved = lines.next();
-        let last = last_entry(&*shared.remote, &configs.view.me, last_saved).await?;
-        // A rebuild finds the cluster by its genesis. Other keepers write the same bytes.
-        let key = genesis_key(&shared.cluster);
-        let genesis = configs.members.genesis();
-        if let Some((whole, _)) = configs.local.open_bucket("")
-            && whole.head(&key).await?.is_none()
+        let end = last_entry(&*shared.remote, &configs.view.me, last_saved).await?;
+        let has_genesis = has_genesis(configs).await?;
+        if !has_genesis
+            && end.last.is_none()
+            && !may_fill(configs, shared, last_saved.is_some()).await
         {
-            whole.put(&key, genesis.encode().into()).await?;
+            return Err(WriteError::OtherBucket);
         }
-        let number = last
-            .as_deref()
-            .and_then(read_entry_key)
-            .map(|(_, number)| number);
-        let is_current = last.as_deref() == last_saved;
+        let is_lost = last_saved.is_some() && (end.lacks_hint || !has_genesis);
+        if is_lost {
+            shared.note_loss().await;
+        }
+        if !has_genesis {
+            write_genesis(configs).await?;
+        }
+        shared
+            .blocking(|shared| shared.losses.note_objects_found())
+            .await;
+        let is_current = end.last.as_deref() == last_saved && !is_lost;
         let journaled = lines.take_while(|_| is_current).filter_map(|line| {
             let (node, seq) = line.split_once(' ')?;
             Some((node.parse().ok()?, seq.parse().ok()?))
         });
+        // The numbers go on after a loss, since members have positions in the journal.
+        let number = end.last.as_deref().max(last_saved).map_or(0, number_of);
+        shared.own_entry.lock().clone_from(&end.last);
         Ok(Journal {
             configs: Arc::clone(configs),
             identity: configs.local.identity(),
-            next: number.unwrap_or(0) + 1,
+            next: number.saturating_add(1),
             journaled: journaled.collect(),
+            oldest: end.last,
+            has_lost_references: is_lost,
         })
+    }
+
+    /// After a sign of a loss, begins again if the journal's entries are gone.
+    pub(super) async fn check(&mut self, shared: &SharedBucket) -> Result<(), BucketError> {
+        if let Some(oldest) = &self.oldest
+            && shared.remote.head(oldest).await?.is_none()
+        {
+            write_genesis(&self.configs).await?;
+            self.journaled.clear();
+            self.oldest = None;
+            self.has_lost_references = true;
+        }
+        Ok(())
     }
 
     /// Journals all new log segments and `references`. Returns whether any entry was written.
@@ -109,6 +139,8 @@ impl Journal {
             self.next += 1;
             let bytes = Signed::new(entry, &self.identity).encode();
             shared.remote.put(&key, bytes.into()).await?;
+            let oldest = self.oldest.get_or_insert_with(|| key.clone());
+            *shared.own_entry.lock() = Some(oldest.clone());
             self.journaled = beyond.journaled;
             self.save(&configs.members.files, &key).await;
             if beyond.is_all && references.is_empty() {
@@ -128,6 +160,42 @@ impl Journal {
             tracing::warn!(cause = chain(&error), "cannot save the journal position");
         }
     }
+}
+
+/// Whether a bucket without the cluster's objects may get them: it is the cluster's first, or was
+/// emptied. Any other may have a mistyped name.
+async fn may_fill(configs: &Arc<CacheConfigs>, shared: &SharedBucket, has_written: bool) -> bool {
+    if let Some(is_same) = shared.losses.is_same_bucket() {
+        return is_same;
+    }
+    // The logs tell a new keeper whether the cluster has a bucket already.
+    while configs.view.knowledge() == Knowledge::CatchingUp {
+        sleep(RETRY.first).await;
+    }
+    let is_first = |configs: &CacheConfigs| configs.view.paths_made_durable().next().is_none();
+    !has_written && configs.blocking(is_first).await
+}
+
+async fn has_genesis(configs: &CacheConfigs) -> Result<bool, BucketError> {
+    let genesis = configs.members.genesis();
+    let Some((whole, _)) = configs.local.open_bucket("") else {
+        return Ok(false);
+    };
+    Ok(whole
+        .head(&genesis_key(&genesis.cluster_id()))
+        .await?
+        .is_some())
+}
+
+/// Marks the bucket as the cluster's, for keepers and for a rebuild. All keepers write the same bytes.
+pub(crate) async fn write_genesis(configs: &CacheConfigs) -> Result<(), BucketError> {
+    let genesis = configs.members.genesis();
+    if let Some((whole, _)) = configs.local.open_bucket("") {
+        whole
+            .put(&genesis_key(&genesis.cluster_id()), genesis.encode().into())
+            .await?;
+    }
+    Ok(())
 }
 
 /// Takes references off the end, as many as an entry has room for.

@@ -46,6 +46,7 @@ use crate::durable::backlog::{Backlog, RETRY, WriteError};
 use crate::durable::journal::Journal;
 use crate::durable::missing_nars::{MissingNars, download};
 use crate::durable::packing::{Packing, PendingPath};
+use crate::durable::refill::Refill;
 use crate::exchange::announced::AnnouncedNar;
 use crate::source::cluster_path::ClusterPaths;
 use crate::sys::clock::until_next_second;
@@ -60,8 +61,9 @@ pub(crate) struct WriteBehind {
     pub(super) files: ClusterFiles,
     configs: Arc<CacheConfigs>,
     pub(super) context: ClusterContext,
-    paths: Arc<ClusterPaths>,
+    pub(super) paths: Arc<ClusterPaths>,
     pub(crate) backlog: Arc<Backlog>,
+    refill: Refill,
     /// Set once the end of the journal has been found.
     journal: OnceCell<AsyncMutex<Journal>>,
 }
@@ -73,6 +75,8 @@ pub(super) struct BucketWriter {
     scan_at: Instant,
     /// When new log segments are journaled even without a path.
     carry_at: Instant,
+    /// The signs of a loss that were acted on, and whether paths were missing then.
+    known_loss: (u64, bool),
     has_ended: bool,
 }
 
@@ -83,6 +87,7 @@ impl BucketWriter {
             writer: Arc::clone(writer),
             scan_at: Instant::now(),
             carry_at: Instant::now() + CARRY_EVERY,
+            known_loss: (0, false),
             has_ended: false,
         }
     }
@@ -105,6 +110,15 @@ impl Worker for BucketWriter {
             return Ok(until_next_second());
         }
         let journal = writer.open_journal().await;
+        let losses = &writer.bucket.losses;
+        let loss = (losses.signs(), losses.missing_paths() > 0);
+        if loss != self.known_loss && losses.is_listed() {
+            if let Err(error) = writer.plan_refill(journal).await {
+                backlog.record_failure(&writer.bucket, &error.into());
+                return Ok(RETRY.first);
+            }
+            self.known_loss = loss;
+        }
         if backlog.queue.take_scan() || self.scan_at <= Instant::now() {
             writer.blocking(WriteBehind::fill).await;
             self.scan_at = Instant::now() + SCAN_EVERY;
@@ -142,6 +156,7 @@ impl WriteBehind {
         paths: Arc<ClusterPaths>,
         configs: Arc<CacheConfigs>,
     ) -> WriteBehind {
+        let refill = Refill::open(ClusterFiles::new(&paths.context.local.data));
         WriteBehind {
             bucket,
             log: Arc::clone(&configs.writer),
@@ -150,6 +165,7 @@ impl WriteBehind {
             context: paths.context.clone(),
             paths,
             backlog: Arc::default(),
+            refill,
             journal: OnceCell::new(),
         }
     }
@@ -205,6 +221,44 @@ impl WriteBehind {
         self.context
             .view
             .each_not_durable(|key, dots| self.enqueue(key, dots));
+        for key in self.refill.paths() {
+            self.enqueue(key, &self.context.view.dots(key.0, &key.1));
+        }
+    }
+
+    /// After a loss, notes the durable paths that must be written again.
+    async fn plan_refill(
+        self: &Arc<Self>,
+        journal: &AsyncMutex<Journal>,
+    ) -> Result<(), BucketError> {
+        let mut journal = journal.lock().await;
+        journal.check(&self.bucket).await?;
+        let takes_all = std::mem::take(&mut journal.has_lost_references);
+        self.blocking(move |writer| {
+            let view = &writer.context.view;
+            if takes_all {
+                writer.refill.add(view.paths_made_durable().collect());
+            } else if writer.bucket.losses.is_open() {
+                writer.refill.add(view.paths_missing_in_bucket().collect());
+            }
+        })
+        .await;
+        self.backlog.queue.request_scan();
+        self.backlog.request_journal();
+        Ok(())
+    }
+
+    /// Prepares those records of a path that the bucket lacks.
+    fn prepare_due(&self, key: PathKey) -> Result<Prepared, StoreError> {
+        let view = &self.context.view;
+        if !self.refill.contains(&key) {
+            return self.prepare(key, view.dots_not_durable(key.0, key.1));
+        }
+        let prepared = self.prepare(key, view.dots(key.0, &key.1))?;
+        if matches!(prepared, Prepared::Nothing) {
+            self.refill.remove(&[key]);
+        }
+        Ok(prepared)
     }
 
     /// Returns the paths that are ready to write, and starts to fetch missing NARs.
@@ -216,10 +270,7 @@ impl WriteBehind {
         let mut items = Vec::new();
         let mut is_fetching = false;
         for (&key, &failures) in due {
-            let find = move |writer: &Self| {
-                writer.prepare(key, writer.context.view.dots_not_durable(key.0, key.1))
-            };
-            match self.blocking(find).await {
+            match self.blocking(move |writer| writer.prepare_due(key)).await {
                 Ok(Prepared::Here(item)) => items.push(*item),
                 Ok(Prepared::Nothing) => {}
                 Ok(Prepared::Elsewhere(_)) => {
@@ -318,11 +369,23 @@ impl WriteBehind {
                 tracing::debug!(%pack, "a pack is not relied on; its chunks are written again");
                 shared.index().forget(*pack);
             }
-            batch.retain(|(_, needs)| needs.keys().any(|pack| done.unreliable.contains(pack)));
+            let written: Vec<PathKey> = batch
+                .extract_if(.., |(_, needs)| {
+                    needs.keys().all(|pack| !done.unreliable.contains(pack))
+                })
+                .map(|(item, _)| item.key)
+                .collect();
             conflicts.extend(batch.into_iter().map(|(item, _)| item.key));
             let count = done.durable.len();
-            self.blocking(move |writer| writer.log.append_durable(&done.durable))
-                .await;
+            self.blocking(move |writer| {
+                writer.log.append_durable(&done.durable);
+                writer.refill.remove(&written);
+            })
+            .await;
+            if shared.losses.is_open() {
+                // The missing paths are counted after a refresh.
+                shared.refresh_due.notify_one();
+            }
             self.backlog.record_success(shared, count);
         }
         Ok(conflicts)

@@ -11,13 +11,14 @@ use crate::api::cluster::RebuildReply;
 use crate::durable::check::no_bucket;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
-use crate::service::caches::maintenance::{collect_bucket, wait_for_bucket};
+use crate::service::caches::maintenance::{adopt_bucket, collect_bucket, wait_for_bucket};
 use crate::service::members::recovery;
 use crate::service::status::overview::current;
 
 pub(crate) fn routes() -> Router<Arc<Server>> {
     Router::new()
         .route("/bucket", get(show))
+        .route("/bucket/adopt", post(adopt))
         .route("/bucket/check", post(run_check))
         .route("/bucket/collect", post(run_collect))
         .route("/bucket/durable", post(durable))
@@ -26,6 +27,11 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
 
 async fn show(server: Shared) -> Reply<BucketView> {
     Ok(Json(current(&server.services).await.ok_or_else(no_bucket)?))
+}
+
+async fn adopt(server: Shared) -> Reply<BucketView> {
+    adopt_bucket(&server.services).await?;
+    show(server).await
 }
 
 async fn run_check(server: Shared) -> Reply<BucketCheck> {

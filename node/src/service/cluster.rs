@@ -124,6 +124,13 @@ impl Cluster {
             }
         };
         let started = start(local, credentials, occasion, &tasks).await?;
+        if let Some(bucket) = &bucket {
+            started
+                .context
+                .view
+                .bucket
+                .get_or_init(|| Arc::clone(bucket));
+        }
         let (sources, progress) = sources(&started, bucket.clone(), resolver, &tasks);
         let Started {
             owners,
@@ -344,7 +351,9 @@ fn open_files(
     id: ClusterId,
 ) -> Result<(Option<Arc<SharedBucket>>, Names), ClusterError> {
     let files = ClusterFiles::new(&local.data);
-    let open = |(remote, name)| SharedBucket::open(remote, name, id, &files.bucket());
+    let endpoint = local.config.s3.as_ref().and_then(|s3| s3.endpoint.as_ref());
+    let endpoint = endpoint.map(ToString::to_string).unwrap_or_default();
+    let open = |(remote, name)| SharedBucket::open(remote, name, &endpoint, id, &files.bucket());
     let bucket = local.open_bucket(&format!("{id}/")).map(open).transpose()?;
     Ok((bucket.map(Arc::new), Names::read(&files.list(NAMES))))
 }

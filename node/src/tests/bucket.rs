@@ -37,6 +37,8 @@ use crate::source::RemotePath;
 use crate::tests::member::Member;
 use crate::tests::world::{Fetcher, available, noise, until};
 
+mod emptied;
+mod news;
 mod outage;
 mod rotated;
 mod slow;

@@ -34,11 +34,33 @@ impl<L: Log> Replica<L> {
         })
     }
 
-    /// Whether this node is fetching segments, and is level with no peer.
+    /// Whether this node is fetching segments and is level with no peer, or is reading the bucket.
     pub fn is_catching_up(&self) -> bool {
         let mut peers = self.sync.sessions.keys();
-        peers.any(|peer| self.lag(*peer).is_none_or(|lag| lag.behind > 0))
-            && !self.has_all_of_a_peer()
+        let is_behind = peers.any(|peer| self.lag(*peer).is_none_or(|lag| lag.behind > 0));
+        self.sync.is_reading_bucket || (is_behind && !self.has_all_of_a_peer())
+    }
+
+    /// Says whether older segments are being read from the bucket, with later ones to come.
+    pub fn set_reading_bucket(&mut self, is_reading: bool) {
+        self.sync.is_reading_bucket = is_reading;
+    }
+
+    /// Whether segments have come from the bucket since the last comparison with a peer. Whoever
+    /// writes the bucket can withhold others.
+    pub fn has_news_from_bucket(&self) -> bool {
+        self.sync.has_news_from_bucket
+    }
+
+    /// Compares the logs with a peer, starting at the next event.
+    pub fn request_comparison(&mut self, peer: NodeId) {
+        self.sync.requested.insert(peer, self.sync.next_id);
+        self.sync.sync_soon(peer);
+    }
+
+    /// Whether this node has fetched all that the peer had at the last [`Replica::request_comparison`].
+    pub fn has_compared(&self, peer: NodeId) -> bool {
+        !self.sync.requested.contains_key(&peer)
     }
 
     /// How far the fetching of logs has come.

@@ -32,6 +32,12 @@ pub(super) struct Sync {
     pub(super) knows_own_tip: bool,
     /// Whether a comparison came to its end.
     pub(super) has_caught_up: bool,
+    /// Whether segments have come from the bucket since then.
+    pub(super) has_news_from_bucket: bool,
+    /// Whether the bucket has more of them.
+    pub(super) is_reading_bucket: bool,
+    /// The comparisons that were asked for and have not ended, each with the last request id before it.
+    pub(super) requested: BTreeMap<NodeId, u64>,
     /// Segments taken from responses so far.
     pub(super) fetched: u64,
 }
@@ -40,6 +46,8 @@ pub(super) struct Sync {
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) peer: NodeId,
+    /// The id of its first request.
+    pub(super) first_id: u64,
     /// The id of the in-flight request.
     pub(super) id: u64,
     pub(super) sent_at: Millis,
@@ -57,6 +65,7 @@ impl Session {
     pub(super) fn with(peer: NodeId) -> Session {
         Session {
             peer,
+            first_id: 0,
             id: 0,
             sent_at: Millis(0),
             step: Step::Hello,
@@ -140,6 +149,22 @@ impl Sync {
         self.sessions.remove(&node);
     }
 
+    /// The session has fetched all that it could.
+    pub(super) fn complete(&mut self, session: &Session) {
+        if session.is_partial {
+            return;
+        }
+        self.has_caught_up = true;
+        self.has_news_from_bucket = false;
+        if self
+            .requested
+            .get(&session.peer)
+            .is_some_and(|id| *id < session.first_id)
+        {
+            self.requested.remove(&session.peer);
+        }
+    }
+
     /// Schedules a retry. The request may have been lost when a duplicate connection closed, and
     /// waiting for the next round could leave this node a minute behind.
     pub(super) fn failed(&mut self, now: Millis, node: NodeId) {
@@ -148,8 +173,7 @@ impl Sync {
         }
     }
 
-    /// Syncs with all peers soon. Called on the first write, when peers may not have subscribed to
-    /// gossip yet.
+    /// Syncs with all peers soon. For segments that gossip may not bring them, such as the first write.
     pub(super) fn sync_with_all(&mut self, now: Millis) {
         let soon = now.plus(RETRY_AFTER);
         let peers = self.peers.keys().map(|peer| (*peer, soon));

@@ -58,7 +58,7 @@ impl<L: Log> Replica<L> {
         }
         let wants = &session.wants;
         let Some(first) = wants.first() else {
-            self.sync.has_caught_up |= !session.is_partial;
+            self.sync.complete(&session);
             if session.has_received {
                 self.sync.sync_back(session.peer);
             }

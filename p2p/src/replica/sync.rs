@@ -44,6 +44,9 @@ impl<L: Log> Replica<L> {
         self.sync.next_id += 1;
         let to = session.peer;
         let id = self.sync.next_id;
+        if step == Step::Hello {
+            session.first_id = id;
+        }
         session.id = id;
         session.step = step;
         session.sent_at = now;
@@ -197,7 +200,7 @@ impl<L: Log> Replica<L> {
                 self.lags.insert(from, PeerTips::default());
                 match buckets.map(|theirs| self.summary().differing(&theirs)) {
                     None => {
-                        self.sync.has_caught_up |= !session.is_partial;
+                        self.sync.complete(&session);
                         self.continue_comparison(now, session);
                     }
                     Some(0) => {}

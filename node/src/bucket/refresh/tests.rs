@@ -52,7 +52,7 @@ async fn the_last_packs_of_a_former_keeper_are_found() {
     world.push();
     let member = world.start().await;
     let last = world.push();
-    member.index_new(&[]).await.unwrap();
+    member.index_new(&[], drop).await.unwrap();
     assert!(member.index.packs().contains(&last));
 }
 
@@ -98,6 +98,27 @@ async fn a_journal_is_followed_in_a_bucket_that_was_replaced() {
     assert!(world.finds(&restarted, pack).await);
 }
 
+#[tokio::test]
+async fn a_member_notices_an_emptied_bucket_even_after_new_pushes() {
+    for restarts in [false, true] {
+        let mut world = World::new();
+        let old = world.push();
+        let mut member = world.start().await;
+        assert!(!member.losses.is_suspected());
+        for key in world.bucket.objects().keys() {
+            world.bucket.unset(key);
+        }
+        let new = world.push();
+        if restarts {
+            drop(member);
+            member = world.start().await;
+        }
+        assert!(world.finds(&member, new).await);
+        assert!(member.losses.is_suspected() && member.losses.is_listed());
+        assert!(!member.index.packs().contains(&old));
+    }
+}
+
 /// A bucket with one keeper, and the disk of another member.
 struct World {
     bucket: MemoryBucket,
@@ -117,7 +138,9 @@ impl World {
     }
 
     fn open(&self, client: Arc<dyn Bucket>) -> Arc<SharedBucket> {
-        Arc::new(SharedBucket::open(client, "memory".to_owned(), CLUSTER, self.dir.path()).unwrap())
+        Arc::new(
+            SharedBucket::open(client, "memory".to_owned(), "", CLUSTER, self.dir.path()).unwrap(),
+        )
     }
 
     async fn start(&self) -> Arc<SharedBucket> {
@@ -130,7 +153,10 @@ impl World {
     }
 
     async fn finds(&self, member: &Arc<SharedBucket>, pack: PackId) -> bool {
-        member.index_new(&[self.keeper.node_id()]).await.unwrap();
+        member
+            .index_new(&[self.keeper.node_id()], drop)
+            .await
+            .unwrap();
         member.index.packs().contains(&pack)
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use attic_p2p::collector::Liveness;
 use attic_p2p::copies::Knowledge;
@@ -24,6 +24,7 @@ use attic_store::{CacheName, NarHash, StorePathHash};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::api::token::TokenId;
+use crate::bucket::SharedBucket;
 use crate::cluster::directory::log::LogFiles;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
@@ -34,6 +35,8 @@ pub(crate) struct DirectoryView {
     replica: Arc<Mutex<Replica<LogFiles>>>,
     /// Held while the logs are synced.
     syncing: Arc<Mutex<()>>,
+    /// Set on a member that has one.
+    pub(crate) bucket: Arc<OnceLock<Arc<SharedBucket>>>,
     pub(crate) me: NodeId,
 }
 
@@ -54,6 +57,7 @@ impl DirectoryView {
         DirectoryView {
             replica,
             syncing: Arc::default(),
+            bucket: Arc::default(),
             me,
         }
     }
@@ -313,7 +317,8 @@ impl DirectoryView {
         if self.replica().is_catching_up() {
             return Knowledge::CatchingUp;
         }
-        if self.is_writable() && (self.has_caught_up() || self.is_only_member()) {
+        let is_confirmed = self.has_caught_up() && !self.replica().has_news_from_bucket();
+        if self.is_writable() && (is_confirmed || self.is_only_member()) {
             Knowledge::CaughtUp
         } else {
             Knowledge::Unconfirmed
@@ -457,9 +462,42 @@ impl DirectoryView {
         live_records
     }
 
+    /// Whether the bucket has a path: a keeper has said so, and this node does not miss it there.
+    pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        self.was_made_durable(cache, hash) && !self.is_missing_in_bucket(cache, hash)
+    }
+
+    fn is_missing_in_bucket(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        let Some(bucket) = self
+            .bucket
+            .get()
+            .filter(|bucket| bucket.losses.is_suspected())
+        else {
+            return false;
+        };
+        !bucket.losses.is_listed()
+            || self
+                .path(cache, &hash)
+                .is_some_and(|record| !bucket.has(&record.manifest))
+    }
+
+    /// The paths that a keeper has made durable. A full scan.
+    pub(crate) fn paths_made_durable(&self) -> impl Iterator<Item = PathKey> {
+        self.caches()
+            .into_iter()
+            .flat_map(|(cache, ..)| self.hashes(cache).map(move |hash| (cache, hash)))
+            .filter(|(cache, hash)| self.was_made_durable(*cache, *hash))
+    }
+
+    /// The paths that were made durable, and that the bucket lacks. A full scan.
+    pub(crate) fn paths_missing_in_bucket(&self) -> impl Iterator<Item = PathKey> {
+        self.paths_made_durable()
+            .filter(|(cache, hash)| self.is_missing_in_bucket(*cache, *hash))
+    }
+
     /// Whether this node's records for a path are all durable or, if it has none, any record is.
     /// Of several builds only the one that is served counts.
-    pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
+    fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let mut dots = self.dots(cache, &hash);
         let has_several_builds = dots.len() > 1 && self.directory().builds(cache, hash).len() > 1;
         if has_several_builds && let Some(served) = self.path(cache, &hash) {
@@ -665,6 +703,16 @@ impl DirectoryView {
         let mut count = 0;
         self.each_not_durable(|(cache, hash), not_durable| {
             count += u64::from(self.dots(cache, &hash).len() == not_durable.len());
+        });
+        count
+    }
+
+    /// The number of this node's own pushes that are not durable.
+    pub(crate) fn count_own_not_durable(&self) -> u64 {
+        let mut count = 0;
+        self.each_not_durable(|(cache, hash), not_durable| {
+            let is_own = not_durable.iter().any(|dot| dot.node == self.me);
+            count += u64::from(is_own && self.dots(cache, &hash).len() == not_durable.len());
         });
         count
     }

@@ -121,7 +121,12 @@ impl Promises {
                 .collect(),
             replicas: local.config.cluster.replicas,
             policy: local.config.cluster.copies,
-            has_bucket: local.bucket.get().is_some(),
+            has_bucket: self
+                .context
+                .view
+                .bucket
+                .get()
+                .is_some_and(|bucket| !bucket.losses.is_suspected()),
             now: now(),
         };
         let roster = Roster::new(&self.context.view.directory(), cache, viewpoint);

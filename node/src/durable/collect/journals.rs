@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use attic_p2p::collector::References;
 use attic_p2p::ids::NodeId;
-use bytes::Bytes;
+
+use crate::durable::missing_segments::MissingSegments;
 
 /// Journal state cached between runs. Locked for the duration of a run.
 #[derive(Default)]
@@ -16,9 +17,5 @@ pub(super) struct Journals {
     pub(super) damaged: BTreeSet<String>,
     /// The highest sequence number of each log in the journals.
     pub(super) journaled: BTreeMap<NodeId, u64>,
-    /// Journal segments missing from the local replica, by author and sequence number. If the
-    /// author is offline or gone, the bucket may be their only source.
-    ///
-    /// **Memory**: as much as these segments will take on disk.
-    pub(super) missing: BTreeMap<(NodeId, u64), Bytes>,
+    pub(super) missing: MissingSegments,
 }

@@ -24,7 +24,6 @@ use attic_p2p::segment::Segment;
 use attic_p2p::signed::Signed;
 use attic_store::bucket::BucketError;
 use attic_store::{PackId, StorePath};
-use bytes::Bytes;
 use futures::StreamExt;
 use thiserror::Error;
 use tokio::task::block_in_place;
@@ -201,7 +200,8 @@ impl Run<'_> {
             self.note_logs(journals, entry);
             journals.read.insert(key);
         }
-        self.fold_missing(&mut journals.missing).await;
+        let view = &self.writer.context.view;
+        journals.missing.fold(view, &self.writer.log).await;
         Ok(())
     }
 
@@ -217,28 +217,7 @@ impl Run<'_> {
                 let journaled = journals.journaled.entry(node).or_default();
                 *journaled = seq.max(*journaled);
             }
-            if self.writer.context.view.lacks(node, seq) {
-                journals
-                    .missing
-                    .insert((node, seq), segment.bytes().clone());
-            }
-        }
-    }
-
-    /// Folds journal segments that peers have not delivered. Keeps any that do not fit yet.
-    async fn fold_missing(&self, missing: &mut BTreeMap<(NodeId, u64), Bytes>) {
-        let mut before = usize::MAX;
-        loop {
-            missing.retain(|(node, seq), _| self.writer.context.view.lacks(*node, *seq));
-            // One log may have to wait for another.
-            if missing.is_empty() || missing.len() == before {
-                return;
-            }
-            before = missing.len();
-            let segments: Vec<Bytes> = missing.values().cloned().collect();
-            for some in segments.chunks(FOLDED_AT_ONCE) {
-                self.writer.log.fold(some.to_vec()).await;
-            }
+            journals.missing.add(&self.writer.context.view, &segment);
         }
     }
 
@@ -532,8 +511,6 @@ fn add(packs: &mut Packs, len: u64) {
     packs.bytes += len;
 }
 
-/// Segments folded per acquisition of the directory lock.
-const FOLDED_AT_ONCE: usize = 256;
 /// Most lost paths listed in a message.
 const LOST_NAMED_MAX: usize = 8;
 /// Minimum number of small packs worth merging.

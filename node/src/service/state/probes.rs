@@ -1,6 +1,7 @@
 //! Requests and reads that the node makes only to report its health.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -43,7 +44,7 @@ impl Probes {
     /// have noticed an outage otherwise.
     pub(crate) async fn is_bucket_silent(
         &self,
-        shared: &SharedBucket,
+        shared: &Arc<SharedBucket>,
         freshness: Freshness,
     ) -> bool {
         let last = *self.bucket.lock();

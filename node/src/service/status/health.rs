@@ -26,6 +26,7 @@ pub(crate) fn problems(
         disk(&status.store),
         damage(&status.store),
         bucket(status),
+        status.bucket.as_ref().and_then(waiting_for_member),
         absent_members(peers).filter(|_| shut_out.is_none()),
         shut_out,
         relayed_older_members(peers),
@@ -272,7 +273,7 @@ fn absent_members(peers: &[PeerView]) -> Option<Problem> {
         1 => (Notice, "One member is away".to_owned()),
         several => (Notice, format!("{several} members are away")),
     };
-    let remedy = "If such a machine is on, check that its node runs and that firewalls pass its `mesh.listen`, by default TCP port 7746.";
+    let remedy = "If such a machine is on, check that its node runs and that firewalls pass its `mesh.listen`, by default TCP port 7746. If it comes and goes, a tunnel may drop large packets.";
     Some(severity.of(title, absent.join(", "), remedy))
 }
 
@@ -298,6 +299,16 @@ fn bucket(status: &Status) -> Option<Problem> {
     if status.cluster.is_none() {
         let title = "The bucket is not used, because this node is in no cluster";
         Some(Warning.of(title, "", "Run `attic-node cluster init`, or join one."))
+    } else if bucket.lacks_objects {
+        let missing = (bucket.missing > 0).then(|| format!("{} paths are missing", bucket.missing));
+        let detail: Vec<String> = missing.into_iter().chain(bucket.trouble.clone()).collect();
+        let remedy = "Check `[s3]`. To move to this bucket, run `attic-node s3 adopt` on an administrator. \
+            Keepers fill an emptied one by themselves: push again what no member has.";
+        Some(Warning.of(
+            "The bucket lacks the cluster's objects",
+            detail.join("; "),
+            remedy,
+        ))
     } else if !bucket.reachable {
         Some(Warning.of("The bucket cannot be reached", cause, check))
     } else if bucket.trouble.is_some() || bucket.failing_since.is_some() {
@@ -306,6 +317,16 @@ fn bucket(status: &Status) -> Option<Problem> {
         let remedy = "Run `attic-node s3 gc` on a keeper.";
         (bucket.damaged > 0).then(|| Warning.of("Packs in the bucket are damaged", "", remedy))
     }
+}
+
+fn waiting_for_member(bucket: &BucketView) -> Option<Problem> {
+    let title = "Paths pushed here wait until this node meets a member";
+    let detail = format!(
+        "{} paths; only keepers write the bucket",
+        bucket.waiting_for_member
+    );
+    let remedy = "To push from anywhere, run `attic-node member set NODE --role keeper` on an administrator.";
+    (bucket.waiting_for_member > 0).then(|| Notice.of(title, detail, remedy))
 }
 
 fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {

@@ -332,6 +332,10 @@ fn known(services: &Services) -> Option<BucketView> {
         &counters.list,
         &counters.delete,
     ];
+    let missing = shared.map_or(0, |shared| shared.losses.missing_paths());
+    let cut_off = cluster.filter(|cluster| {
+        !cluster.context.am_keeper() && cluster.context.network.peers().is_empty()
+    });
     Some(BucketView {
         name: shared.map_or(name, |shared| shared.name.clone()),
         writes: cluster.is_some_and(|cluster| cluster.context.am_keeper()),
@@ -340,7 +344,10 @@ fn known(services: &Services) -> Option<BucketView> {
         failing_since: health.failing_since.map(seconds),
         objects: shared.map_or(0, |shared| shared.index().len()),
         damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),
-        waiting: cluster.map_or(0, |cluster| cluster.view.count_not_durable()),
+        waiting: cluster.map_or(0, |cluster| cluster.view.count_not_durable()) + missing,
+        waiting_for_member: cut_off.map_or(0, |cluster| cluster.view.count_own_not_durable()),
+        lacks_objects: shared.is_some_and(|shared| shared.losses.is_open()),
+        missing,
         written: progress.written,
         uploaded: progress.packed,
         written_per_hour: progress.written_per_hour,

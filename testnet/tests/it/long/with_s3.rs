@@ -39,6 +39,8 @@ use crate::upstream;
 
 mod agreement;
 mod ended_jobs;
+mod only_link;
+mod replaced;
 
 /// Garage or, where it is not installed, moto.
 enum Server {

@@ -1,0 +1,177 @@
+//! Notices that the bucket was emptied, or is another one.
+//!
+//! A collection never deletes a journal's entries, so one that is gone shows a loss. From then on a path
+//! counts as durable only if the index has it, until no path is missing.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+use crate::sys::data_dir::{Secrecy, read_list, replace_file};
+use crate::sys::log::chain;
+
+/// The methods that change it block on the disk.
+pub(crate) struct Losses {
+    dir: PathBuf,
+    /// The server and the name of the configured bucket.
+    address: String,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Where this node has last seen the cluster's objects.
+    known_address: Option<String>,
+    /// Signs of a loss since the start.
+    signs: u64,
+    /// Their number when the last complete listing began.
+    listed_after: u64,
+    is_open: bool,
+    /// The last listing has found no pack. In a new cluster that is no loss.
+    is_empty: bool,
+    missing_paths: u64,
+}
+
+impl Losses {
+    pub(super) fn open(dir: &Path, address: String) -> Losses {
+        let saved = read_list(&dir.join(ADDRESS)).unwrap_or_default();
+        let known_address = saved.lines().next().map(str::to_owned);
+        let is_changed = known_address
+            .as_ref()
+            .is_some_and(|known| *known != address);
+        let is_open = is_changed || dir.join(MARK).exists();
+        Losses {
+            dir: dir.to_owned(),
+            address,
+            state: Mutex::new(State {
+                known_address,
+                signs: u64::from(is_open),
+                is_open,
+                ..State::default()
+            }),
+        }
+    }
+
+    /// Whether a keeper's word that a path is durable has to be checked in the index.
+    pub(crate) fn is_suspected(&self) -> bool {
+        let state = self.state.lock();
+        state.is_open || state.is_empty
+    }
+
+    /// Whether objects are known or likely to be gone.
+    pub(crate) fn is_open(&self) -> bool {
+        self.state.lock().is_open
+    }
+
+    /// Whether the index is newer than the last sign of a loss.
+    pub(crate) fn is_listed(&self) -> bool {
+        let state = self.state.lock();
+        state.listed_after == state.signs
+    }
+
+    pub(crate) fn signs(&self) -> u64 {
+        self.state.lock().signs
+    }
+
+    pub(crate) fn missing_paths(&self) -> u64 {
+        self.state.lock().missing_paths
+    }
+
+    /// `None` if this node has never seen the cluster's objects in any bucket.
+    pub(crate) fn is_same_bucket(&self) -> Option<bool> {
+        let state = self.state.lock();
+        state
+            .known_address
+            .as_ref()
+            .map(|known| *known == self.address)
+    }
+
+    /// The configured bucket has objects of the cluster.
+    pub(crate) fn note_objects_found(&self) {
+        if self.is_same_bucket() != Some(true) {
+            self.state.lock().known_address = Some(self.address.clone());
+            self.save(ADDRESS, &format!("{}\n", self.address));
+        }
+    }
+
+    pub(crate) fn note_sign(&self) {
+        let mut state = self.state.lock();
+        state.signs += 1;
+        state.is_open = true;
+        drop(state);
+        self.save(MARK, "");
+    }
+
+    /// A listing that began after `signs` has ended.
+    pub(super) fn note_listed(&self, signs: u64, is_empty: bool) {
+        let mut state = self.state.lock();
+        state.listed_after = state.listed_after.max(signs);
+        state.is_empty = is_empty;
+    }
+
+    pub(super) fn note_pack_found(&self) {
+        self.state.lock().is_empty = false;
+    }
+
+    /// A count of the missing paths that began after `signs` has ended.
+    pub(crate) fn note_count(&self, signs: u64, missing_paths: u64) {
+        let mut state = self.state.lock();
+        if state.signs != signs || state.listed_after != signs {
+            return;
+        }
+        let before = std::mem::replace(&mut state.missing_paths, missing_paths);
+        let was_open = std::mem::replace(&mut state.is_open, missing_paths > 0);
+        drop(state);
+        if missing_paths > 0 && before == 0 {
+            tracing::warn!(missing_paths, "the bucket lacks paths that were durable");
+            self.save(MARK, "");
+        } else if missing_paths == 0 && was_open {
+            // If it stays, the next start counts again.
+            let _ = fs::remove_file(self.dir.join(MARK));
+        }
+    }
+
+    fn save(&self, name: &str, text: &str) {
+        if let Err(error) = replace_file(&self.dir.join(name), text, Secrecy::Public) {
+            tracing::warn!(cause = chain(&error), "cannot save the state of the bucket");
+        }
+    }
+}
+
+const ADDRESS: &str = "address";
+/// Exists while paths may be missing, so that a start without the bucket knows it.
+const MARK: &str = "lacks-objects";
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn a_loss_lasts_through_a_restart_until_no_path_is_missing() {
+        let dir = TempDir::new().unwrap();
+        let start = || Losses::open(dir.path(), "one".to_owned());
+        start().note_sign();
+        let losses = start();
+        assert!(losses.is_suspected() && !losses.is_listed());
+        losses.note_count(losses.signs(), 0);
+        assert!(losses.is_suspected(), "the count came from the old index");
+        losses.note_listed(losses.signs(), false);
+        losses.note_count(losses.signs(), 2);
+        assert!(losses.is_suspected() && losses.is_listed());
+        losses.note_count(losses.signs(), 0);
+        assert!(!losses.is_suspected() && !start().is_suspected());
+    }
+
+    #[test]
+    fn another_address_is_suspected_from_the_start() {
+        let dir = TempDir::new().unwrap();
+        let start = |address: &str| Losses::open(dir.path(), address.to_owned());
+        assert_eq!(start("one").is_same_bucket(), None);
+        start("one").note_objects_found();
+        assert_eq!(start("two").is_same_bucket(), Some(false));
+        assert!(start("two").is_suspected() && !start("one").is_suspected());
+    }
+}

@@ -1,0 +1,167 @@
+//! Takes the cluster's logs from the keepers' journals, for a member that reaches no keeper.
+//!
+//! Each journal has a position up to which this node has all segments. It moves on with the entries that
+//! are read for their packs. Skipped entries are read here, unless their keeper has sent its logs itself.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::journal::read_entry_key;
+use attic_p2p::segment::Segment;
+use attic_store::bucket::BucketError;
+use tokio::time::Instant;
+
+use crate::bucket::refresh::Stretch;
+use crate::durable::missing_segments::MissingSegments;
+use crate::durable::write_behind::WriteBehind;
+use crate::sys::log::chain;
+
+pub(super) struct JournalLogs {
+    writer: Arc<WriteBehind>,
+    /// For each keeper, the last entry whose segments are in the logs or in `missing`.
+    positions: BTreeMap<NodeId, String>,
+    /// The positions that hold once a comparison with their keeper has ended.
+    unconfirmed: BTreeMap<NodeId, String>,
+    missing: MissingSegments,
+    has_unfolded: bool,
+    saved: BTreeMap<NodeId, String>,
+    save_at: Instant,
+}
+
+impl JournalLogs {
+    pub(super) fn open(writer: &Arc<WriteBehind>) -> JournalLogs {
+        let saved: BTreeMap<NodeId, String> = writer
+            .files
+            .list(POSITIONS)
+            .lines()
+            .filter_map(|key| Some((read_entry_key(key)?.0, key.to_owned())))
+            .collect();
+        JournalLogs {
+            writer: Arc::clone(writer),
+            positions: saved.clone(),
+            unconfirmed: BTreeMap::new(),
+            missing: MissingSegments::default(),
+            has_unfolded: false,
+            saved,
+            save_at: Instant::now(),
+        }
+    }
+
+    /// Takes the segments of entries that were read.
+    pub(super) fn add(&mut self, stretch: Stretch) {
+        for bytes in stretch.segments {
+            if let Ok(segment) = Segment::decode(bytes.into()) {
+                self.missing.add(&self.writer.context.view, &segment);
+                self.has_unfolded = true;
+            }
+        }
+        if self.positions.get(&stretch.keeper) >= stretch.after.as_ref() {
+            self.advance(stretch.keeper, stretch.last);
+        }
+    }
+
+    /// Moves the positions that a comparison has confirmed.
+    pub(super) fn confirm(&mut self) {
+        for (keeper, end) in std::mem::take(&mut self.unconfirmed) {
+            if self.writer.context.view.replica().has_compared(keeper) {
+                self.advance(keeper, end);
+            } else if self.writer.context.answers(&keeper) {
+                self.unconfirmed.insert(keeper, end);
+            }
+        }
+    }
+
+    /// Brings the positions to the journals' known ends, with requests to the bucket only if
+    /// `is_cut_off`. Returns whether there is more to read.
+    pub(super) async fn catch_up(
+        &mut self,
+        keepers: &[NodeId],
+        is_cut_off: bool,
+    ) -> Result<bool, BucketError> {
+        let writer = Arc::clone(&self.writer);
+        let context = &writer.context;
+        let mut has_more = false;
+        for &keeper in keepers {
+            let end = writer.bucket.journal_end(&keeper);
+            if self.positions.get(&keeper) > end.as_ref() {
+                // It is another journal than before.
+                self.positions.remove(&keeper);
+            }
+            let position = self.positions.get(&keeper).cloned();
+            let Some(end) = end.filter(|end| Some(end) != position.as_ref()) else {
+                continue;
+            };
+            if context.answers(&keeper) {
+                self.compare_with(keeper, end).await;
+            } else if is_cut_off
+                && let Some(stretch) = writer.bucket.read_skipped(keeper, position).await?
+            {
+                context.view.replica().set_reading_bucket(true);
+                has_more |= stretch.last < end;
+                self.add(stretch);
+            }
+        }
+        // A connected keeper's segments are on their way by gossip.
+        if self.has_unfolded && keepers.iter().any(|keeper| !context.answers(keeper)) {
+            self.missing.fold(&context.view, &writer.log).await;
+            self.has_unfolded = false;
+        }
+        Ok(has_more)
+    }
+
+    /// Saves the positions, once the logs on disk are complete up to them.
+    pub(super) async fn save(&mut self) {
+        if self.missing.recount(&self.writer.context.view) > 0
+            || self.positions == self.saved
+            || Instant::now() < self.save_at
+        {
+            return;
+        }
+        self.save_at = Instant::now() + SAVE_EVERY;
+        let text: String = self
+            .positions
+            .values()
+            .map(|key| format!("{key}\n"))
+            .collect();
+        let saved = self.writer.blocking(move |writer| {
+            writer
+                .context
+                .view
+                .sync_logs()
+                .map_err(|error| chain(&error))?;
+            writer
+                .files
+                .write_list(POSITIONS, &text)
+                .map_err(|error| chain(&error))
+        });
+        match saved.await {
+            Ok(()) => self.saved.clone_from(&self.positions),
+            Err(cause) => tracing::warn!(cause, "cannot save the positions in the journals"),
+        }
+    }
+
+    /// A keeper has all that it has journaled, so a comparison that begins now brings that too.
+    async fn compare_with(&mut self, keeper: NodeId, end: String) {
+        self.unconfirmed.insert(keeper, end);
+        self.writer
+            .context
+            .view
+            .replica()
+            .request_comparison(keeper);
+        // Any event starts it.
+        self.writer.log.fold(Vec::new()).await;
+    }
+
+    fn advance(&mut self, keeper: NodeId, to: String) {
+        let position = self.positions.entry(keeper).or_default();
+        if to > *position {
+            *position = to;
+        }
+    }
+}
+
+/// The key of an entry on each line.
+const POSITIONS: &str = "bucket/log-positions";
+const SAVE_EVERY: Duration = Duration::from_secs(10);

@@ -1,0 +1,53 @@
+//! A bucket that has lost the cluster's objects.
+
+use attic_store::bucket::memory::MemoryBucket;
+use serde_json::json;
+
+use super::{Keeper, fetch};
+use crate::tests::world::{noise, until};
+
+fn empty(bucket: &MemoryBucket) {
+    for key in bucket.objects().keys() {
+        bucket.unset(key);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keeper_fills_an_emptied_bucket_with_paths_references_and_logs() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let contents = noise("twice", 300_000);
+    let (first, wanted) = keeper.push_durable(1, contents.clone()).await;
+    let (same_nar, _) = keeper.push_durable(2, contents).await;
+    let cluster = keeper.member.cluster();
+    let bucket = cluster.bucket().unwrap();
+
+    empty(&keeper.bucket);
+    bucket.probe().await.unwrap();
+    assert!(bucket.losses.is_open());
+    until("the bucket is whole again", || !bucket.losses.is_open()).await;
+    until("each path has its reference", || {
+        keeper.references().len() == 2
+    })
+    .await;
+    keeper.check_nothing_lost_or_leaked(&[first, same_nar]);
+
+    let (rebuilt, _) = keeper.lose().rebuild().await;
+    fetch(&rebuilt.member, &wanted).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_is_not_durable_while_the_bucket_lacks_it() {
+    let (keeper, path, _) = Keeper::with_path(300_000).await;
+    let cluster = keeper.member.cluster();
+    let bucket = cluster.bucket().unwrap();
+    // The keeper must not write it again.
+    cluster.backlog().unwrap().finish().await;
+    cluster.tasks.shutdown().await;
+
+    empty(&keeper.bucket);
+    keeper.member.post("/gc", json!({})).await;
+    assert!(!cluster.view.is_durable(keeper.cache(), path));
+    bucket.index_all().await.unwrap();
+    assert!(!cluster.view.is_durable(keeper.cache(), path));
+    assert_eq!(cluster.view.paths_missing_in_bucket().count(), 1);
+}

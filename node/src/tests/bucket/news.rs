@@ -1,0 +1,56 @@
+//! The bucket carries the logs between members that do not reach each other.
+
+use attic_p2p::copies::Knowledge;
+use attic_store::bucket::memory::MemoryBucket;
+
+use super::{Keeper, fetch};
+use crate::tests::world::{noise, until};
+
+/// Reads the journals now, and not within a minute.
+fn refresh(keeper: &Keeper) {
+    keeper
+        .member
+        .cluster()
+        .bucket()
+        .unwrap()
+        .refresh_due
+        .notify_one();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_has_skipped_entries_gets_their_pushes_and_removals() {
+    let server = Keeper::founding(MemoryBucket::new()).await;
+    let laptop = server.admit_keeper().await;
+    let (removed, _) = server.push_durable(100, noise("removed", 1000)).await;
+    laptop.member.until_known(server.cache(), &removed).await;
+    server.part_from(&laptop).await;
+
+    server.remove(&removed).await;
+    let mut pushed = Vec::new();
+    // More entries than are read for their packs.
+    for number in 0..40 {
+        pushed.push(
+            server
+                .push_durable(number, noise(&number.to_string(), 1000))
+                .await,
+        );
+    }
+    refresh(&laptop);
+    until("the laptop has all news", || {
+        pushed.iter().all(|(path, _)| !laptop.dots(path).is_empty())
+            && laptop.dots(&removed).is_empty()
+    })
+    .await;
+    fetch(&laptop.member, &pushed[0].1).await.unwrap();
+
+    let view = laptop.member.cluster().view.clone();
+    until("the reading is over", || {
+        view.knowledge() != Knowledge::CatchingUp
+    })
+    .await;
+    assert_eq!(
+        view.knowledge(),
+        Knowledge::Unconfirmed,
+        "it would delete paths without a record"
+    );
+}
