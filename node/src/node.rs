@@ -157,7 +157,7 @@ impl Node {
         node.workers.spawn(StoreWatcher::new(Arc::clone(local)));
         node.workers.spawn(LogWatcher(Arc::clone(&services)));
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
-        upstreams.start();
+        node.workers.spawn(upstreams.priority_fetcher());
         resume(&services).await?;
         drop(membership);
         let declared = Declared(Arc::clone(&services));

@@ -13,6 +13,8 @@ use tokio::time::Instant;
 
 use crate::link::Link;
 use crate::progress::RATE_MIN;
+
+pub use crate::progress::REQUEST_DEADLINE;
 use crate::request_queue::REQUESTS_PER_PEER_MAX;
 
 /// Longest request, in bytes.
@@ -20,9 +22,6 @@ pub const REQUEST_LEN_MAX: usize = 64 * 1024;
 
 /// Longest response, in bytes. Fits any chunk and its metadata.
 pub const RESPONSE_LEN_MAX: usize = (1024 + 64) * 1024;
-
-/// The time that a node has to begin its response, and the silence of a link that fails a request.
-pub const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Frees a stream that a peer keeps open. It fits the longest response at the lowest rate.
 const STREAM_TIME_MAX: Duration = Duration::from_secs(RESPONSE_LEN_MAX as u64 / RATE_MIN);

@@ -17,11 +17,10 @@ use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 
-use crate::control::REQUEST_DEADLINE;
 use crate::ids::NodeId;
 use crate::link_speed::{Answer, LinkSpeed};
 use crate::peer_state::PeerState;
-use crate::progress::Progress;
+use crate::progress::{Progress, REQUEST_DEADLINE};
 use crate::request_queue::RequestQueue;
 
 /// The links of a node. One lasts as long as a connection or a caller holds it. Cheap to clone.

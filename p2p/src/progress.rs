@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+/// The time that a node has to begin its response, and the silence of a link that fails a request.
+pub const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// The lowest rate of a living link, in bytes a second. Sixteen such links fill 256 kbit/s.
 pub const RATE_MIN: u64 = 2_000;
 /// The time over which a link must reach [`RATE_MIN`].

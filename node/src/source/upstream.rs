@@ -8,6 +8,7 @@
 //! ([`health`]). `pull-through.downloads-max` NARs are read at once, with [`failover`] between
 //! upstreams. Narinfos offer the plain NAR, as its frames are unknown until it is stored.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -29,7 +30,7 @@ use crate::source::upstream::narinfo::Narinfo;
 use crate::source::upstream::server::{Upstream, fetch_priorities};
 use crate::source::upstream::transfer::{UpstreamContext, UpstreamNar};
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
-use crate::sys::task::spawn;
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) mod delegate;
 mod failover;
@@ -64,6 +65,27 @@ impl Source for Upstreams {
     }
 }
 
+/// An upstream that does not answer shows in its own status, and is no failure of this job.
+pub(crate) struct PriorityFetcher(Arc<Lookups>);
+
+impl Worker for PriorityFetcher {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "fetcher of the upstreams' priorities"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let fetch = fetch_priorities(&self.0.upstreams);
+        Ok(self
+            .0
+            .stop
+            .run_until_cancelled(fetch)
+            .await
+            .unwrap_or(UNTIL_WOKEN))
+    }
+}
+
 impl Upstreams {
     /// `metrics` are in the order of the configured upstreams. Sends no request before `start`.
     pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> Upstreams {
@@ -83,15 +105,8 @@ impl Upstreams {
         }
     }
 
-    /// Starts fetching the priorities that are not configured. Needs a tokio runtime.
-    pub(crate) fn start(&self) {
-        if self.lookups.upstreams.iter().any(Upstream::needs_priority) {
-            let lookups = Arc::clone(&self.lookups);
-            spawn(async move {
-                let fetch = fetch_priorities(&lookups.upstreams);
-                lookups.stop.run_until_cancelled(fetch).await
-            });
-        }
+    pub(crate) fn priority_fetcher(&self) -> PriorityFetcher {
+        PriorityFetcher(Arc::clone(&self.lookups))
     }
 
     pub(crate) fn set_delegates(&self, delegates: Option<Arc<Delegates>>) {

@@ -131,6 +131,7 @@ request! {
 }
 
 /// The response is in seconds since 1970.
+#[derive(Clone)]
 pub(crate) struct ReadClock;
 request! {
     ReadClock => u64, PROMPT;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
+use futures::StreamExt;
+use tokio::time::{sleep, timeout};
 
 use crate::bucket::SharedBucket;
 use crate::bucket::clock::server_time;
@@ -31,14 +32,20 @@ pub(crate) async fn clock_ahead(
 
 /// Seconds by which this node's clock is ahead of each of some members; negative if behind.
 pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Duration) -> Vec<i64> {
-    let ask = |node| async move {
-        let theirs = context.call(node, ReadClock).await.ok()?;
-        Some(unix_now().cast_signed().saturating_sub_unsigned(theirs))
-    };
-    let some = context.network.peer_ids().into_iter().take(PEERS_ASKED_MAX);
-    let asked = some.map(|peer| timeout(time_limit, ask(peer)));
-    let answers = futures::future::join_all(asked).await.into_iter();
-    answers.filter_map(|answer| answer.ok().flatten()).collect()
+    let mut some = context.network.peer_ids();
+    some.truncate(PEERS_ASKED_MAX);
+    context
+        .call_each(&some, ReadClock)
+        .take_until(sleep(time_limit))
+        .filter_map(|(_, theirs)| async move {
+            Some(
+                unix_now()
+                    .cast_signed()
+                    .saturating_sub_unsigned(theirs.ok()?),
+            )
+        })
+        .collect()
+        .await
 }
 
 /// Maximum number of peers asked for the time.

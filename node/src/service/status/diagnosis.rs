@@ -132,8 +132,8 @@ async fn ask_members(
     };
     let replies = join_all(members.iter().copied().map(ask)).await;
     for (node, reply) in members.into_iter().zip(replies) {
-        let is_asleep = reply.is_none() && cluster.context.is_connected(&node);
-        if is_asleep && holders.contains(&node) {
+        let is_silent = reply.is_none() && cluster.context.is_connected(&node);
+        if is_silent && holders.contains(&node) {
             diagnosis.silent_holders.push(cluster.name_of(node));
         }
         match reply {

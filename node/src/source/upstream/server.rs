@@ -322,18 +322,16 @@ impl Upstream {
     }
 }
 
-/// Fetches unconfigured priorities, retrying until successful and then refreshing daily.
-pub(super) async fn fetch_priorities(upstreams: &[Upstream]) {
-    loop {
-        let mut pause = PRIORITIES_EVERY;
-        for upstream in upstreams.iter().filter(|up| up.needs_priority()) {
-            match upstream.fetch_priority().await {
-                Some(priority) => upstream.priority.store(priority, Ordering::Relaxed),
-                None => pause = PRIORITIES_AGAIN,
-            }
+/// Fetches the priorities that are not configured. Returns the time until the next attempt.
+pub(super) async fn fetch_priorities(upstreams: &[Upstream]) -> Duration {
+    let mut pause = PRIORITIES_EVERY;
+    for upstream in upstreams.iter().filter(|up| up.needs_priority()) {
+        match upstream.fetch_priority().await {
+            Some(priority) => upstream.priority.store(priority, Ordering::Relaxed),
+            None => pause = PRIORITIES_AGAIN,
         }
-        sleep(pause).await;
     }
+    pause
 }
 
 /// The priority of an upstream that has not advertised one.
