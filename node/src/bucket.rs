@@ -9,8 +9,8 @@ use crate::sys::recent::recent;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
@@ -23,6 +23,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -57,6 +58,9 @@ pub(crate) struct SharedBucket {
     pub(crate) own_entry: Mutex<Option<String>>,
     /// For each keeper, the entry of its journal up to which all packs are indexed.
     read: Mutex<BTreeMap<NodeId, String>>,
+    /// When an eviction may probe again.
+    probe_at: Mutex<Instant>,
+    runtime: Handle,
     dir: PathBuf,
     damage: Mutex<Damage>,
     /// Notified when damage is found or suspected.
@@ -109,6 +113,8 @@ impl SharedBucket {
             index,
             outage: Outage::default(),
             read: Mutex::default(),
+            probe_at: Mutex::new(Instant::now()),
+            runtime: Handle::current(),
             dir: dir.to_owned(),
             damage: Mutex::new(Damage::new()),
             damage_found: Notify::new(),
@@ -152,7 +158,25 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// An entry of a journal is gone.
+    /// Notices a bucket that was just emptied. Blocks for [`PROBE_MAX`] at most, since a node that is
+    /// offline must free its disk too.
+    pub(crate) fn probe_before_eviction(self: &Arc<Self>) {
+        let mut probe_at = self.probe_at.lock();
+        if Instant::now() < *probe_at || !self.is_reachable() {
+            return;
+        }
+        let (answer, answered) = mpsc::channel();
+        let shared = Arc::clone(self);
+        self.runtime
+            .spawn(async move { answer.send(shared.probe().await.is_ok()) });
+        let pause = match answered.recv_timeout(PROBE_MAX) {
+            Ok(true) => PROBE_EVERY,
+            Ok(false) | Err(_) => PROBE_FAILED_PAUSE,
+        };
+        *probe_at = Instant::now() + pause;
+    }
+
+    /// An entry of a journal is gone, or a path that a keeper has just made durable.
     pub(crate) async fn note_loss(self: &Arc<Self>) {
         self.blocking(|shared| shared.losses.note_sign()).await;
         self.refresh_due.notify_one();
@@ -371,6 +395,9 @@ pub(crate) async fn read_entry(
 const REQUESTS_MAX: usize = 16;
 /// The next start takes a request for each pack that the index had only in memory.
 const UNSAVED_PACKS_MAX: u64 = 32;
+const PROBE_MAX: Duration = Duration::from_secs(2);
+const PROBE_EVERY: Duration = Duration::from_secs(1);
+const PROBE_FAILED_PAUSE: Duration = Duration::from_secs(30);
 /// A key that is never written.
 const NO_OBJECT: &str = "check/none";
 /// An entry with its signature.

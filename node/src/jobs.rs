@@ -52,6 +52,9 @@ pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
             return true;
         };
         let cluster = jobs.cluster.get();
+        if let Some(bucket) = cluster.as_ref().and_then(|cluster| cluster.bucket.as_ref()) {
+            bucket.probe_before_eviction();
+        }
         let must_keep = must_stay(&jobs.local, cluster.as_deref(), cache, hash);
         if !must_keep && let Some(cluster) = cluster {
             cluster.owners.retention.note_use(cache, hash);

@@ -19,18 +19,27 @@ pub(super) async fn run(context: &Context, verb: S3Verb) -> Result<()> {
 
 async fn adopt(context: &Context) -> Result<()> {
     let name = context.client()?.adopt_bucket().await?.name;
-    context
-        .ui
-        .note(format_args!("✅ Keepers now write to {name}"));
-    context
-        .ui
-        .hint("`attic-node status` counts the paths that are not there yet");
+    context.ui.note(format_args!(
+        "✅ Keepers with this `[s3]` now write to {name}"
+    ));
+    context.ui.hint(
+        "give all members this `[s3]`; `attic-node status` counts the paths that are not there yet",
+    );
     Ok(())
 }
 
 async fn check(context: &Context, args: JsonArgs) -> Result<()> {
     let report = context.client()?.check_bucket().await?;
     context.ui.report(args.json, &report, print)?;
+    let status = context.client()?.status().await.ok();
+    if status
+        .and_then(|status| status.bucket)
+        .is_some_and(|bucket| bucket.is_other)
+    {
+        context
+            .ui
+            .warn("this bucket does not have the cluster's objects: see `attic-node status`");
+    }
     fail_with(verdict(&report))
 }
 

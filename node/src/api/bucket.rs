@@ -33,6 +33,12 @@ pub struct BucketView {
     /// Paths that were durable, and that the bucket lacks. They count as waiting too.
     #[serde(default)]
     pub missing: u64,
+    /// The names of the first few of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_paths: Vec<String>,
+    /// Whether it lacks objects, and this node has never seen the cluster's in it.
+    #[serde(default)]
+    pub is_other: bool,
     /// Records of paths that this node made durable since the start.
     pub written: u64,
     /// The recent rate of such writes, in paths; `None` unless this node is writing now.

@@ -31,6 +31,8 @@ struct State {
     /// The last listing has found no pack. In a new cluster that is no loss.
     is_empty: bool,
     missing_paths: u64,
+    /// The first few of them.
+    named: Vec<String>,
 }
 
 impl Losses {
@@ -78,6 +80,10 @@ impl Losses {
         self.state.lock().missing_paths
     }
 
+    pub(crate) fn named_paths(&self) -> Vec<String> {
+        self.state.lock().named.clone()
+    }
+
     /// `None` if this node has never seen the cluster's objects in any bucket.
     pub(crate) fn is_same_bucket(&self) -> Option<bool> {
         let state = self.state.lock();
@@ -115,12 +121,13 @@ impl Losses {
     }
 
     /// A count of the missing paths that began after `signs` has ended.
-    pub(crate) fn note_count(&self, signs: u64, missing_paths: u64) {
+    pub(crate) fn note_count(&self, signs: u64, missing_paths: u64, named: Vec<String>) {
         let mut state = self.state.lock();
         if state.signs != signs || state.listed_after != signs {
             return;
         }
         let before = std::mem::replace(&mut state.missing_paths, missing_paths);
+        state.named = named;
         let was_open = std::mem::replace(&mut state.is_open, missing_paths > 0);
         drop(state);
         if missing_paths > 0 && before == 0 {
@@ -156,12 +163,12 @@ mod tests {
         start().note_sign();
         let losses = start();
         assert!(losses.is_suspected() && !losses.is_listed());
-        losses.note_count(losses.signs(), 0);
+        losses.note_count(losses.signs(), 0, Vec::new());
         assert!(losses.is_suspected(), "the count came from the old index");
         losses.note_listed(losses.signs(), false);
-        losses.note_count(losses.signs(), 2);
+        losses.note_count(losses.signs(), 2, Vec::new());
         assert!(losses.is_suspected() && losses.is_listed());
-        losses.note_count(losses.signs(), 0);
+        losses.note_count(losses.signs(), 0, Vec::new());
         assert!(!losses.is_suspected() && !start().is_suspected());
     }
 

@@ -183,7 +183,9 @@ pub(crate) enum WriteError {
     Index(#[from] LocatorError),
     #[error("store")]
     Store(#[from] StoreError),
-    #[error("nothing is written, because this is not the bucket that has the cluster's objects")]
+    #[error(
+        "nothing is written, because this is not the cluster's bucket: correct [s3], or run `attic-node s3 adopt`"
+    )]
     OtherBucket,
     #[error("condemnations {0} cannot be read")]
     Condemnations(String),

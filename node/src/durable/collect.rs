@@ -123,9 +123,11 @@ impl BucketCollector {
         let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let conflict = match collected {
             Ok(Ok(reply)) => return Ok(CollectReply { millis, ..reply }),
-            Ok(Err(error @ (CollectError::NotReady | CollectError::Behind(_)))) => {
-                error.to_string()
+            Ok(Err(error @ CollectError::NotReady)) => {
+                let trouble = self.writer.backlog.progress().error;
+                trouble.unwrap_or_else(|| error.to_string())
             }
+            Ok(Err(error @ CollectError::Behind(_))) => error.to_string(),
             Ok(Err(
                 CollectError::Bucket(error) | CollectError::Write(WriteError::Bucket(error)),
             )) => return Err(uncollected(&error)),

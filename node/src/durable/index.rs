@@ -1,10 +1,13 @@
 //! Reads the keepers' journals: for the index of the bucket, and for the logs.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::ids::NodeId;
+use attic_p2p::collector::Liveness;
+use attic_p2p::copies::Knowledge;
+use attic_p2p::ids::{Dot, NodeId};
 use attic_store::Backoff;
 use tokio::time::{Instant, timeout};
 
@@ -22,7 +25,11 @@ pub(super) struct Indexer {
     logs: JournalLogs,
     /// `None` until the first listing has succeeded.
     listed_at: Option<Instant>,
+    /// The last segment of each keeper's log that was sampled.
+    sampled: BTreeMap<NodeId, u64>,
     refresh_at: Instant,
+    /// The same, for the time in which no keeper is connected.
+    poll_at: Instant,
     count_at: Instant,
     /// Attempts in a row that have failed.
     failures: u32,
@@ -34,7 +41,9 @@ impl Indexer {
             writer: Arc::clone(writer),
             logs: JournalLogs::open(writer),
             listed_at: None,
+            sampled: BTreeMap::new(),
             refresh_at: Instant::now(),
+            poll_at: Instant::now(),
             count_at: Instant::now(),
             failures: 0,
         }
@@ -51,6 +60,7 @@ impl Indexer {
             let _ = timeout(REFRESH_PAUSE, bucket.missed.notified()).await;
         }
         let keepers = other_keepers(context);
+        let samples = self.sample_durable(keepers.clone()).await;
         let begun = Instant::now();
         let lists_all = self.listed_at.is_none_or(|at| at.elapsed() >= LIST_EVERY);
         let outcome = if lists_all {
@@ -75,28 +85,59 @@ impl Indexer {
             writer.paths.finder.sync.wait().await;
         }
         self.logs.confirm();
-        Ok(self.logs.catch_up(&keepers, is_cut_off(context)).await?)
+        let has_more = self.logs.catch_up(&keepers, is_cut_off(context)).await?;
+        // Until the logs are complete, a missing path may have been removed.
+        if !has_more && !bucket.losses.is_open() && !samples.is_empty() {
+            let lacks_one =
+                move |writer: &WriteBehind| samples.into_iter().any(|dot| is_missing(writer, dot));
+            if writer.blocking(lacks_one).await {
+                bucket.note_loss().await;
+            }
+        }
+        Ok(has_more)
     }
 
-    /// After a loss, counts the paths that are still missing. Returns the time until it may do so again.
-    async fn count_missing(&mut self) -> Option<Duration> {
+    /// A record that each keeper has made durable since the last call. If the next refresh does not find
+    /// it, that keeper writes to another bucket, as during a move.
+    async fn sample_durable(&mut self, keepers: Vec<NodeId>) -> Vec<Dot> {
+        let mut sampled = std::mem::take(&mut self.sampled);
+        let sample = move |writer: &WriteBehind| {
+            let view = &writer.context.view;
+            let mut samples = Vec::new();
+            for keeper in keepers {
+                let last = view.directory().seq(keeper);
+                let before = sampled.insert(keeper, last).unwrap_or(0);
+                let first = before.max(last.saturating_sub(SAMPLED_SEGMENTS_MAX)) + 1;
+                samples.extend(view.made_durable_in(keeper, first..=last));
+            }
+            (sampled, samples)
+        };
+        let (sampled, samples) = self.writer.blocking(sample).await;
+        self.sampled = sampled;
+        samples
+    }
+
+    /// After a loss, counts the paths that are still missing.
+    async fn count_missing(&mut self) {
         let losses = &self.writer.bucket.losses;
-        if !losses.is_suspected() || !losses.is_listed() {
-            return None;
-        }
         let begun = Instant::now();
-        if begun >= self.count_at {
-            let count = |writer: &WriteBehind| {
-                let losses = &writer.bucket.losses;
-                let signs = losses.signs();
-                let missing = writer.context.view.paths_missing_in_bucket().count();
-                losses.note_count(signs, missing as u64);
-            };
-            self.writer.blocking(count).await;
-            self.count_at = Instant::now() + Pace::Unhurried.rest(begun.elapsed());
-            return None;
+        if !losses.is_suspected() || !losses.is_listed() || begun < self.count_at {
+            return;
         }
-        Some(self.count_at - begun)
+        let count = |writer: &WriteBehind| {
+            let view = &writer.context.view;
+            let losses = &writer.bucket.losses;
+            let signs = losses.signs();
+            let missing: Vec<_> = view.paths_missing_in_bucket().collect();
+            let named = missing
+                .iter()
+                .filter_map(|(cache, hash)| view.path(*cache, hash))
+                .map(|record| record.info.path.to_string())
+                .take(NAMED_MAX);
+            losses.note_count(signs, missing.len() as u64, named.collect());
+        };
+        self.writer.blocking(count).await;
+        self.count_at = Instant::now() + Pace::Unhurried.rest(begun.elapsed());
     }
 }
 
@@ -109,7 +150,9 @@ impl Worker for Indexer {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let mut rest = LOOK_EVERY;
-        if self.refresh_at <= Instant::now() || is_cut_off(&self.writer.context) {
+        let is_poll_due = self.poll_at <= Instant::now() && is_cut_off(&self.writer.context);
+        if self.refresh_at <= Instant::now() || is_poll_due {
+            self.poll_at = Instant::now() + LOOK_EVERY;
             let outcome = self.refresh().await;
             let has_more = matches!(outcome, Ok(true));
             self.writer
@@ -136,8 +179,14 @@ impl Worker for Indexer {
         }
         self.logs.confirm();
         self.logs.save().await;
-        let until_count = self.count_missing().await;
-        Ok(rest.min(until_count.unwrap_or(LOOK_EVERY)))
+        self.count_missing().await;
+        if let Some(until_poll) = self.poll_at.checked_duration_since(Instant::now()) {
+            rest = rest.min(until_poll);
+        }
+        if self.writer.bucket.losses.is_open() {
+            rest = rest.min(COUNT_EVERY);
+        }
+        Ok(rest)
     }
 
     async fn woken(&mut self) {
@@ -147,6 +196,16 @@ impl Worker for Indexer {
         self.writer.bucket.refresh_due.notified().await;
         self.refresh_at = Instant::now();
     }
+}
+
+/// Whether the index lacks a live, durable record's NAR. Blocks.
+fn is_missing(writer: &WriteBehind, dot: Dot) -> bool {
+    let view = &writer.context.view;
+    view.knowledge() != Knowledge::CatchingUp
+        && view.liveness(dot) == Liveness::Durable
+        && view.path_of(dot).is_some_and(|record| {
+            matches!(writer.bucket.find(record.manifest.as_bytes()), Ok(None))
+        })
 }
 
 /// Whether news from the other keepers can come only through the bucket.
@@ -176,6 +235,9 @@ const BACKOFF: Backoff = Backoff {
 const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
 /// The same while no keeper is connected. With the 30 s that a keeper waits, news takes under two minutes.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
+const COUNT_EVERY: Duration = Duration::from_secs(2);
+const NAMED_MAX: usize = 8;
+const SAMPLED_SEGMENTS_MAX: u64 = 32;
 const REFRESH_PAUSE: Duration = Duration::from_millis(300);
 /// How often all packs are listed.
 const LIST_EVERY: Duration = Duration::from_secs(60 * 60);

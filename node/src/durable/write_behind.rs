@@ -382,10 +382,6 @@ impl WriteBehind {
                 writer.refill.remove(&written);
             })
             .await;
-            if shared.losses.is_open() {
-                // The missing paths are counted after a refresh.
-                shared.refresh_due.notify_one();
-            }
             self.backlog.record_success(shared, count);
         }
         Ok(conflicts)

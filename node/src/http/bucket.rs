@@ -11,7 +11,8 @@ use crate::api::cluster::RebuildReply;
 use crate::durable::check::no_bucket;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
-use crate::service::caches::maintenance::{adopt_bucket, collect_bucket, wait_for_bucket};
+use crate::service::caches::maintenance::{collect_bucket, wait_for_bucket};
+use crate::service::members::adopt::adopt_bucket;
 use crate::service::members::recovery;
 use crate::service::status::overview::current;
 

@@ -1,6 +1,7 @@
 //! Operations on the membership: founding, joining, leaving, rights, and answers to peers.
 
 pub(crate) mod admins;
+pub(crate) mod adopt;
 pub(crate) mod backup;
 pub(crate) mod cache_names;
 pub(crate) mod declared;

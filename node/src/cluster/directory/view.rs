@@ -4,7 +4,7 @@
 //! holds the replica's lock during one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ops::Deref;
+use std::ops::{Deref, RangeInclusive};
 use std::sync::{Arc, OnceLock};
 
 use attic_p2p::collector::Liveness;
@@ -479,6 +479,28 @@ impl DirectoryView {
             || self
                 .path(cache, &hash)
                 .is_some_and(|record| !bucket.has(&record.manifest))
+    }
+
+    /// A live record that a keeper has made durable in one of these segments of its log, the latest first.
+    pub(crate) fn made_durable_in(
+        &self,
+        keeper: NodeId,
+        segments: RangeInclusive<u64>,
+    ) -> Option<Dot> {
+        segments
+            .rev()
+            .filter_map(|seq| logged(self.replica().log().segment(keeper, seq)))
+            .flat_map(|segment| {
+                segment
+                    .entries()
+                    .map(|entry| entry.record.read())
+                    .collect::<Vec<_>>()
+            })
+            .flat_map(|record| match record {
+                Record::Durable(dots) => dots,
+                _ => Vec::new(),
+            })
+            .find(|dot| self.liveness(*dot) == Liveness::Durable && self.path_of(*dot).is_some())
     }
 
     /// The paths that a keeper has made durable. A full scan.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use attic_store::{CollectOptions, CollectReport, Store, StoreError};
 use parking_lot::Mutex;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout_at;
 
 use crate::api::GcReply;
 use crate::api::report::gc_reply;
@@ -89,15 +89,6 @@ async fn run_steps(
     let expired = expired.await;
     if let (Ok(expired), Some(cluster), false) = (&expired, jobs.cluster.get(), expiry.dry_run) {
         until_gone(&jobs.local.store, &cluster.context, expired.gone.clone()).await;
-    }
-    if let Some(bucket) = jobs
-        .cluster
-        .get()
-        .and_then(|cluster| cluster.bucket.clone())
-        && bucket.is_reachable()
-    {
-        // Shows a bucket that was just emptied. Without an answer the disk must be freed all the same.
-        let _ = timeout(PROBE_MAX, bucket.probe()).await;
     }
     let jobs = Arc::clone(jobs);
     let done = blocking(move || {
@@ -232,4 +223,3 @@ impl Worker for Maintainer {
 pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(30);
 const GONE_WITHIN: Duration = Duration::from_secs(5);
 const HIGH_WATER_PERCENT: u64 = 95;
-const PROBE_MAX: Duration = Duration::from_secs(1);

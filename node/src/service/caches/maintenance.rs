@@ -13,14 +13,12 @@ use crate::api::failure::Failure;
 use crate::api::report::verify_reply;
 use crate::api::{GcReply, GcRequest, VerifyReply};
 use crate::download::spec::Purpose;
-use crate::durable::check::{no_bucket, unanswered};
-use crate::durable::journal::write_genesis;
+use crate::durable::check::no_bucket;
 use crate::durable::wait::wait_until_durable;
 use crate::jobs::gc::collect;
 use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
-use crate::service::members::admins::require_admin;
 
 /// Collects the store, and on a keeper the bucket.
 pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
@@ -105,18 +103,6 @@ pub(crate) async fn collect_bucket(
     let cluster = services.require_cluster()?;
     let collector = cluster.collector.as_ref().ok_or_else(no_bucket)?;
     collector.collect(request).await
-}
-
-/// Lets the keepers fill the configured bucket, though it lacks the cluster's objects.
-pub(crate) async fn adopt_bucket(services: &Services) -> Result<(), Failure> {
-    let cluster = services.require_cluster()?;
-    require_admin(&cluster)?;
-    let backlog = cluster.backlog().ok_or_else(no_bucket)?;
-    write_genesis(&cluster.owners.configs)
-        .await
-        .map_err(|error| unanswered(&error))?;
-    backlog.adopted.notify_one();
-    Ok(())
 }
 
 /// Waits until paths are in the bucket or the time is up, and returns those that are not.

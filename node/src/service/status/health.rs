@@ -299,14 +299,26 @@ fn bucket(status: &Status) -> Option<Problem> {
     if status.cluster.is_none() {
         let title = "The bucket is not used, because this node is in no cluster";
         Some(Warning.of(title, "", "Run `attic-node cluster init`, or join one."))
-    } else if bucket.lacks_objects {
-        let missing = (bucket.missing > 0).then(|| format!("{} paths are missing", bucket.missing));
-        let detail: Vec<String> = missing.into_iter().chain(bucket.trouble.clone()).collect();
-        let remedy = "Check `[s3]`. To move to this bucket, run `attic-node s3 adopt` on an administrator. \
-            Keepers fill an emptied one by themselves: push again what no member has.";
+    } else if bucket.is_other {
+        let remedy = "Correct `[s3]`, and restart the node. To move to this bucket instead, run `attic-node s3 adopt` on an administrator.";
         Some(Warning.of(
-            "The bucket lacks the cluster's objects",
-            detail.join("; "),
+            "The bucket in `[s3]` does not have the cluster's objects",
+            cause,
+            remedy,
+        ))
+    } else if bucket.lacks_objects {
+        let detail = match bucket.missing {
+            0 => String::new(),
+            missing => format!(
+                "{missing} missing, such as {}",
+                bucket.missing_paths.join(", ")
+            ),
+        };
+        let remedy = "Check that all members have the same `[s3]`. Keepers write the paths again from the members' copies. \
+            Push again what no member has, or remove it with `attic-node rm`.";
+        Some(Warning.of(
+            "The bucket has lost paths that were durable",
+            detail,
             remedy,
         ))
     } else if !bucket.reachable {
@@ -322,10 +334,10 @@ fn bucket(status: &Status) -> Option<Problem> {
 fn waiting_for_member(bucket: &BucketView) -> Option<Problem> {
     let title = "Paths pushed here wait until this node meets a member";
     let detail = format!(
-        "{} paths; only keepers write the bucket",
+        "{} waiting; only keepers write the bucket",
         bucket.waiting_for_member
     );
-    let remedy = "To push from anywhere, run `attic-node member set NODE --role keeper` on an administrator.";
+    let remedy = "To push from anywhere, run `attic-node member set NODE --role keeper` on an administrator, while this node is connected to it.";
     (bucket.waiting_for_member > 0).then(|| Notice.of(title, detail, remedy))
 }
 

@@ -348,6 +348,12 @@ fn known(services: &Services) -> Option<BucketView> {
         waiting_for_member: cut_off.map_or(0, |cluster| cluster.view.count_own_not_durable()),
         lacks_objects: shared.is_some_and(|shared| shared.losses.is_open()),
         missing,
+        missing_paths: shared
+            .map(|shared| shared.losses.named_paths())
+            .unwrap_or_default(),
+        is_other: shared.is_some_and(|shared| {
+            shared.losses.is_open() && shared.losses.is_same_bucket() != Some(true)
+        }),
         written: progress.written,
         uploaded: progress.packed,
         written_per_hour: progress.written_per_hour,

@@ -1,7 +1,6 @@
 //! A bucket that has lost the cluster's objects.
 
 use attic_store::bucket::memory::MemoryBucket;
-use serde_json::json;
 
 use super::{Keeper, fetch};
 use crate::tests::world::{noise, until};
@@ -45,7 +44,7 @@ async fn a_path_is_not_durable_while_the_bucket_lacks_it() {
     cluster.tasks.shutdown().await;
 
     empty(&keeper.bucket);
-    keeper.member.post("/gc", json!({})).await;
+    bucket.probe().await.unwrap();
     assert!(!cluster.view.is_durable(keeper.cache(), path));
     bucket.index_all().await.unwrap();
     assert!(!cluster.view.is_durable(keeper.cache(), path));
