@@ -32,7 +32,9 @@ pub(super) async fn forget_ended_jobs(
     };
     let writer = Arc::clone(&cluster.owners.writer);
     let looking = Arc::clone(&cluster);
-    let jobs = writer.blocking(move |_| due_jobs(&looking, by_turn)).await;
+    let mut jobs = writer
+        .blocking(move |_| due_jobs(&looking, now(), by_turn))
+        .await;
     if jobs.is_empty() {
         return Ok(());
     }
@@ -43,13 +45,19 @@ pub(super) async fn forget_ended_jobs(
                 tracing::info!(%why, "the logs of ended CI jobs stay");
                 return Ok(());
             }
+            if ahead.is_none() {
+                // Nothing confirms the clock of the only member, so only time that has certainly passed counts.
+                let certain =
+                    cluster.context.local.store.time_before(CERTAIN_FOR) + CERTAIN_FOR.as_secs();
+                jobs = due_jobs(&cluster, now().min(UnixTime(certain)), by_turn);
+            }
             jobs.chunks(EndedJobs::NODES_MAX)
                 .try_for_each(|jobs| forget(&cluster, &key, jobs))
         })
         .await
 }
 
-fn due_jobs(cluster: &JobsCluster, by_turn: bool) -> Vec<NodeId> {
+fn due_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeId> {
     let context = &cluster.context;
     let view = &context.view;
     let is_first = view
@@ -58,12 +66,6 @@ fn due_jobs(cluster: &JobsCluster, by_turn: bool) -> Vec<NodeId> {
         .all(|admin| *admin >= context.me || !context.is_connected(admin));
     if by_turn && !is_first {
         return Vec::new();
-    }
-    let mut now = now();
-    if view.is_only_member() {
-        // No peer can confirm this machine's clock, so only time that has certainly passed counts.
-        let certain = context.local.store.time_before(CERTAIN_FOR) + CERTAIN_FOR.as_secs();
-        now = now.min(UnixTime(certain));
     }
     match view.with_directory(|directory| directory.ended_jobs(now)) {
         Ok(mut jobs) => {

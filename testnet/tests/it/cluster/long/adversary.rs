@@ -138,7 +138,10 @@ fn a_lying_nix_store_harms_no_download() {
             sharing.nodes[1].log().contains("sent a wrong NAR"),
             mode == Mode::WrongStore
         );
-        let bans = sharing.nodes[1].log().matches("peer banned").count();
+        let bans = sharing.nodes[1]
+            .log()
+            .matches("exchange: peer banned")
+            .count();
         assert_eq!(bans, usize::from(mode == Mode::WrongStore));
     }
 }
