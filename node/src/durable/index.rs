@@ -117,7 +117,7 @@ impl Indexer {
         samples
     }
 
-    /// After a loss, counts the paths that are still missing.
+    /// After a loss, counts the paths that are still missing, and has a keeper write them.
     async fn count_missing(&mut self) {
         let losses = &self.writer.bucket.losses;
         let begun = Instant::now();
@@ -135,6 +135,10 @@ impl Indexer {
                 .map(|record| record.info.path.to_string())
                 .take(NAMED_MAX);
             losses.note_count(signs, missing.len() as u64, named.collect());
+            // A new sign makes every path look missing until the next listing.
+            if losses.signs() == signs && losses.is_listed() {
+                writer.write_again(missing);
+            }
         };
         self.writer.blocking(count).await;
         self.count_at = Instant::now() + Pace::Unhurried.rest(begun.elapsed());

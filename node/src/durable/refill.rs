@@ -37,12 +37,15 @@ impl Refill {
         self.paths.lock().clone()
     }
 
-    /// Blocks on the disk.
-    pub(super) fn add(&self, keys: Vec<PathKey>) {
+    /// Returns those that are new. Blocks on the disk.
+    pub(super) fn add(&self, mut keys: Vec<PathKey>) -> Vec<PathKey> {
+        let mut paths = self.paths.lock();
+        keys.retain(|key| paths.insert(*key));
+        drop(paths);
         if !keys.is_empty() {
-            self.paths.lock().extend(keys);
             self.save();
         }
+        keys
     }
 
     /// These were written or removed. A restart may write some of them once more. Blocks on the disk.

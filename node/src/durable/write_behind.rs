@@ -75,8 +75,8 @@ pub(super) struct BucketWriter {
     scan_at: Instant,
     /// When new log segments are journaled even without a path.
     carry_at: Instant,
-    /// The signs of a loss that were acted on, and whether paths were missing then.
-    known_loss: (u64, bool),
+    /// The signs of a loss after which the journal was checked.
+    checked_signs: u64,
     has_ended: bool,
 }
 
@@ -87,7 +87,7 @@ impl BucketWriter {
             writer: Arc::clone(writer),
             scan_at: Instant::now(),
             carry_at: Instant::now() + CARRY_EVERY,
-            known_loss: (0, false),
+            checked_signs: 0,
             has_ended: false,
         }
     }
@@ -111,13 +111,13 @@ impl Worker for BucketWriter {
         }
         let journal = writer.open_journal().await;
         let losses = &writer.bucket.losses;
-        let loss = (losses.signs(), losses.missing_paths() > 0);
-        if loss != self.known_loss && losses.is_listed() {
-            if let Err(error) = writer.plan_refill(journal).await {
+        let signs = losses.signs();
+        if signs != self.checked_signs && losses.is_listed() {
+            if let Err(error) = writer.check_journal(journal).await {
                 backlog.record_failure(&writer.bucket, &error.into());
                 return Ok(RETRY.first);
             }
-            self.known_loss = loss;
+            self.checked_signs = signs;
         }
         if backlog.queue.take_scan() || self.scan_at <= Instant::now() {
             writer.blocking(WriteBehind::fill).await;
@@ -226,26 +226,30 @@ impl WriteBehind {
         }
     }
 
-    /// After a loss, notes the durable paths that must be written again.
-    async fn plan_refill(
+    /// If the journal is gone, has the logs and all durable paths written again.
+    async fn check_journal(
         self: &Arc<Self>,
         journal: &AsyncMutex<Journal>,
     ) -> Result<(), BucketError> {
         let mut journal = journal.lock().await;
         journal.check(&self.bucket).await?;
-        let takes_all = std::mem::take(&mut journal.has_lost_references);
-        self.blocking(move |writer| {
-            let view = &writer.context.view;
-            if takes_all {
-                writer.refill.add(view.paths_made_durable().collect());
-            } else if writer.bucket.losses.is_open() {
-                writer.refill.add(view.paths_missing_in_bucket().collect());
-            }
-        })
-        .await;
-        self.backlog.queue.request_scan();
-        self.backlog.request_journal();
+        if std::mem::take(&mut journal.has_lost_references) {
+            self.blocking(|writer| {
+                writer.write_again(writer.context.view.paths_made_durable().collect())
+            })
+            .await;
+            self.backlog.request_journal();
+        }
         Ok(())
+    }
+
+    /// Queues durable paths that the bucket has lost, if this node writes to it. Blocks.
+    pub(super) fn write_again(&self, keys: Vec<PathKey>) {
+        if self.journal.initialized() {
+            for key in self.refill.add(keys) {
+                self.enqueue(key, &self.context.view.dots(key.0, &key.1));
+            }
+        }
     }
 
     /// Prepares those records of a path that the bucket lacks.
