@@ -48,10 +48,18 @@ fn a_newcomer_gets_the_paths_of_a_forgotten_job_but_not_its_log() {
     admin.stop();
     fs::write(&clock, "+40d").unwrap();
     admin.start_again();
+    admin.run_ok(&["gc"]);
+    assert!(
+        admin.data_dir().join(&log).exists(),
+        "nobody has confirmed the clock"
+    );
+    let witness = start();
+    witness.run_ok(&["join", &admin.run_ok(&["invite"]).stdout]);
     until("the job's log to go", || {
         admin.run_ok(&["gc"]);
         !admin.data_dir().join(&log).exists()
     });
+    witness.run_ok(&["leave", "--no-confirm"]);
     admin.crash_and_restart();
 
     let newcomer = start();

@@ -95,7 +95,7 @@ fn a_member_redeems_a_ticket_at_an_administrator_that_is_not_connected() {
         cluster.add();
     }
     join_and_push(&cluster);
-    cluster[0].run_ok(&["admin", "add", &cluster[1].id()]);
+    cluster[0].run_ok(&["admin", "add", &cluster[1].id(), "--no-confirm"]);
     let (node, admin) = soon("a member that is apart from an administrator", || {
         let pairs = (2..cluster.size()).flat_map(|node| [(node, 0), (node, 1)]);
         pairs
