@@ -168,6 +168,9 @@ pub(crate) enum Verb {
     Du(DuArgs),
     /// Remove paths from a cache
     ///
+    /// In a cluster, this removes the paths for all members. To free only this machine's disk, give it
+    /// a size cap with `install --size-cap` or `store.size-cap`.
+    ///
     /// The next garbage collection frees the disk space. Pinned paths are kept.
     Rm(RmArgs),
     /// Remove bad or suspect paths from a cache
@@ -587,6 +590,17 @@ pub(crate) enum PinVerb {
         /// each time that the pin moves
         #[arg(long)]
         publish: bool,
+        #[command(flatten)]
+        json: JsonArgs,
+    },
+    /// Move a pin back by one revision, and keep its settings
+    ///
+    /// The present revision is dropped. Exits with 1 if `pin add --keep` has kept no earlier one.
+    Rollback {
+        /// Cache name
+        cache: CacheName,
+        /// Name of the pin
+        name: PinName,
         #[command(flatten)]
         json: JsonArgs,
     },

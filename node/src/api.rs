@@ -19,6 +19,7 @@
 //! POST   caches/{name}/attic-nars  AtticNars -> 204
 //! GET    caches/{name}/pins           -> [PinView]
 //! PUT    caches/{name}/pins/{pin}   PinPut   -> PinView
+//! POST   caches/{name}/pins/{pin}/rollback   -> PinView
 //! DELETE caches/{name}/pins/{pin}            -> 204
 //! GET    usage                        -> UsageReply
 //! GET    gc                           -> GcStatus
@@ -430,6 +431,12 @@ pub struct RemoveReply {
     pub absent: Vec<StorePathHash>,
     /// Kept, because they belong to the closure of a pin.
     pub pinned: Vec<PinnedPath>,
+    /// Whether the cache is the cluster's, so that the paths are gone on all members.
+    #[serde(default)]
+    pub shared: bool,
+    /// A few of the remaining paths that refer to a removed one. Empty for a caller that may not pull.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub needed_by: Vec<StorePath>,
 }
 
 /// A path that a pin keeps.

@@ -126,6 +126,8 @@ pub struct Directory {
     /// Each grant with the dot of its record.
     grants: Versions<(CacheId, NodeId, Right), (Signed<Grant>, Dot)>,
     pins: BTreeMap<(u32, Position), Pin>,
+    /// The keys of `pins`, by cache and name.
+    pin_names: BTreeMap<(CacheId, String), BTreeSet<(u32, Position)>>,
     forks: Permanent<NodeId, ForkProof>,
     revocations: Permanent<(Subject, [u8; 32]), Signed<Revocation>>,
     forgotten: Forgotten,
@@ -213,6 +215,7 @@ impl Directory {
             caches: Versions::default(),
             grants: Versions::default(),
             pins: BTreeMap::new(),
+            pin_names: BTreeMap::new(),
             forks: Permanent::default(),
             revocations: Permanent::default(),
             forgotten: Forgotten::default(),

@@ -693,7 +693,16 @@ impl Index {
 
     /// The pins of a cache, by name, the newest generation first.
     pub(crate) fn pins(&self, cache: &CacheName) -> Result<Vec<Pin>> {
-        let rows = self.pins.scan_prefix(keys::cache(cache));
+        self.pins_below(keys::cache(cache))
+    }
+
+    /// The generations of one pin, the newest first.
+    pub(crate) fn pins_named(&self, cache: &CacheName, name: &str) -> Result<Vec<Pin>> {
+        self.pins_below([keys::named(cache, name), vec![0]].concat())
+    }
+
+    fn pins_below(&self, prefix: Vec<u8>) -> Result<Vec<Pin>> {
+        let rows = self.pins.scan_prefix(prefix);
         let numbered = rows.map(|row| decode(&row?.1, "pin"));
         let mut pins: Vec<Numbered<Pin>> = numbered.collect::<Result<_>>()?;
         // A cluster's pins arrive in any order.

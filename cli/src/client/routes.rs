@@ -302,6 +302,12 @@ impl Client {
         self.call(call).await?.json()
     }
 
+    pub(crate) async fn roll_back_pin(&self, name: &CacheName, pin: &str) -> Result<PinView> {
+        // A second try would go back two revisions.
+        let call = Call::post(&format!("caches/{name}/pins/{pin}/rollback"), &Nothing {}).once();
+        self.call(call).await?.json()
+    }
+
     /// Removes a pin with all its revisions.
     pub async fn delete_pin(&self, name: &CacheName, pin: &str) -> Result<()> {
         let call = Call::new(Method::DELETE, &format!("caches/{name}/pins/{pin}"));

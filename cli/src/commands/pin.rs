@@ -1,4 +1,4 @@
-//! `pin add | list | rm`
+//! `pin add | rollback | list | rm`
 
 use attic_node_core::api::PinPut;
 
@@ -43,6 +43,17 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
             if pin.published {
                 ui.note(format_args!("Published at /{cache}/pins/{}", pin.name));
             }
+            Ok(())
+        }
+        PinVerb::Rollback { cache, name, json } => {
+            let pin = client.roll_back_pin(&cache, name.as_str()).await?;
+            if json.json {
+                return ui.json(&pin);
+            }
+            ui.note(format_args!(
+                "✅ Rolled \"{}\" back to {}",
+                pin.name, pin.path
+            ));
             Ok(())
         }
         PinVerb::List(args) => {

@@ -102,7 +102,17 @@ impl Removal<'_> {
         ui.report(self.how.json, &reply, |ui, reply| ui.lines(&reply.removed))?;
         let paths = count(reply.removed.len() as u64, "path");
         let mood = if self.how.dry_run { " would be" } else { "" };
-        ui.note(format_args!("{paths}{mood} removed"));
+        let place = if reply.shared && !reply.removed.is_empty() {
+            ", for all members of the cluster"
+        } else {
+            ""
+        };
+        ui.note(format_args!("{paths}{mood} removed{place}"));
+        for path in &reply.needed_by {
+            ui.warn(format_args!(
+                "{path} stays in the cache, and needs a removed path"
+            ));
+        }
         let mut kept = 0;
         for pinned in &reply.pinned {
             let pin = match pinned.pin.as_str() {
@@ -137,7 +147,12 @@ impl Removal<'_> {
             whole.removed.extend(reply.removed);
             whole.absent.extend(reply.absent);
             whole.pinned.extend(reply.pinned);
+            whole.shared = reply.shared;
+            whole.needed_by.extend(reply.needed_by);
         }
+        whole.needed_by.retain(|path| !named.contains(path.hash()));
+        whole.needed_by.sort();
+        whole.needed_by.dedup();
         Ok(whole)
     }
 }

@@ -58,6 +58,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         )
         .route("/caches/{name}/pins", get(pins))
         .route("/caches/{name}/pins/{pin}", put(pin).delete(unpin))
+        .route("/caches/{name}/pins/{pin}/rollback", post(roll_back))
         .route("/usage", get(usage))
         .route("/gc", get(gc_status).post(gc))
         .route("/verify", post(verify))
@@ -124,7 +125,7 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> boo
         ("GET", _) if what.starts_with("paths/") || what.starts_with("diagnosis/") => rights.pull,
         ("POST", "remove") => rights.delete,
         ("GET", "pins") => rights.pin,
-        ("PUT" | "DELETE", _) if what.starts_with("pins/") => rights.pin,
+        ("PUT" | "DELETE" | "POST", _) if what.starts_with("pins/") => rights.pin,
         ("PATCH", "") => rights.configure || rights.configure_retention,
         ("DELETE", "") => rights.destroy,
         (_, _) => false,
@@ -347,6 +348,15 @@ async fn pin(
     let put = server.json(request).await?;
     server.services.store_downloads().await;
     let reply = pinning::pin(&server.services, server.cache(&name)?, pin, put);
+    Ok(Json(reply.await?))
+}
+
+async fn roll_back(
+    server: Shared,
+    Extension(caller): Extension<Caller>,
+    Path((name, pin)): Path<(String, String)>,
+) -> Reply<PinView> {
+    let reply = pinning::roll_back(&server.services, &caller, server.cache(&name)?, pin);
     Ok(Json(reply.await?))
 }
 

@@ -58,6 +58,12 @@ pub(crate) async fn pin(
     head: &Parts,
 ) -> Response<Body> {
     let services = Arc::clone(&server.services);
+    if cache.settings.shared_as.is_some()
+        && let Some((_, cluster)) = services.shared_once_started(&cache).await
+    {
+        // A machine that deploys at its start must not get the release from before it was off.
+        cluster.finder.sync.wait().await;
+    }
     let of = Arc::clone(&cache);
     let read = move |_: &Store| published_path(&services, &of, &name);
     let Ok(Some(path)) = server.read("object", read).await else {

@@ -85,7 +85,7 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
             published: false,
         };
         let shared = SharedCache::of(&cache).unwrap();
-        cluster.owners.retention.pin(&shared, &pin).unwrap();
+        cluster.owners.retention.pin(&shared, &pin, None).unwrap();
         cluster.owners.applier.prune_all().unwrap();
     })
     .await;

@@ -335,6 +335,8 @@ impl Directory {
             Record::Pin(pin) => {
                 self.take_room(author, seal)?;
                 self.changes.add(Change::Pins(pin.cache));
+                let named = self.pin_names.entry((pin.cache, pin.name.clone()));
+                named.or_default().insert((author, position));
                 self.pins.insert((author, position), pin);
             }
             Record::Fork(proof) => {
@@ -637,6 +639,10 @@ impl Directory {
                 self.changes.add(Change::Pins(pin.cache));
             }
             !authors.contains(by)
+        });
+        self.pin_names.retain(|_, keys| {
+            keys.retain(|(by, _)| !authors.contains(by));
+            !keys.is_empty()
         });
         self.forks.remove_carriers(authors);
         self.revocations.remove_carriers(authors);

@@ -243,12 +243,40 @@ impl Directory {
 
     /// The valid pins of a cache, sorted by dot.
     pub fn pins(&self, cache: CacheId) -> Vec<PinView<'_>> {
+        self.valid_pins(cache, self.pin_keys(cache, "").map(|(_, key)| key))
+    }
+
+    /// The valid revisions of one pin, sorted by dot.
+    pub fn pins_named(&self, cache: CacheId, name: &str) -> Vec<PinView<'_>> {
+        let named = self
+            .pin_keys(cache, name)
+            .take_while(|(other, _)| *other == name);
+        self.valid_pins(cache, named.map(|(_, key)| key))
+    }
+
+    /// The pins of a cache in the order of their names, from `first` on.
+    fn pin_keys(
+        &self,
+        cache: CacheId,
+        first: &str,
+    ) -> impl Iterator<Item = (&str, (u32, Position))> {
+        self.pin_names
+            .range((cache, first.to_owned())..)
+            .take_while(move |((other, _), _)| *other == cache)
+            .flat_map(|((_, name), keys)| keys.iter().map(|key| (name.as_str(), *key)))
+    }
+
+    fn valid_pins(
+        &self,
+        cache: CacheId,
+        keys: impl Iterator<Item = (u32, Position)>,
+    ) -> Vec<PinView<'_>> {
         let Some(config) = self.cache(cache) else {
             return Vec::new();
         };
         let name = &config.genesis.name;
         let mut views = Vec::new();
-        for (&(author, position), pin) in self.pins.iter().filter(|(_, pin)| pin.cache == cache) {
+        for (&(author, position), pin) in keys.filter_map(|key| self.pins.get_key_value(&key)) {
             let dot = self.dot(author, position);
             if self.records_count(dot.node, name) && !self.is_removed(author, position, name) {
                 views.push(PinView { dot, pin });

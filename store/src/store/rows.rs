@@ -2,7 +2,7 @@
 //!
 //! Every write here may be retried after an error.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -297,8 +297,8 @@ impl Store {
     /// Sets a pin and drops its older generations beyond `keep`.
     pub fn pin(&self, mut pin: Pin) -> Result<()> {
         let _shared = self.inner.publishing.read();
-        let mut older = self.inner.index()?.pins(&pin.cache)?;
-        older.retain(|old| old.name == pin.name && old.path != pin.path);
+        let mut older = self.pins_named(&pin.cache, &pin.name)?;
+        older.retain(|old| old.path != pin.path);
         // Make this the newest generation regardless of the clock.
         if let Some(newest) = older.first() {
             pin.created_at = pin.created_at.max(newest.created_at.saturating_add(1));
@@ -313,9 +313,12 @@ impl Store {
     pub fn set_pins(&self, cache: &CacheName, pins: &[Pin]) -> Result<()> {
         let _shared = self.inner.publishing.read();
         let known = self.inner.index()?.pins(cache)?;
-        let is_same = |one: &Pin, other: &Pin| (&one.name, &one.path) == (&other.name, &other.path);
-        let new = pins.iter().filter(|pin| !known.contains(pin));
-        let is_gone = |known: &&Pin| !pins.iter().any(|pin| is_same(pin, known));
+        let known_by_key = by_key(&known);
+        let wanted = by_key(pins);
+        let new = pins
+            .iter()
+            .filter(|pin| known_by_key.get(&(&pin.name, &pin.path)) != Some(pin));
+        let is_gone = |pin: &&Pin| !wanted.contains_key(&(&pin.name, &pin.path));
         let gone = known.iter().filter(is_gone).cloned().map(unpin);
         let changes = new.cloned().map(Change::Pin).chain(gone);
         self.inner.commit(changes.collect())
@@ -323,12 +326,24 @@ impl Store {
 
     /// Removes a pin with all its generations; returns how many there were.
     pub fn unpin(&self, cache: &CacheName, name: &str) -> Result<usize> {
-        let pins = self.inner.index()?.pins(cache)?;
-        let pins = pins.into_iter().filter(|pin| pin.name == name);
-        let changes: Vec<Change> = pins.map(unpin).collect();
+        let changes: Vec<Change> = self
+            .pins_named(cache, name)?
+            .into_iter()
+            .map(unpin)
+            .collect();
         let count = changes.len();
         self.inner.commit(changes)?;
         Ok(count)
+    }
+
+    /// Removes one generation of a pin.
+    pub fn unpin_generation(&self, pin: Pin) -> Result<()> {
+        self.inner.commit(vec![unpin(pin)])
+    }
+
+    /// The generations of one pin, the newest first.
+    pub fn pins_named(&self, cache: &CacheName, name: &str) -> Result<Vec<Pin>> {
+        self.inner.index()?.pins_named(cache, name)
     }
 
     /// The pins of a cache, by name, the newest generation first.
@@ -480,6 +495,12 @@ impl Inner {
         // A clock that ran ahead must not make a path immortal.
         Ok(served.unwrap_or(0).max(row.published_at).min(now()))
     }
+}
+
+fn by_key(pins: &[Pin]) -> BTreeMap<(&String, &StorePath), &Pin> {
+    pins.iter()
+        .map(|pin| ((&pin.name, &pin.path), pin))
+        .collect()
 }
 
 fn unpin(pin: Pin) -> Change {

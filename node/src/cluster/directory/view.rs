@@ -303,6 +303,13 @@ impl DirectoryView {
         pins.map(|view| (view.dot, view.pin.clone())).collect()
     }
 
+    /// The valid revisions of one pin.
+    pub(crate) fn pins_named(&self, cache: CacheId, name: &str) -> Vec<(Dot, Pin)> {
+        let directory = self.directory();
+        let pins = directory.pins_named(cache, name).into_iter();
+        pins.map(|view| (view.dot, view.pin.clone())).collect()
+    }
+
     /// How many private caches there are that this node has no key of, or not yet.
     pub(crate) fn unopened_caches(&self) -> u64 {
         self.directory().unopened_caches().len() as u64

@@ -1,5 +1,6 @@
 //! Sets, removes and looks up pins.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use attic_store::record::Pin;
@@ -7,6 +8,7 @@ use attic_store::{StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
 use crate::api::{ErrorKind, PinPut, PinView};
+use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::paths::flush::log_reaches_all;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
@@ -36,6 +38,49 @@ pub(crate) async fn pin(
         created_at: unix_now(),
         published: publish,
     };
+    set(services, cache, pin, None).await
+}
+
+/// Moves a pin back to its previous revision, and drops the present one. A token sees only published ones.
+pub(crate) async fn roll_back(
+    services: &Arc<Services>,
+    caller: &Caller,
+    cache: Arc<Cache>,
+    name: String,
+) -> Result<PinView, Failure> {
+    let is_admin = *caller == Caller::Admin;
+    let may_read = cache.settings.public || services.rights(caller, cache.name.as_str()).pull;
+    let of = Arc::clone(&cache);
+    let revisions = services.blocking(move |services| revisions(services, &of, &name));
+    let mut visible = revisions
+        .await?
+        .into_iter()
+        .take_while(|pin| is_admin || (may_read && pin.published));
+    let present = visible
+        .next()
+        .ok_or_else(|| Failure::new(ErrorKind::NotFound, "no such pin"))?;
+    let Some(previous) = visible.next() else {
+        let message = "the pin has no earlier revision: `pin add` keeps earlier ones with --keep";
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    };
+    let pin = Pin {
+        path: previous.path,
+        created_at: unix_now(),
+        ..present.clone()
+    };
+    set(services, cache, pin, Some(present)).await
+}
+
+async fn set(
+    services: &Arc<Services>,
+    cache: Arc<Cache>,
+    pin: Pin,
+    dropped: Option<Pin>,
+) -> Result<PinView, Failure> {
+    let remedy = match dropped {
+        Some(_) => "they get it when they are back",
+        None => "set it again",
+    };
     let set = services.blocking(move |services| {
         let row = services.local.store.path(&cache.name, pin.path.hash())?;
         let path = row
@@ -47,6 +92,9 @@ pub(crate) async fn pin(
         }
         let Some((shared, cluster)) = shared_to_write(services, &cache)? else {
             services.local.store.pin(pin.clone())?;
+            if let Some(dropped) = dropped {
+                services.local.store.unpin_generation(dropped)?;
+            }
             return Ok((pin, None));
         };
         let members = members_needing_pin(&cluster.context, &shared, pin.path.hash());
@@ -56,14 +104,20 @@ pub(crate) async fn pin(
             }
             PinError::Store(error) => error.into(),
         })?;
-        cluster.owners.retention.pin(&shared, &pin)?;
+        let dropped = dropped.map(|pin| pin.path);
+        cluster
+            .owners
+            .retention
+            .pin(&shared, &pin, dropped.as_ref())?;
         Ok((pin, Some((cluster, members))))
     });
     let (pin, shared) = set.await?;
     if let Some((cluster, members)) = shared
         && !log_reaches_all(&cluster.context, members).await
     {
-        let message = "the pin is set, but nodes that have or keep the path do not know of it yet: set it again";
+        let message = format!(
+            "the pin is set, but nodes that have or keep the path do not know of it yet: {remedy}"
+        );
         return Err(Failure::new(ErrorKind::Busy, message));
     }
     Ok(pin_view(pin))
@@ -95,23 +149,26 @@ pub(crate) fn published_path(
     cache: &Cache,
     name: &str,
 ) -> Result<Option<StorePath>, StoreError> {
-    // The store's copy lags behind the logs, and for long if the disk is full.
-    let cluster = services.cluster.get();
-    let pins = match cluster.and_then(|cluster| cluster.owners.retention.logged_pins(cache)) {
-        Some(pins) => pins,
-        None => services.local.store.pins(&cache.name)?,
-    };
-    // The hash makes all members choose the same of two concurrent revisions.
-    let newest = pins
-        .into_iter()
-        .filter(|pin| pin.name == name)
-        .max_by_key(|pin| (pin.created_at, *pin.path.hash()));
-    match newest {
+    match revisions(services, cache, name)?.into_iter().next() {
         Some(pin) if pin.published && !was_removed(services, cache, pin.path.hash())? => {
             Ok(Some(pin.path))
         }
         _ => Ok(None),
     }
+}
+
+/// The revisions of a pin, the newest first. Blocks.
+fn revisions(services: &Services, cache: &Cache, name: &str) -> Result<Vec<Pin>, StoreError> {
+    // The store's copy lags behind the logs, and for long if the disk is full.
+    let cluster = services.cluster.get();
+    let mut pins =
+        match cluster.and_then(|cluster| cluster.owners.retention.logged_pins(cache, Some(name))) {
+            Some(pins) => pins,
+            None => services.local.store.pins_named(&cache.name, name)?,
+        };
+    // The hash makes all members choose the same of two concurrent revisions.
+    pins.sort_by_key(|pin| Reverse((pin.created_at, *pin.path.hash())));
+    Ok(pins)
 }
 
 /// A pin keeps its path from expiry and eviction, but not from `rm --force` or `quarantine --force`.

@@ -48,6 +48,12 @@ pub(crate) fn remove_paths(
             }
         }
     }
+    reply.shared = services.shared(cache).is_some();
+    if cache.settings.public || services.rights(caller, cache.name.as_str()).pull {
+        // Removing must work on a damaged store too.
+        reply.needed_by =
+            referrers(services, cache, &doomed.iter().copied().collect()).unwrap_or_default();
+    }
     if !request.dry_run {
         // Signing again must not write a row back.
         let locks = cache.lifecycle.paths.lock(&doomed);
@@ -94,18 +100,74 @@ fn removable(
         }
     }
     let closure = graph.closure(roots);
-    let mut free = closure.clone();
+    Ok(graph.removable(roots, &needed_by_others(services, cache, &closure)?))
+}
+
+/// Those of `paths` to which another path of the cache refers.
+fn needed_by_others(
+    services: &Services,
+    cache: &Cache,
+    paths: &BTreeSet<StorePathHash>,
+) -> Result<BTreeSet<StorePathHash>, Failure> {
+    let mut free = paths.clone();
     services
         .local
         .store
-        .retain_unreferenced(&cache.name, &mut free, &closure)?;
+        .retain_unreferenced(&cache.name, &mut free, paths)?;
     if let Some((shared, cluster)) = services.shared(cache) {
         let searched = cluster
             .view
-            .retain_unreferenced(shared.id, &mut free, &closure);
+            .retain_unreferenced(shared.id, &mut free, paths);
         searched.map_err(Failure::internal)?;
     }
-    Ok(graph.removable(roots, &(&closure - &free)))
+    Ok(paths - &free)
+}
+
+/// A few other paths that refer to one of `paths`. If there are any, this scans the cache.
+fn referrers(
+    services: &Services,
+    cache: &Cache,
+    paths: &BTreeSet<StorePathHash>,
+) -> Result<Vec<StorePath>, Failure> {
+    let needed = needed_by_others(services, cache, paths)?;
+    if needed.is_empty() {
+        return Ok(Vec::new());
+    }
+    let refers = |info: &PathInfo| {
+        !paths.contains(info.path.hash())
+            && info
+                .references
+                .iter()
+                .any(|path| needed.contains(path.hash()))
+    };
+    let deadline = Instant::now() + SCAN_MAX;
+    let mut found = Vec::new();
+    if let Some((shared, cluster)) = services.shared(cache) {
+        let view = &cluster.view;
+        let records = view
+            .hashes(shared.id)
+            .take_while(|_| Instant::now() < deadline)
+            .filter_map(|hash| view.unverified_path(shared.id, &hash));
+        found.extend(
+            records
+                .map(|record| record.info)
+                .filter(refers)
+                .take(REFERRERS_MAX),
+        );
+    } else {
+        let mut after = None;
+        while found.len() < REFERRERS_MAX && Instant::now() < deadline {
+            let rows = services.local.store.paths(&cache.name, after, PAGE)?;
+            let Some(last) = rows.last() else { break };
+            after = Some(*last.info.path.hash());
+            found.extend(rows.into_iter().map(|row| row.info).filter(refers));
+        }
+    }
+    Ok(found
+        .into_iter()
+        .take(REFERRERS_MAX)
+        .map(|info| info.path)
+        .collect())
 }
 
 /// A path of this node, even if it is damaged, or else of the cluster.
@@ -173,6 +235,10 @@ fn pinned_paths(
     Ok(pinned)
 }
 
+const REFERRERS_MAX: usize = 10;
+/// In a huge cache, fewer referrers are named.
+const SCAN_MAX: Duration = Duration::from_secs(2);
+const PAGE: usize = 1024;
 /// How long a removal waits for a peer-reported path to reach the directory.
 const GOSSIP_WAIT_MAX: Duration = Duration::from_secs(2);
 const GOSSIP_PAUSE: Duration = Duration::from_millis(50);

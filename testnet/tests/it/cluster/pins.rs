@@ -3,7 +3,7 @@
 use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::nix::random_path;
-use testnet::node::TestNode;
+use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::sys::hash_part;
 
@@ -31,6 +31,59 @@ fn a_member_follows_the_pin_that_a_token_moves_and_removes() {
     realise(&cluster, 1, &[&old]);
     ci.run_ok(&["pin", "rm", "main", "app"]);
     until("the pin to be gone", || answer().status == 404);
+}
+
+#[test]
+fn each_rollback_goes_back_one_revision_and_keeps_the_settings() {
+    for node in [TestNode::start(), TestNode::founding(ISOLATED)] {
+        let paths =
+            ["one", "two", "three"].map(|name| random_path(&format!("rollback-{name}"), 1000));
+        node.push(&paths).succeeds();
+        for path in &paths {
+            node.run_ok(&["pin", "add", "main", "app", path, "--publish", "--keep=3"]);
+        }
+        let rollback = ["pin", "rollback", "main", "app"];
+        for expected in [&paths[1], &paths[0]] {
+            node.run_ok(&rollback);
+            assert_eq!(node.get("/main/pins/app").text().trim(), expected);
+        }
+        node.run(&rollback).exits_with(1).prints("--keep");
+        let pins = node.cli().json(&["pin", "list", "main"]);
+        assert_eq!(pins.as_array().unwrap().len(), 1);
+        assert_eq!(pins[0]["keep"], 3);
+        assert_eq!(node.get("/main/pins/app").text().trim(), paths[0]);
+    }
+}
+
+#[test]
+fn a_token_cannot_roll_back_to_an_unpublished_revision() {
+    let node = TestNode::start();
+    let [hidden, shown] =
+        ["hidden", "shown"].map(|name| random_path(&format!("rollback-{name}"), 1000));
+    node.push(&[&hidden, &shown]).succeeds();
+    node.run_ok(&["pin", "add", "main", "app", &hidden, "--keep=2"]);
+    node.run_ok(&["pin", "add", "main", "app", &shown, "--keep=2", "--publish"]);
+    let token = node.issue_token("ci", &["--pin", "main"]);
+    let ci = node.user_with(&[("ATTIC_NODE_TOKEN", &token)]);
+    ci.run(&["pin", "rollback", "main", "app"])
+        .exits_with(1)
+        .prints("no earlier revision");
+    assert_eq!(node.get("/main/pins/app").text().trim(), shown);
+}
+
+#[test]
+fn a_member_that_was_off_names_the_newest_release_from_its_start() {
+    let mut cluster = Cluster::on_loopback(2, "").join_all();
+    let [old, new] = ["old", "new"].map(|name| random_path(&format!("boot-{name}"), 1000));
+    cluster[0].push(&[&old, &new]).succeeds();
+    cluster[0].run_ok(&["pin", "add", "main", "app", &old, "--publish"]);
+    until("the old release", || {
+        cluster[1].get("/main/pins/app").text().trim() == old
+    });
+    cluster[1].stop();
+    cluster[0].run_ok(&["pin", "add", "main", "app", &new, "--publish"]);
+    cluster[1].start_again();
+    assert_eq!(cluster[1].get("/main/pins/app").text().trim(), new);
 }
 
 #[test]

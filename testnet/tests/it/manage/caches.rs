@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use serde_json::{Value, json};
 use testnet::http::Request;
 use testnet::nix::{KeyPair, NixClient};
-use testnet::node::TestNode;
-use testnet::program::{self, Outcome};
+use testnet::node::{ISOLATED, TestNode};
+use testnet::program::{self, Outcome, until};
 use testnet::seed::Seed;
 use testnet::served::Served;
 use testnet::sys::unix_time;
@@ -122,6 +122,25 @@ fn members(outcome: &Outcome) -> Vec<&str> {
     let mut names: Vec<&str> = parts.map(|parts| parts.expect("a member").1).collect();
     names.sort_unstable();
     names
+}
+
+#[test]
+fn rm_names_the_paths_that_need_the_removed_one() {
+    for node in [TestNode::start(), TestNode::founding(ISOLATED)] {
+        let [root, leaf, _, other] = family(&node);
+        let is_shared = node.status().cluster.is_some();
+        if is_shared {
+            until("the paths to be announced", || node.view().paths == 4);
+        }
+        let removed = node.run_ok(&["rm", "main", &leaf.path()]);
+        assert!(removed.stderr.contains(&root.hash), "{removed}");
+        assert!(!removed.stderr.contains(&other.hash), "{removed}");
+        assert_eq!(
+            removed.stderr.contains("for all members"),
+            is_shared,
+            "{removed}"
+        );
+    }
 }
 
 /// `rm --closure` spares shared references, and pinned closures unless forced.

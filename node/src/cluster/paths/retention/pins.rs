@@ -25,19 +25,25 @@ use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Commit;
 
 impl Retention {
-    /// Sets a pin cluster-wide and withdraws its surplus generations.
+    /// Sets a pin cluster-wide and withdraws its surplus generations and that of the path `dropped`.
     /// After an error of the store the pin is still set.
-    pub(crate) fn pin(&self, cache: &SharedCache, pin: &record::Pin) -> Result<(), ShareError> {
+    pub(crate) fn pin(
+        &self,
+        cache: &SharedCache,
+        pin: &record::Pin,
+        dropped: Option<&StorePath>,
+    ) -> Result<(), ShareError> {
         let _alone = self.lifetimes.lock();
-        let mut older = self.view.pins(cache.id);
-        older.retain(|(_, other)| other.name == pin.name);
+        let mut older = self.view.pins_named(cache.id, &pin.name);
         older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
         let mut pin = to_log(cache.id, pin);
         // Make this the newest generation regardless of other nodes' clocks.
         if let Some((_, newest)) = older.first() {
             pin.created_at.0 = pin.created_at.0.max(newest.created_at.0.saturating_add(1));
         }
-        let (same, others): (Vec<_>, _) = older.iter().partition(|(_, old)| old.path == pin.path);
+        let (same, others): (Vec<_>, _) = older
+            .iter()
+            .partition(|(_, old)| old.path == pin.path || Some(&old.path) == dropped);
         let surplus = others.into_iter().skip(pin.keep.max(1) as usize - 1);
         let gone: Vec<Dot> = surplus.chain(same).map(|(dot, _)| *dot).collect();
         self.writer
@@ -51,8 +57,7 @@ impl Retention {
     /// After an error of the store the pin is still withdrawn.
     pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<usize, ShareError> {
         let _alone = self.lifetimes.lock();
-        let mut pins = self.view.pins(id);
-        pins.retain(|(_, pin)| pin.name == name);
+        let mut pins = self.view.pins_named(id, name);
         // The newest goes last, so that no member takes an older one for the release meanwhile.
         pins.sort_by_key(|(_, pin)| pin.created_at);
         let dots: Vec<Dot> = pins.iter().map(|(dot, _)| *dot).collect();
@@ -74,15 +79,19 @@ impl Retention {
         let Some(local) = self.local.caches.find_shared(&id) else {
             return Ok(());
         };
-        if let Some(pins) = self.logged_pins(&local) {
+        if let Some(pins) = self.logged_pins(&local, None) {
             self.local.store.set_pins(&local.name, &pins)?;
             self.forget_unused();
         }
         Ok(())
     }
 
-    /// A cache's pins according to the logs. `None` while the logs may lack its local pins.
-    pub(crate) fn logged_pins(&self, local: &Cache) -> Option<Vec<record::Pin>> {
+    /// A cache's pins, or those of one name, according to the logs. `None` while the logs may lack its local pins.
+    pub(crate) fn logged_pins(
+        &self,
+        local: &Cache,
+        name: Option<&str>,
+    ) -> Option<Vec<record::Pin>> {
         let id = local.settings.shared_as?;
         if local.settings.left.is_some()
             || self.announcer.are_pins_noted(id)
@@ -91,7 +100,11 @@ impl Retention {
             return None;
         }
         let mut pins = BTreeMap::new();
-        for (_, pin) in self.view.pins(id) {
+        let logged = match name {
+            Some(name) => self.view.pins_named(id, name),
+            None => self.view.pins(id),
+        };
+        for (_, pin) in logged {
             let pin = to_store(&local.name, pin);
             // Keep the newer of two concurrent pins.
             let newest: &mut record::Pin = pins
