@@ -92,6 +92,9 @@ pub fn main() -> ExitCode {
         // The demo ignores the variables, so a malformed one must not stop it.
         command = command.mut_args(|argument| argument.env(None));
     }
+    if env::args_os().nth(1).is_some_and(|first| first == "-h") {
+        command = args::help::with_short_help(command);
+    }
     let parsed = command
         .try_get_matches()
         .and_then(|matches| Cli::from_arg_matches(&matches));

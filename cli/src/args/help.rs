@@ -25,14 +25,30 @@ pub fn command() -> Command {
     command.help_template(template)
 }
 
+/// The same with a help that fits one screen, for `-h`.
+pub(crate) fn with_short_help(command: Command) -> Command {
+    let style = command.get_styles().get_header();
+    let mut text =
+        format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{style}Common commands:{style:#}\n");
+    for verb in FIRST_VERBS {
+        text += &line(&command, verb);
+    }
+    text += "\n`attic-node --help` lists all commands, and shows how to set up an office.\n";
+    command.help_template(text)
+}
+
+fn line(command: &Command, verb: &str) -> String {
+    let about = command.find_subcommand(verb).and_then(Command::get_about);
+    format!("  {verb:<11}  {}\n", about.cloned().unwrap_or_default())
+}
+
 fn template(command: &Command) -> String {
     let mut text = format!("{{about}}\n\n{RECIPE}\n\n{{usage-heading}} {{usage}}\n");
     let style = command.get_styles().get_header();
     for (heading, entries) in GROUPS {
         let _ = writeln!(text, "\n{style}{heading}:{style:#}");
         for Entry { verb, .. } in *entries {
-            let about = command.find_subcommand(verb).and_then(Command::get_about);
-            let _ = writeln!(text, "  {verb:<11}  {}", about.cloned().unwrap_or_default());
+            text += &line(command, verb);
         }
     }
     format!("{text}\n{style}Global options:{style:#}\n{{options}}{{after-help}}")
@@ -61,6 +77,17 @@ impl Entry {
     }
 }
 
+const FIRST_VERBS: [&str; 8] = [
+    "demo",
+    "install",
+    "invite",
+    "status",
+    "doctor",
+    "push",
+    "peers",
+    "uninstall",
+];
+
 const RECIPE: &str = "\
 Set up an office:
   # on the machine that stays on
@@ -68,7 +95,7 @@ Set up an office:
   sudo attic-node cache configure main --retention-period 30d
   sudo attic-node invite --write main --uses 10
   # on each laptop, with the ticket that invite has printed
-  sudo attic-node install TICKET --share-store --push main --build-once
+  sudo attic-node install TICKET --share-store --push main --build-once --size-cap 50GiB
 Members then learn which programs the others have, can read all that they
 build, and trust every Nix user among them to run code on their machines.";
 
@@ -143,6 +170,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ] },
         Entry { verb: "pin", page: "operations/disk.md", examples: &[
             "sudo attic-node pin add main release /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --keep 3",
+            "sudo attic-node pin rollback main release",
             "sudo attic-node pin list main",
             "sudo attic-node pin rm main release",
         ] },
@@ -269,6 +297,19 @@ mod tests {
                     assert_eq!(Shell::BesideService.command(arguments), *example);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn the_short_help_fits_a_small_terminal() {
+        let help = with_short_help(command()).render_help().to_string();
+        let rows: usize = help
+            .lines()
+            .map(|line| line.len().div_ceil(80).max(1))
+            .sum();
+        assert!(rows <= 24, "{help}");
+        for verb in FIRST_VERBS {
+            assert!(command().find_subcommand(verb).is_some(), "{verb}");
         }
     }
 

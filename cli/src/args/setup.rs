@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use attic_node_core::api::token::CachePattern;
+use attic_node_core::config::size_cap;
 use attic_store::CacheName;
 use clap::{ArgGroup, Args, Subcommand};
 
@@ -30,6 +31,10 @@ pub(crate) struct InstallArgs {
     /// sets mesh.copies [default: leave it as it is]
     #[arg(long, value_name = "WHICH", value_parser = ["all", "some", "own"])]
     pub(crate) copies: Option<String>,
+    /// The most disk space that the node takes, such as 50GiB; sets store.size-cap [default: leave it as
+    /// it is]
+    #[arg(long, value_name = "SIZE", value_parser = size_cap_text)]
+    pub(crate) size_cap: Option<String>,
     /// Have Nix wait for a member that is building the same derivation, as `build-once on` does
     /// [default: leave it as it is]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
@@ -101,4 +106,9 @@ pub(crate) struct DoctorArgs {
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+/// The size as it was typed, for the configuration file.
+fn size_cap_text(text: &str) -> Result<String, String> {
+    size_cap(text).map(|_| text.trim().to_owned())
 }

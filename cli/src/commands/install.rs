@@ -148,6 +148,7 @@ async fn start_service(
     let mut wanted = machine.setup();
     wanted.has_upstream = is_offline;
     wanted.copies.clone_from(&args.copies);
+    wanted.size_cap.clone_from(&args.size_cap);
     wanted.service = Some(Service::Running);
     // A stopped pusher starts with the node, and sends its queue.
     if args.no_push && !dry_run {
@@ -350,6 +351,9 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     }
     if let Some(copies) = &args.copies {
         lines.push(format!("copies = \"{copies}\";"));
+    }
+    if let Some(size) = &args.size_cap {
+        lines.push(format!("settings.store.size-cap = \"{size}\";"));
     }
     let switches = [
         ("buildOnce", args.build_once == Some(true)),

@@ -14,7 +14,7 @@ use crate::show::cluster::show_port;
 use crate::show::cluster::{patterns, warn_of_unknown};
 use crate::ui::{Ui, unix_now};
 
-/// Prints a ticket as the only output on stdout.
+/// Prints a ticket as the only output on stdout. On a terminal, it stands in the command that uses it.
 pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     let ui = &context.ui;
     let uses = (!args.open).then_some(args.uses.unwrap_or(1));
@@ -50,7 +50,24 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     if args.json {
         return ui.json(&reply);
     }
+    if ui.data_screen().is_some() {
+        ui.note("On the other machine, run:");
+        return ui.data(format_args!(
+            "sudo attic-node install {}{}",
+            reply.ticket,
+            install_options(&request)
+        ));
+    }
     ui.data(&reply.ticket)
+}
+
+/// The options of the office's recipe, if the ticket allows them.
+fn install_options(request: &InviteRequest) -> &'static str {
+    if request.write.iter().any(|cache| cache == "main") {
+        " --share-store --push main --build-once --size-cap 50GiB"
+    } else {
+        ""
+    }
 }
 
 fn explain(ui: &Ui, request: &InviteRequest) {
@@ -65,14 +82,19 @@ fn explain(ui: &Ui, request: &InviteRequest) {
     let read = patterns(&request.read);
     let write = patterns(&request.write);
     ui.note(format_args!("Reads: {read}; writes: {write}"));
+    if ui.data_screen().is_some() {
+        ui.note("Anyone can use this ticket: treat it like a password.");
+        return;
+    }
     ui.note("Anyone can use this ticket: treat it like a password. On the other machine:");
     ui.note(
         "sudo attic-node install TICKET, or for a node in the foreground, attic-node join TICKET",
     );
-    if request.write.iter().any(|cache| cache == "main") {
-        ui.note(
-            "For a laptop in an office, add to install: --share-store --push main --build-once",
-        );
+    if !install_options(request).is_empty() {
+        ui.note(format_args!(
+            "For a laptop in an office, add to install:{}",
+            install_options(request)
+        ));
     }
     ui.note("With the module for NixOS or nix-darwin: `mesh.ticket-file`, or sudo attic-node join TICKET");
 }

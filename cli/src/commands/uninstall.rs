@@ -53,9 +53,9 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let data = data_dir();
     if !args.purge && data.exists() {
         let remedy = if data.starts_with(DATA_DIR) {
-            "; --purge deletes them"
+            format!("; to delete them, run: sudo rm -r {DATA_DIR}")
         } else {
-            ""
+            String::new()
         };
         ui.note(format_args!(
             "Paths and keys stay in {}{remedy}.",

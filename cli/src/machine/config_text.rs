@@ -25,23 +25,25 @@ pub(super) fn strings(text: &str) -> Vec<String> {
     strings
 }
 
-/// The text with this value for `mesh.copies`, and all else as it was. `None` if no edit does that.
-pub(super) fn with_copies(text: &str, copies: &str) -> Option<String> {
+/// The text with this string for `table.key`, and all else as it was. `None` if no edit does that.
+pub(super) fn with_setting(text: &str, (table, key): (&str, &str), value: &str) -> Option<String> {
     let mut wanted: Table = text.parse().ok()?;
-    let mesh = wanted.entry("mesh").or_insert_with(|| Table::new().into());
-    let old = mesh
-        .as_table_mut()?
-        .insert("copies".to_owned(), copies.into());
+    let section = wanted.entry(table).or_insert_with(|| Table::new().into());
+    let old = section.as_table_mut()?.insert(key.to_owned(), value.into());
     // TOML has many ways to write a table, so the parser judges each edit.
     let mut edits = Vec::new();
     if let Some(old) = old {
-        for (at, old) in text.match_indices(old.as_str()?) {
-            edits.push((at..at + old.len(), copies.to_owned()));
+        let (old, new) = match old {
+            Value::String(old) => (old, value.to_owned()),
+            number => (number.to_string(), format!("\"{value}\"")),
+        };
+        for (at, old) in text.match_indices(&old) {
+            edits.push((at..at + old.len(), new.clone()));
         }
     } else {
-        let line = format!("copies = \"{copies}\"");
+        let line = format!("{key} = \"{value}\"");
         let end = text.len();
-        edits.push((end..end, format!("\n[mesh]\n{line}\n")));
+        edits.push((end..end, format!("\n[{table}]\n{line}\n")));
         for (at, found) in text.match_indices(['\n', '{']) {
             let new = if found == "{" {
                 format!(" {line},")
@@ -51,7 +53,7 @@ pub(super) fn with_copies(text: &str, copies: &str) -> Option<String> {
             edits.push((at + 1..at + 1, new));
         }
         edits.push((end..end, format!("\n{line}\n")));
-        edits.push((0..0, format!("mesh.{line}\n")));
+        edits.push((0..0, format!("{table}.{line}\n")));
     }
     edits
         .into_iter()
@@ -73,9 +75,25 @@ mod tests {
             ("mesh = { a = 1 }", "mesh = { copies = \"all\", a = 1 }"),
             ("# own\nmesh.copies = 'own'", "# own\nmesh.copies = 'all'"),
         ] {
-            assert_eq!(with_copies(old, "all").as_deref(), Some(new));
-            assert_eq!(with_copies(new, "all").as_deref(), Some(new));
+            assert_eq!(
+                with_setting(old, ("mesh", "copies"), "all").as_deref(),
+                Some(new)
+            );
+            assert_eq!(
+                with_setting(new, ("mesh", "copies"), "all").as_deref(),
+                Some(new)
+            );
         }
-        assert_eq!(with_copies("mesh = 1", "all"), None);
+        assert_eq!(with_setting("mesh = 1", ("mesh", "copies"), "all"), None);
+    }
+
+    #[test]
+    fn a_size_replaces_a_plain_number() {
+        let edited = with_setting(
+            "[store]\nsize-cap = 5000000\n",
+            ("store", "size-cap"),
+            "50GiB",
+        );
+        assert_eq!(edited.as_deref(), Some("[store]\nsize-cap = \"50GiB\"\n"));
     }
 }

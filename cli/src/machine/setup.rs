@@ -25,6 +25,8 @@ pub(crate) struct Setup {
     pub(crate) has_upstream: bool,
     /// `mesh.copies` in the node's configuration. `None` leaves it as it is.
     pub(crate) copies: Option<String>,
+    /// The same for `store.size-cap`.
+    pub(crate) size_cap: Option<String>,
     pub(super) netrcs: Vec<Tokens>,
     pub(crate) push_hook: Hook,
     /// The cache to which a service pushes what that hook queues.

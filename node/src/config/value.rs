@@ -88,7 +88,7 @@ pub(crate) fn deadline(text: &str) -> Parsed<Duration> {
 }
 
 /// Nothing fits under a smaller cap.
-pub(crate) fn size_cap(text: &str) -> Parsed<u64> {
+pub fn size_cap(text: &str) -> Parsed<u64> {
     let wanted = "1 MiB or more; leave it out for no limit";
     size(text).and_then(|cap| require(cap, cap >= 1 << 20, wanted))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::machine::config_text::with_copies;
+use crate::machine::config_text::with_setting;
 use crate::machine::facts::Services;
 use crate::machine::hook::{self, HookKind};
 use crate::machine::observe::Observed;
@@ -326,6 +326,7 @@ fn write_config(observed: &Observed, present: &Setup, wanted: &Setup) -> Vec<Ste
     let old = observed.text(CONFIG);
     if wanted.has_upstream == present.has_upstream
         && wanted.copies.is_none()
+        && wanted.size_cap.is_none()
         && (old.is_some() || wanted.service != Some(Service::Running))
     {
         return Vec::new();
@@ -340,11 +341,15 @@ fn write_config(observed: &Observed, present: &Setup, wanted: &Setup) -> Vec<Ste
             "let Nix ask cache.nixos.org itself again"
         }));
     }
-    if let Some(copies) = &wanted.copies {
-        match with_copies(&text, copies) {
+    for (table, key, value) in [
+        ("mesh", "copies", &wanted.copies),
+        ("store", "size-cap", &wanted.size_cap),
+    ] {
+        let Some(value) = value else { continue };
+        match with_setting(&text, (table, key), value) {
             Some(edited) => text = edited,
             None => steps.push(Step::LeaveToOwner(format!(
-                "set mesh.copies to \"{copies}\" in {CONFIG}, and run this command again"
+                "set {table}.{key} to \"{value}\" in {CONFIG}, and run this command again"
             ))),
         }
     }

@@ -63,7 +63,7 @@ sudo attic-node install --share-store --push main --build-once --copies all
 sudo attic-node cache configure main --retention-period 30d
 sudo attic-node invite --write main --uses 10
 # on each laptop, with the ticket that invite has printed
-sudo attic-node install TICKET --share-store --push main --build-once`;
+sudo attic-node install TICKET --share-store --push main --build-once --size-cap 50GiB`;
 
 const office = () => card("Set up an office",
   prose("What one machine builds or downloads, the others get. A derivation is built once. " +

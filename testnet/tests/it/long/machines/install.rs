@@ -264,6 +264,22 @@ fn copies_is_set_by_its_option_and_stays_without_it() {
 }
 
 #[test]
+fn the_size_cap_is_set_by_its_option_and_a_tiny_one_is_refused() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install --size-cap 50GiB");
+    machine.root_ok("attic-node install --size-cap '2 GiB'");
+    machine
+        .root("attic-node install --size-cap 5")
+        .exits_with(2)
+        .prints("1 MiB or more");
+    shows(
+        machine.root("cat /etc/attic-node/config.toml"),
+        "size-cap = \"2 GiB\"",
+    );
+}
+
+#[test]
 fn a_running_build_is_never_killed() {
     let mut lab = Lab::new();
     let machine = lab.machine();
