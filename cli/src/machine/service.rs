@@ -76,7 +76,7 @@ pub(crate) fn missing_include() -> Option<String> {
         let text = fs::read(file).unwrap_or_default();
         lines(&text).any(|line| {
             line.included()
-                .is_some_and(|file| file == Path::new(MODULE_LINES))
+                .is_some_and(|file| Path::new(file) == Path::new(MODULE_LINES))
         })
     };
     let is_included = includes(conf.path()) || includes(&system_conf_dir().join("nix.conf"));
