@@ -224,8 +224,8 @@ pub(crate) enum Verb {
     ///
     /// A terminal gets the columns that fit it, and a pipe gets all.
     ///
-    /// BEHIND: batches of changes that this node has yet to get from the peer. LACKS: those that the
-    /// peer has yet to get. Both are 0 when the two agree. STRIKES: how often the peer was banned for
+    /// BEHIND: batches of changes that this node has yet to get from the member. LACKS: those that the
+    /// member has yet to get. Both are 0 when the two agree. STRIKES: how often the member was banned for
     /// misbehaviour; one expires every hour. ROUTE: direct, or through a member that relays; in a
     /// pipe, NOTE names that member. Nodes choose their own names.
     Peers(JsonArgs),
@@ -550,11 +550,19 @@ pub(crate) struct QuarantineArgs {
     /// Cache name
     pub(crate) cache: CacheName,
     /// Paths to remove: full path, base name, hash part, or a link like `./result`
-    #[arg(required_unless_present = "by")]
+    #[arg(required_unless_present_any = ["by", "by_member"])]
     pub(crate) paths: Vec<PathName>,
     /// Also remove all paths pushed with this subject's tokens
     #[arg(long, value_name = "SUB")]
     pub(crate) by: Option<String>,
+    /// Also remove all paths that only this member or CI job has pushed: its name or id
+    ///
+    /// It may be off or revoked. Paths of doubtful origin are listed, and stay.
+    #[arg(long, value_name = "NODE")]
+    pub(crate) by_member: Option<String>,
+    /// With --by-member, only its pushes since then: a time ago like `3d`, or in UTC like `2026-12-24` or `2026-12-24T18:00`
+    #[arg(long, value_name = "WHEN", requires = "by_member")]
+    pub(crate) since: Option<names::Moment>,
     #[command(flatten)]
     pub(crate) how: RemoveArgs,
 }
@@ -644,7 +652,7 @@ pub(crate) enum GcVerb {
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct VerifyArgs {
-    /// Remove damaged data and fetch it from the cluster; paths that no peer has must be pushed
+    /// Remove damaged data and fetch it from the cluster; paths that no member has must be pushed
     /// again
     #[arg(long)]
     pub(crate) repair: bool,

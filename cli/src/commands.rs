@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::path_filter::FilterArgs;
 use crate::signals::interruptible;
-use crate::unattended::job::{Access, of_job};
+use crate::unattended::job::{Access, of_job, of_job_unless_token};
 
 mod admin;
 mod build_once;
@@ -88,7 +88,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Du(args) => du::run(&context, &args).await,
         Verb::Rm(args) => rm::run(&context, &args).await,
         Verb::Quarantine(args) => rm::quarantine(&context, &args).await,
-        Verb::Pin(verb) => pin::run(&context, verb).await,
+        Verb::Pin(verb) => pin::run(&of_job_unless_token(context).await, verb).await,
         Verb::Gc(args) => gc::run(&context, &args).await,
         Verb::Verify(args) => verify::run(&context, &args).await,
         Verb::Status(args) => status::run(&of_job(context, Access::Status).await, args).await,

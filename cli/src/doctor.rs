@@ -17,6 +17,7 @@ use crate::nix_conf::cache_name;
 use crate::ui::{Ui, unix_now};
 
 pub(crate) mod build_once;
+mod history;
 pub(crate) mod in_use;
 mod machine;
 mod nix;

@@ -222,11 +222,10 @@ fn client_hint(error: &ClientError, shell: Shell) -> Option<String> {
                 "the proxy in HTTPS_PROXY refused: check its login, or add the host to NO_PROXY"
             }
             _ if !endpoint.is_loopback() => REMOTE_HINT,
+            _ if shell == Shell::BesideService => SERVICE_START_HINT,
             _ => &format!("{START_HINT}; or an installed one with: sudo attic-node install"),
         },
-        ClientError::NotRunning(dir) if dir.starts_with("/var/lib") => {
-            "start the service with `sudo systemctl start attic-node`, or set it up with: sudo attic-node install"
-        }
+        ClientError::NotRunning(dir) if dir.starts_with("/var/lib") => SERVICE_START_HINT,
         ClientError::NotRunning(_) => {
             &format!("{START_HINT}, or name the data directory of one that runs with --data-dir")
         }
@@ -353,6 +352,7 @@ const CERTIFICATE_HINT: &str =
 const SERVICE_HINT: &str = "this is the directory of the service, which `sudo attic-node install` starts; \
     for a node of your own, create an empty ~/.config/attic-node/config.toml";
 const REMOTE_HINT: &str = "check the address, and that the node runs; by default it serves only its own machine: see docs/guides/https.md";
+const SERVICE_START_HINT: &str = "start the service with `sudo systemctl start attic-node`, or set it up with: sudo attic-node install";
 const START_HINT: &str = "start a node with: attic-node up";
 const MANAGED_HINT: &str = "this file is made from a configuration: change that; `attic-node use CACHE --print` and --nixos \
                             print the lines for it";

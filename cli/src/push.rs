@@ -83,6 +83,8 @@ pub struct Options {
     pub logs: Option<BuildLogs>,
     /// Source of realisations, without which Nix rebuilds content-addressed derivations.
     pub state_dir: Option<PathBuf>,
+    /// How long the builds took, as far as that is known.
+    pub build_seconds: BTreeMap<StorePath, u32>,
 }
 
 impl Options {
@@ -93,6 +95,7 @@ impl Options {
             compress_threads: None,
             logs: None,
             state_dir: None,
+            build_seconds: BTreeMap::new(),
         }
     }
 }
@@ -420,6 +423,7 @@ impl Plan {
             meter: Meter::new(paths.iter().map(|path| path.info.nar_size).collect()),
             client,
             paths,
+            build_seconds: options.build_seconds.clone(),
             nars: self.nars,
             batches,
             params: self.params,

@@ -1,6 +1,6 @@
 //! Code shared by all commands that push, and a [`BatchPusher`] for unattended pushing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +50,7 @@ impl SendArgs {
             compress_threads: self.compress_threads,
             logs: (!self.no_logs).then(|| BuildLogs::at(&store.log_dir)),
             state_dir: Some(store.state_dir.clone()),
+            build_seconds: BTreeMap::new(),
         }
     }
 
@@ -394,7 +395,11 @@ impl<'a> BatchPusher<'a> {
         if holds_a_build || excluded == 0 {
             failed.extend(self.report_held_back(&plan));
         }
-        let options = self.args.options(&self.store);
+        let mut options = self.args.options(&self.store);
+        for (path, entry) in batch {
+            let timed = entry.build_seconds.map(|seconds| (path.clone(), seconds));
+            options.build_seconds.extend(timed);
+        }
         failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
         Ok(Outcome::Pushed {
             failed,

@@ -2,4 +2,6 @@
 
 pub(crate) mod builds;
 pub(crate) mod cluster;
+pub(crate) mod pushers;
+pub(crate) mod savings;
 pub(crate) mod storage;

@@ -112,6 +112,15 @@ impl Ui {
         lines.into_iter().try_for_each(|line| self.data(line))
     }
 
+    /// For people only. Scripts rely on the lines of a pipe, so beside one these go to stderr.
+    pub(crate) fn extra_lines(&self, lines: impl IntoIterator<Item: Display>) -> Result<()> {
+        if self.data_screen().is_some() {
+            return self.lines(lines);
+        }
+        self.notes(lines);
+        Ok(())
+    }
+
     pub(crate) fn field(&self, name: &str, value: impl Display) -> Result<()> {
         self.data(format_args!("{name}: {value}"))
     }

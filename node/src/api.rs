@@ -16,12 +16,14 @@
 //! GET    caches/{name}/paths?after=<hash>&limit=<n> -> PathPage
 //! POST   caches/{name}/remove  RemoveRequest -> RemoveReply
 //! POST   caches/{name}/pushed-by  PushedByRequest -> PushedByReply
+//! GET    caches/{name}/pushers        -> [KnownNode]     members, former ones, and all that have pushed
+//! GET    caches/{name}/pushed-by/{node}?since=<time> -> MemberPushes
 //! POST   caches/{name}/attic-nars  AtticNars -> 204
 //! GET    caches/{name}/pins           -> [PinView]
 //! PUT    caches/{name}/pins/{pin}   PinPut   -> PinView
 //! POST   caches/{name}/pins/{pin}/rollback   -> PinView
 //! DELETE caches/{name}/pins/{pin}            -> 204
-//! GET    usage                        -> UsageReply
+//! GET    usage?reasons=<bool>         -> UsageReply
 //! GET    gc                           -> GcStatus
 //! POST   gc       GcRequest           -> GcReply
 //! POST   verify   VerifyRequest       -> VerifyReply
@@ -68,6 +70,7 @@ pub(crate) mod failure;
 pub mod insight;
 pub mod name_pattern;
 pub mod path_filter;
+pub mod pushers;
 pub(crate) mod report;
 pub(crate) mod rights;
 pub mod sharing;
@@ -141,6 +144,9 @@ pub struct Status {
     /// The time by the node's clock.
     #[serde(default)]
     pub now: Option<u64>,
+    /// The work that this node has spared its clients lately; `None` from an older node.
+    #[serde(default)]
+    pub savings: Option<insight::Savings>,
 }
 
 /// Health of an upstream as seen by this node. Counts are since startup.
@@ -377,6 +383,9 @@ pub struct PathView {
     /// Length of its `.nar.zst`; absent when its NAR is damaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_size: Option<u64>,
+    /// The member or CI job that pushed it first; `None` if that is unknown.
+    #[serde(default)]
+    pub pushed_by: Option<pushers::PusherView>,
 }
 
 /// Removes paths from a cache. The next collection reclaims the space.
@@ -528,6 +537,9 @@ pub struct CacheUsage {
     /// The limit on `nar_bytes`, see [`CacheView::quota`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<u64>,
+    /// Why the paths are on this node. Only with `usage?reasons=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reasons: Option<insight::UsageReasons>,
 }
 
 /// Runs a garbage collection now.
@@ -850,6 +862,9 @@ pub struct SessionGrant {
     /// Whether `missing` takes [`wire::ChunkProof`]s instead of ids. True except for the admin.
     #[serde(default, skip_serializing_if = "is_default")]
     pub prove_chunks: bool,
+    /// Whether a commit may have [`CommitPath::build_seconds`], which older nodes refuse.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub takes_build_times: bool,
 }
 
 /// Result of uploading chunk records.
@@ -883,6 +898,9 @@ pub struct CommitPath {
     /// this session did not upload; absent when it uploaded all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
+    /// How long Nix took to build it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub build_seconds: Option<u32>,
 }
 
 /// Results in the order of the request.

@@ -43,6 +43,7 @@ mod private_caches;
 pub(crate) mod private_history;
 pub(crate) mod publish;
 pub(crate) mod publish_error;
+pub(crate) mod push;
 pub(crate) mod quota;
 pub(crate) mod samples;
 pub(crate) mod settings;

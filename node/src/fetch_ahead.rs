@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use attic_store::{NarHash, StorePathHash};
+use attic_store::{NarHash, PathInfo, StorePathHash};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -84,6 +84,7 @@ struct Recalls {
 struct PlannedNar {
     nar: Arc<dyn RemoteNar>,
     handle: Option<Handle>,
+    info: PathInfo,
     _memory: OwnedSemaphorePermit,
 }
 
@@ -158,9 +159,11 @@ impl Session {
                 recalls.requests.push((nar, path));
             }
         }
-        let PlannedNar { nar, handle, .. } = planned?;
+        let PlannedNar {
+            nar, handle, info, ..
+        } = planned?;
         let handle = handle.filter(|handle| !handle.has_failed())?.into_client();
-        Some(StartedDownload { nar, handle })
+        Some(StartedDownload { nar, handle, info })
     }
 }
 
@@ -183,6 +186,7 @@ impl PlanRunner {
         let planned = PlannedNar {
             nar: Arc::clone(&path.nar),
             handle: None,
+            info: path.info.clone(),
             _memory: memory,
         };
         self.plan.lock().add(&path.info, planned, Instant::now());
@@ -274,10 +278,10 @@ impl PlanRunner {
 }
 
 const SESSIONS_MAX: usize = 1024;
-const MEMORY_MAX: usize = 32 << 20;
+const MEMORY_MAX: usize = 44 << 20;
 /// About the memory of a planned path, with its source's record, and of each reference.
-const PATH_LEN: usize = 1536;
-const REFERENCE_LEN: usize = 128;
+const PATH_LEN: usize = 2048;
+const REFERENCE_LEN: usize = 192;
 /// With these weights, 4 to 32 NARs are in transfer.
 const IN_TRANSFER_MAX: u64 = 16 << 20;
 const WEIGHT_MIN: u64 = IN_TRANSFER_MAX / 32;

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::StorePathHash;
+use attic_store::{PathInfo, StorePathHash};
 use futures::future::{Either, select};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::instrument;
@@ -87,6 +87,7 @@ pub(crate) enum ResolvedNar<T> {
 pub(crate) struct StartedDownload {
     pub(crate) nar: Arc<dyn RemoteNar>,
     pub(crate) handle: Handle,
+    pub(crate) info: PathInfo,
 }
 
 impl Resolver {
@@ -190,20 +191,20 @@ impl Resolver {
 
     /// Finds a source that delivers a NAR, and waits for its first bytes.
     ///
-    /// `select` gets the NAR's description, and returns the range to read, if any.
+    /// `select` gets the NAR's description and its path, and returns the range to read, if any.
     pub(crate) async fn nar<T>(
         &self,
         query: &NarQuery,
         own: OwnPaths,
         started: Option<StartedDownload>,
-        select: impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
+        select: impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
     ) -> Option<ResolvedNar<T>> {
         let wait_until = Instant::now() + WAIT_MAX;
         let mut failed = None;
-        if let Some(StartedDownload { nar, handle }) = started
+        if let Some(StartedDownload { nar, handle, info }) = started
             && handle.spec.len(query.encoding).is_some()
         {
-            let (selected, range) = select(&handle.spec);
+            let (selected, range) = select(&handle.spec, &info);
             let Some(range) = range else {
                 return Some(ResolvedNar::Remote(selected, None));
             };
@@ -248,7 +249,7 @@ impl Resolver {
         &self,
         path: RemotePath,
         encoding: NarEncoding,
-        select: &impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
+        select: &impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
         wait_until: Instant,
     ) -> Option<ResolvedNar<T>> {
         let spec = path.nar.spec();
@@ -256,7 +257,7 @@ impl Resolver {
             // The client's narinfo is from a time when the NAR was stored here.
             return self.open_stored(path, wait_until).await;
         }
-        let (selected, range) = select(&spec);
+        let (selected, range) = select(&spec, &path.info);
         let Some(range) = range else {
             return path
                 .is_confirmed

@@ -33,6 +33,7 @@ use crate::local::Local;
 use crate::metrics::Metrics;
 use crate::resolve::Resolver;
 use crate::service::cluster::Cluster;
+use crate::service::state::fetches::Fetches;
 use crate::service::state::log_waits::LogWaits;
 use crate::service::state::next_collection::NextCollection;
 use crate::service::state::probes::Probes;
@@ -40,6 +41,7 @@ use crate::service::state::progress::ProgressBoard;
 use crate::service::state::pusher_downloads::PusherDownloads;
 use crate::service::state::recent_pushes::RecentPushes;
 use crate::service::state::sessions::Sessions;
+use crate::service::state::verdicts::Verdicts;
 use crate::source::upstream::Upstreams;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
@@ -52,6 +54,7 @@ pub(crate) mod cluster;
 pub(crate) mod errors;
 pub(crate) mod members;
 pub(crate) mod push;
+pub(crate) mod savings;
 pub(crate) mod state;
 pub(crate) mod status;
 
@@ -67,6 +70,8 @@ pub(crate) struct Services {
     pub(crate) bucket_checker: Arc<BucketChecker>,
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
+    pub(crate) fetches: Fetches,
+    verdicts: Verdicts,
     probes: Probes,
     log_waits: Mutex<LogWaits>,
     pub(crate) next_collection: Arc<NextCollection>,
@@ -130,6 +135,8 @@ impl Services {
             bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),
             progress: ProgressBoard::default(),
             recent_pushes: RecentPushes::default(),
+            fetches: Fetches::new(),
+            verdicts: Verdicts::default(),
             probes: Probes::default(),
             log_waits: Mutex::default(),
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),

@@ -49,6 +49,7 @@ pub use crate::directory::author::LogTip;
 pub(crate) use crate::directory::author::{NODES_MAX, needs};
 pub use crate::directory::changes::{Change, Folded};
 pub use crate::directory::checkpoint::{Live, LiveRecord};
+pub use crate::directory::pushers::Involvement;
 pub use crate::directory::refused::Refused;
 pub use crate::directory::repeats::Repeats;
 
@@ -73,6 +74,7 @@ mod parts;
 mod position;
 mod private_caches;
 mod promises;
+mod pushers;
 mod query;
 mod refused;
 mod removals;

@@ -77,6 +77,7 @@ pub mod narinfo;
 pub mod nix_wire;
 pub mod nixbase32;
 pub mod pack_id;
+pub mod pusher;
 pub mod record;
 pub mod references;
 #[cfg(feature = "testing")]

@@ -29,6 +29,7 @@ use crate::fields::{array_at, u32_at, u64_at};
 use crate::hash::{ChunkId, FileHash, NarHash};
 use crate::manifest::Manifest;
 use crate::narinfo::PathInfo;
+use crate::pusher::Pushers;
 use crate::store_path::{StorePath, StorePathHash};
 use crate::text_form::byte_accessors;
 
@@ -248,7 +249,7 @@ impl Change {
 
 /// A path as a cache publishes it.
 ///
-/// **Shape**: [`PathRow::info`]'s other lines and `pushed_at` come last, and only if they say something. Rows of
+/// **Shape**: [`PathRow::info`]'s other lines, `pushed_at` and `pushers` come last, and only if they say something. Rows of
 /// older versions end before them, and older versions read no further.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "StoredPath")]
@@ -261,6 +262,8 @@ pub struct PathRow {
     pub published_at: u64,
     /// When the path was pushed, here or to the member whose copy this is.
     pub pushed_at: u64,
+    /// The members that pushed this build first, as far as they were known when it was stored.
+    pub pushers: Pushers,
 }
 
 #[derive(Deserialize)]
@@ -268,19 +271,25 @@ struct StoredPath {
     cache: CacheName,
     info: PathInfo,
     published_at: u64,
-    #[serde(default, deserialize_with = "lines_if_any")]
+    #[serde(default, deserialize_with = "default_if_absent")]
     other_lines: Vec<String>,
     #[serde(default, deserialize_with = "time_if_any")]
     pushed_at: Option<u64>,
+    #[serde(default, deserialize_with = "default_if_absent")]
+    pushers: Pushers,
 }
 
 fn time_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     Ok(u64::deserialize(deserializer).ok())
 }
 
-/// Reads the optional trailing lines of a row.
-fn lines_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
-    Ok(Vec::deserialize(deserializer).unwrap_or_default())
+/// Reads a trailing field that older versions do not write.
+fn default_if_absent<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 impl From<StoredPath> for PathRow {
@@ -292,6 +301,7 @@ impl From<StoredPath> for PathRow {
             info,
             published_at: stored.published_at,
             pushed_at: stored.pushed_at.unwrap_or(stored.published_at),
+            pushers: stored.pushers,
         }
     }
 }
@@ -299,16 +309,19 @@ impl From<StoredPath> for PathRow {
 impl Serialize for PathRow {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let other_lines: Vec<&str> = self.info.other_lines.iter().collect();
-        let mut row = serializer.serialize_struct("PathRow", 5)?;
+        let mut row = serializer.serialize_struct("PathRow", 6)?;
         row.serialize_field("cache", &self.cache)?;
         row.serialize_field("info", &self.info)?;
         row.serialize_field("published_at", &self.published_at)?;
-        let is_copy = self.pushed_at != self.published_at;
-        if is_copy || !other_lines.is_empty() {
+        let has_time = self.pushed_at != self.published_at || !self.pushers.is_empty();
+        if has_time || !other_lines.is_empty() {
             row.serialize_field("other_lines", &other_lines)?;
         }
-        if is_copy {
+        if has_time {
             row.serialize_field("pushed_at", &self.pushed_at)?;
+        }
+        if !self.pushers.is_empty() {
+            row.serialize_field("pushers", &self.pushers)?;
         }
         row.end()
     }
@@ -341,12 +354,11 @@ pub struct Pin {
     /// When it was set, in seconds since 1970.
     pub created_at: u64,
     /// Whether the cache's readers may look it up. Encoded only if set; older versions do not read it.
-    #[serde(deserialize_with = "flag_if_any", skip_serializing_if = "Not::not")]
+    #[serde(
+        deserialize_with = "default_if_absent",
+        skip_serializing_if = "Not::not"
+    )]
     pub published: bool,
-}
-
-fn flag_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    Ok(bool::deserialize(deserializer).unwrap_or_default())
 }
 
 /// The file name a NAR was uploaded under, for `HEAD` before a narinfo refers to it.
@@ -433,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn other_lines_of_a_path_follow_what_older_versions_read() {
+    fn other_lines_and_pushers_of_a_path_follow_what_older_versions_read() {
         let narinfo = "StorePath: /nix/store/3xyv3iyj2f7ll4ddv6z8gzxn3kh05fd3-dep\nURL: x\n\
                        NarHash: sha256:1hcry1l4ks4cjaxf19jliraw6lv3ka3apb8601l4pq91gn1byr5w\nNarSize: 288\n";
         let info = crate::NarInfo::parse(narinfo.as_bytes(), &Default::default());
@@ -442,6 +454,7 @@ mod tests {
             info: info.expect("narinfo").info,
             published_at: 7,
             pushed_at: 7,
+            pushers: Pushers::default(),
         };
         let older = OlderPath {
             cache: row.cache.clone(),
@@ -453,6 +466,7 @@ mod tests {
         assert_eq!(postcard::to_stdvec(&row), Ok(older_bytes.clone()));
 
         row.info.other_lines = ["Provenance: {}", "Sig: k:AAAA"].into_iter().collect();
+        row.pushers.add_latest(Default::default());
         let bytes = postcard::to_stdvec(&row).expect("plain data");
         assert!(bytes.starts_with(&older_bytes) && bytes.len() > older_bytes.len());
         assert_eq!(postcard::from_bytes::<OlderPath>(&bytes), Ok(older));

@@ -78,6 +78,7 @@ fn push_planned(
         listed: 0,
         chunks: u32::try_from(chunks.len()).expect("few chunks"),
         proof: None,
+        build_seconds: None,
     };
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
     let body = commit_body(&CommitRequest { paths: vec![path] }, &ids).expect("a body");

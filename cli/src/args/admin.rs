@@ -20,7 +20,7 @@ pub(crate) enum AdminVerb {
 
 #[derive(Args, Debug)]
 pub(crate) struct AdminArgs {
-    /// Id or name of the node, as shown by `peers`
+    /// Id or name of the member, as shown by `peers`
     pub(crate) node: String,
     #[command(flatten)]
     pub(crate) confirm: ConfirmArgs,
@@ -39,7 +39,7 @@ pub(crate) enum MemberVerb {
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "write", "role"]))]
 pub(crate) struct MemberSetArgs {
-    /// Id or name of the node, as shown by `peers`
+    /// Id or name of the member, as shown by `peers`
     pub(crate) node: String,
     /// Caches that it may read; `*` matches any characters, and an empty argument means none
     /// (repeatable)

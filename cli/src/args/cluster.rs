@@ -186,7 +186,7 @@ pub(crate) struct LeaveArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct RevokeArgs {
-    /// Id or name of the node, as shown by `peers`; an id prefix of at least 12 characters also
+    /// Id or name of the member, as shown by `peers`; an id prefix of at least 12 characters also
     /// works
     pub(crate) peer: String,
     #[command(flatten)]

@@ -236,7 +236,8 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "sudo attic-node verify --repair",
         ] },
         Entry { verb: "quarantine", page: "operations/recovery.md", examples: &[
-            "sudo attic-node quarantine main --by laptop",
+            "sudo attic-node quarantine main --by ci",
+            "sudo attic-node quarantine main --by-member laptop --since 3d --dry-run",
         ] },
     ]),
     ("Without the service", &[

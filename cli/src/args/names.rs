@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use attic_node_core::config::duration;
 use attic_store::store_path::{StorePath, StorePathHash};
+use time::{Date, Month};
 
 use crate::nix::argument::{below, follow};
 
@@ -103,6 +104,83 @@ impl FromStr for Expiry {
         match expiry.seconds() {
             0 => Err(wanted("at least \"1s\"".to_owned())),
             _ => Ok(expiry),
+        }
+    }
+}
+
+/// A moment in the past.
+///
+/// **Shape**: a time ago, `3d`; or in UTC `2026-12-24`, with or without `18:00` or `18:00:30`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Moment {
+    Ago(Duration),
+    /// In seconds since 1970.
+    At(u64),
+}
+
+impl Moment {
+    pub(crate) fn unix_seconds(self, now: u64) -> u64 {
+        match self {
+            Moment::Ago(time) => now.saturating_sub(time.as_secs()),
+            Moment::At(seconds) => seconds,
+        }
+    }
+}
+
+impl FromStr for Moment {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Moment, &'static str> {
+        let moment = duration(text).ok().map(Moment::Ago);
+        moment
+            .or_else(|| parse_date(text).map(Moment::At))
+            .ok_or("wanted a time ago like \"3d\", or a time in UTC like \"2026-12-24\" or \"2026-12-24T18:00\"")
+    }
+}
+
+/// Also reads what `ls -l` prints.
+fn parse_date(text: &str) -> Option<u64> {
+    let text = text.trim().trim_end_matches(" UTC").trim_end_matches('Z');
+    let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "0:0"));
+    let date: Vec<&str> = date.split('-').collect();
+    let [year, month, day] = date[..] else {
+        return None;
+    };
+    let month = Month::try_from(month.parse::<u8>().ok()?).ok()?;
+    let date = Date::from_calendar_date(year.parse().ok()?, month, day.parse().ok()?).ok()?;
+    let clock: Vec<u8> = clock
+        .split(':')
+        .map(str::parse)
+        .collect::<Result<_, _>>()
+        .ok()?;
+    let time = match clock[..] {
+        [hour, minute] => date.with_hms(hour, minute, 0),
+        [hour, minute, second] => date.with_hms(hour, minute, second),
+        _ => return None,
+    };
+    time.ok()?.assume_utc().unix_timestamp().try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moment_is_a_time_ago_or_a_date_in_utc() {
+        let now = 1_800_000_000;
+        for (text, expected) in [
+            ("2d", Some(now - 2 * 86_400)),
+            ("2026-12-24", Some(1_798_070_400)),
+            ("2026-12-24 18:00 UTC", Some(1_798_135_200)),
+            ("2026-12-24T18:00:30Z", Some(1_798_135_230)),
+            ("2026-12-24T18:00+01:00", None),
+            ("2026-02-30", None),
+            ("yesterday", None),
+        ] {
+            let seconds = text
+                .parse::<Moment>()
+                .map(|moment| moment.unix_seconds(now));
+            assert_eq!(seconds.ok(), expected, "{text}");
         }
     }
 }

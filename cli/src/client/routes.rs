@@ -13,6 +13,7 @@ use attic_node_core::api::builds::{BuildAdvice, BuildRequest, HookReport, Offer}
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
 use attic_node_core::api::diagnosis::Diagnosis;
 use attic_node_core::api::insight::{About, Progress};
+use attic_node_core::api::pushers::{KnownNode, MemberPushes, Namesake};
 use attic_node_core::api::sharing::{MissingReference, ShareChange, SharingStatus};
 use attic_node_core::api::tickets::{TicketRevoke, TicketRevoked, TicketView};
 use attic_node_core::api::token::{
@@ -61,7 +62,7 @@ impl Client {
     }
 
     pub(crate) async fn usage(&self) -> Result<UsageReply> {
-        let call = Call::new(Method::GET, "usage").without_timeout();
+        let call = Call::new(Method::GET, "usage?reasons=true").without_timeout();
         self.call(call).await?.json()
     }
 
@@ -280,6 +281,35 @@ impl Client {
         self.call(call.without_timeout()).await?.json()
     }
 
+    pub(crate) async fn known_nodes(&self, name: &CacheName) -> Result<Vec<KnownNode>> {
+        let call = Call::new(Method::GET, &format!("caches/{name}/pushers"));
+        self.call(call.without_timeout()).await?.json()
+    }
+
+    pub(crate) async fn pushes_of(
+        &self,
+        name: &CacheName,
+        node: NodeId,
+        since: u64,
+    ) -> Result<MemberPushes> {
+        let call = Call::new(
+            Method::GET,
+            &format!("caches/{name}/pushed-by/{node}?since={since}"),
+        );
+        self.call(call.without_timeout()).await?.json()
+    }
+
+    pub(crate) async fn namesakes(
+        &self,
+        name: &CacheName,
+        path: &StorePath,
+    ) -> Result<Vec<Namesake>> {
+        let path = path.to_string().replace('?', "%3F");
+        self.get(&format!("caches/{name}/namesakes/{path}"))
+            .await?
+            .json()
+    }
+
     pub(crate) async fn note_attic_nars(&self, name: &CacheName, nars: &AtticNars) -> Result<()> {
         let path = format!("caches/{name}/attic-nars");
         self.post(&path, nars).await.map(drop)
@@ -364,6 +394,11 @@ impl Client {
     /// The peers, and the node itself.
     pub(crate) async fn members(&self) -> Result<Vec<PeerView>> {
         self.get("peers?all=true").await?.json()
+    }
+
+    /// Like `members`. An administrator asks the connected ones how they are.
+    pub(crate) async fn members_with_verdicts(&self) -> Result<Vec<PeerView>> {
+        self.get("peers?all=true&verdicts=true").await?.json()
     }
 
     pub(crate) async fn add_admin(&self, node: &NodeId) -> Result<RightsReply> {

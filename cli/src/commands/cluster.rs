@@ -64,7 +64,7 @@ async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result
     }
     ui.note(format_args!("✅ Created cluster \"{}\"", made.name));
     show_port(ui, &client).await;
-    ui.note("Run `attic-node invite` to add other nodes");
+    ui.note("Run `attic-node invite` to add other machines");
     ui.data(made.cluster)
 }
 
@@ -115,7 +115,7 @@ async fn rebuild(context: &Context, request: RebuildRequest, args: JsonArgs) -> 
             "this node's own cache {name}, which had no paths, is gone"
         ));
     }
-    ui.note("Run `attic-node invite` to add other nodes");
+    ui.note("Run `attic-node invite` to add other machines");
     ui.data(rebuilt.cluster)?;
     match rebuilt.refused + rebuilt.left_out {
         0 => Ok(()),

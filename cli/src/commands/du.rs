@@ -1,11 +1,12 @@
 //! `du`
 
 use attic_node_core::api::CacheUsage;
+use attic_node_core::api::insight::PathTotals;
 
 use crate::args::DuArgs;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::format::{bytes, suffix};
+use crate::format::{bytes, count, suffix};
 use crate::show::storage::print_store;
 
 pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
@@ -29,5 +30,26 @@ pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
     };
     let head = ["CACHE", "PATHS", "PLAIN", "COMPRESSED"];
     context.ui.table(head, 1..4, usage.caches.iter().map(row))?;
-    print_store(&context.ui, &usage.store)
+    print_store(&context.ui, &usage.store)?;
+    context
+        .ui
+        .extra_lines(usage.caches.iter().flat_map(reasons))
+}
+
+/// Why the paths of a cache are on this disk.
+fn reasons(cache: &CacheUsage) -> Vec<String> {
+    let Some(reasons) = cache.reasons.filter(|_| cache.paths > 0) else {
+        return Vec::new();
+    };
+    let about = suffix(reasons.is_estimate.then_some(", estimated from a sample"));
+    let line = |label: &str, totals: PathTotals| {
+        let size = bytes(totals.file_bytes);
+        format!("  {label:18}{size:>11} in {}", count(totals.paths, "path"))
+    };
+    vec![
+        format!("Compressed paths of \"{}\"{about}:", cache.name),
+        line("pushed here", reasons.pushed),
+        line("fetched", reasons.fetched),
+        line("copies for others", reasons.copies),
+    ]
 }

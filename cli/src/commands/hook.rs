@@ -18,8 +18,9 @@ use crate::args::{Cli, GlobalArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::nix::LocalStore;
+use crate::nix::build_log::BuildLogs;
 use crate::nix::roots::add_root;
+use crate::nix::{LocalStore, build_time};
 use crate::queue::backlog::{Batch, Entry};
 use crate::queue::claims::ExecClaims;
 use crate::queue::{Queue, QueueError};
@@ -191,8 +192,13 @@ fn built() -> Result<Batch, HookError> {
     if paths.is_empty() {
         return Err(HookError::Unnamed);
     }
+    let derivation = derivation.and_then(|path| store_path(&path));
+    let logs = BuildLogs::at(LocalStore::assumed().log_dir);
     let entry = Entry {
-        derivation: derivation.and_then(|path| store_path(&path)),
+        build_seconds: derivation
+            .as_ref()
+            .and_then(|path| build_time::seconds_of(path, &logs)),
+        derivation,
         ..Entry::new(unix_now())
     };
     Ok(paths

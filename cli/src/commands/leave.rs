@@ -5,6 +5,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::machine::refresh;
 use crate::show::cluster::show_left;
+use crate::steps::pushing;
 
 pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     let ui = &context.ui;
@@ -22,6 +23,14 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
         ui.json(&reply)?
     } else {
         show_left(ui, &name, &reply)
+    }
+    if context.is_for_service()
+        && let Some(cache) = pushing::cache()
+    {
+        ui.warn(format_args!(
+            "Nix still queues each build for \"{cache}\", and no member gets it now"
+        ));
+        ui.hint("join again with `sudo attic-node install TICKET`, or stop that with `sudo attic-node install --no-push`");
     }
     refresh(ui, &client, &[]).await
 }

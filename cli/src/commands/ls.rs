@@ -12,6 +12,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{bytes, date};
 use crate::input::cache_paths::all_found;
+use crate::show::pushers;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
@@ -67,6 +68,15 @@ fn print(ui: &Ui, args: &LsArgs, store_dir: &StoreDir, view: &PathView) -> Resul
     }
     let nar_size = bytes(view.info.nar_size);
     let file_size = view.file_size.map_or_else(|| "damaged".to_owned(), bytes);
+    if ui.data_screen().is_some() {
+        let (pushed, pusher) = match &view.pushed_by {
+            Some(pusher) => (date(pusher.at), pushers::name(pusher)),
+            None => (String::new(), "unknown".to_owned()),
+        };
+        return ui.data(format_args!(
+            "{nar_size:>11} {file_size:>11}  {pushed:20}  {pusher:16}  {path}"
+        ));
+    }
     let published = date(view.published_at);
     ui.data(format_args!(
         "{nar_size:>11} {file_size:>11}  {published}  {path}"

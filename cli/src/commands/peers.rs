@@ -3,19 +3,27 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::cluster::{Role, Route};
+use attic_node_core::api::insight::Severity;
 use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{bytes, count, date};
-use crate::input::members::{peers_in_cluster, short_id};
+use crate::input::members::short_id;
+use crate::show::savings;
 use crate::ui::screen::{Screen, shorten, width};
 use crate::ui::table::{self, Column};
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     let ui = &context.ui;
-    let peers = peers_in_cluster(&context.client()?).await?;
+    let client = context.client()?;
+    let all = client.members_with_verdicts().await?;
+    if all.is_empty() {
+        // This fails outside a cluster.
+        client.cluster().await?;
+    }
+    let peers: Vec<PeerView> = all.iter().filter(|peer| !peer.is_self).cloned().collect();
     if args.json {
         return ui.json(&peers);
     }
@@ -39,7 +47,75 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
             date(last)
         ))?;
     }
-    Ok(())
+    let mut team = team_lines(&all);
+    if let Some(screen) = ui.data_screen() {
+        team = team.iter().flat_map(|line| screen.wrap("", line)).collect();
+    }
+    ui.extra_lines(team)
+}
+
+/// What the members say of themselves, and their savings together. Only an administrator learns that.
+fn team_lines(all: &[PeerView]) -> Vec<String> {
+    let mut verdicts = all.iter().filter_map(|peer| peer.verdict.as_ref());
+    let Some(mut total) = verdicts.next().map(|verdict| verdict.savings) else {
+        return Vec::new();
+    };
+    let mut counted = 1;
+    for verdict in verdicts {
+        total.add(&verdict.savings);
+        counted += 1;
+    }
+    let mut lines = Vec::new();
+    let mut silent = Vec::new();
+    for peer in all.iter().filter(|peer| peer.state == PeerState::Connected) {
+        let name = peer.name.clone().unwrap_or_else(|| short_id(peer.node));
+        let Some(verdict) = &peer.verdict else {
+            silent.push(name);
+            continue;
+        };
+        for problem in &verdict.problems {
+            let mark = if problem.severity == Severity::Error {
+                "❌"
+            } else {
+                "⚠️"
+            };
+            lines.push(format!("{mark} {name}: {}", problem.title));
+        }
+    }
+    if !lines.is_empty() {
+        lines
+            .push("`attic-node status` on that machine gives the cause and the remedy.".to_owned());
+    } else if counted > 1 {
+        lines.push(format!(
+            "✅ All {counted} members that have answered are healthy"
+        ));
+    }
+    if !silent.is_empty() {
+        lines.push(format!(
+            "No verdict, as it is slow, hangs or needs an upgrade: {}",
+            silent.join(", ")
+        ));
+    }
+    lines.push(format!(
+        "Saved on {}: {}",
+        count(counted, "machine"),
+        savings::line(&total)
+    ));
+    lines
+}
+
+fn health(peer: &PeerView) -> String {
+    let word = match peer
+        .verdict
+        .as_ref()
+        .map(|verdict| verdict.problems.first())
+    {
+        None => "-",
+        Some(None) => "healthy",
+        Some(Some(worst)) if worst.severity == Severity::Error => "error",
+        Some(Some(_)) => "warning",
+    };
+    word.to_owned()
 }
 
 /// As many columns as fit, and below each member what is wrong with it.
@@ -83,8 +159,14 @@ fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
         columns.push(Column::left("PEER", cells(|peer| short_id(peer.node))));
     }
     let routes = cells(route).map(|route| shorten(&route, screen.columns / 5));
+    columns.push(Column::left(
+        "STATE",
+        cells(|peer| peer.state.word().to_owned()),
+    ));
+    if peers.iter().any(|peer| peer.verdict.is_some()) {
+        columns.push(Column::left("HEALTH", cells(health)));
+    }
     columns.extend([
-        Column::left("STATE", cells(|peer| peer.state.word().to_owned())),
         Column::left("ROUTE", routes),
         Column::left("ROLE", cells(role)),
         Column::left("VERSION", cells(|peer| or_dash(peer.version.as_ref()))),

@@ -49,7 +49,7 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     }
     for cache in &reply.caches {
         ui.warn(format_args!(
-            "it made the cache \"{cache}\", and can still sign for it; no other node can rotate that key"
+            "it made the cache \"{cache}\", and can still sign for it; no other member can rotate that key"
         ));
     }
     if let Some(cache) = reply.caches.first() {

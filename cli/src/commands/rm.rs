@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use attic_node_core::api::pushers::MemberPushes;
 use attic_node_core::api::{NodeId, PushedByReply, REMOVE_MAX, RemoveReply, RemoveRequest};
 use attic_store::cache_name::CacheName;
-use attic_store::store_path::StorePathHash;
+use attic_store::store_path::{StorePath, StorePathHash};
 
 use crate::args::{PathName, QuarantineArgs, RemoveArgs, RmArgs};
 use crate::client::Client;
@@ -12,8 +13,10 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::input::cache_paths::all_found;
-use crate::input::members::name_of;
+use crate::input::members::{find_known, name_of};
+use crate::shell::quote;
 use crate::show::cluster::name_or_id;
+use crate::ui::{Ui, unix_now};
 
 pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
     let removal = Removal {
@@ -27,7 +30,7 @@ pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
 }
 
 pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Result<()> {
-    let pushed = match &args.by {
+    let mut pushed = match &args.by {
         Some(subject) => pushed_by(context, &args.cache, subject).await?,
         None => PushedByReply::default(),
     };
@@ -36,6 +39,13 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
             "no push by that subject is on record: --by takes the subject of a token, not a node",
         );
     }
+    if let Some(subject) = &args.by {
+        hint_at_member(context, &args.cache, subject).await?;
+    }
+    let of_member = pushed_by_member(context, args).await?;
+    pushed
+        .paths
+        .extend(of_member.pushed.iter().map(StorePath::hash));
     let removal = Removal {
         cache: &args.cache,
         paths: &args.paths,
@@ -44,6 +54,7 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         how: args.how,
     };
     let removed = removal.run(context, &pushed.paths).await;
+    list_doubtful(&context.ui, &args.cache, &of_member);
     name_members(context, "did not answer", &pushed.silent).await?;
     name_members(context, "has records of recent pushes only", &pushed.cut).await?;
     removed?;
@@ -54,8 +65,74 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
     };
     Err(CliError::Incomplete(format!(
         "{} may have more matching paths: {advice}",
-        count(nodes as u64, "node")
+        count(nodes as u64, "member")
     )))
+}
+
+async fn pushed_by_member(context: &Context, args: &QuarantineArgs) -> Result<MemberPushes> {
+    let Some(member) = &args.by_member else {
+        return Ok(MemberPushes::default());
+    };
+    let client = context.client()?;
+    let node = find_known(&client.known_nodes(&args.cache).await?, member)?;
+    let now = unix_now();
+    let since = args.since.map_or(0, |since| since.unix_seconds(now));
+    if since > now {
+        return Err(CliError::Usage(
+            "--since is in the future; it is read as UTC".to_owned(),
+        ));
+    }
+    Ok(client.pushes_of(&args.cache, node, since).await?)
+}
+
+/// A thief can lie in a record, so the administrator decides about these.
+fn list_doubtful(ui: &Ui, cache: &CacheName, pushes: &MemberPushes) {
+    let lists = [
+        (
+            &pushes.also_pushed_by_others,
+            "another member has pushed the same contents",
+        ),
+        (
+            &pushes.attributed_to_others,
+            "only this member's word says that another has pushed them",
+        ),
+        (&pushes.unknown_origin, "it is unknown who has pushed them"),
+    ];
+    for (paths, reason) in lists.iter().filter(|(paths, _)| !paths.is_empty()) {
+        ui.warn(format_args!(
+            "{} left in the cache, as {reason}:",
+            count(paths.len() as u64, "path")
+        ));
+        ui.notes(paths.iter().map(|path| format!("  {path}")));
+    }
+    if lists.iter().any(|(paths, _)| !paths.is_empty()) {
+        let command = ui.command(format_args!("quarantine {cache} PATH..."));
+        ui.hint(format_args!(
+            "remove those that you do not trust with: {command}"
+        ));
+    }
+}
+
+async fn hint_at_member(context: &Context, cache: &CacheName, name: &str) -> Result<()> {
+    // An older node does not know the route, and a local cache has no members.
+    let known = context
+        .client()?
+        .known_nodes(cache)
+        .await
+        .unwrap_or_default();
+    if known
+        .iter()
+        .any(|known| known.name.as_deref() == Some(name))
+    {
+        let name = quote(name);
+        let command = context
+            .ui
+            .command(format_args!("quarantine {cache} --by-member {name}"));
+        context.ui.hint(format_args!(
+            "a member has that name; to remove its pushes: {command}"
+        ));
+    }
+    Ok(())
 }
 
 async fn name_members(context: &Context, label: &str, nodes: &[NodeId]) -> Result<()> {

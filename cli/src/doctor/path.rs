@@ -14,6 +14,7 @@ use attic_node_core::api::{CacheView, ErrorKind};
 use attic_store::{StoreDir, StorePath};
 
 use crate::client::Client;
+use crate::doctor::history;
 use crate::doctor::nix::put_in_force;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
@@ -58,13 +59,13 @@ impl Wanted {
 }
 
 impl Search<'_> {
-    /// Where the path is, if the node serves it; and all that keeps it from coming.
+    /// Where the path is and who pushed it, if the node serves it; and all that keeps it from coming.
     /// `subject` is the path or its derivation.
     pub(crate) async fn explain(
         &self,
         subject: &StorePath,
         path: &StorePath,
-    ) -> Result<(Option<String>, Vec<Problem>)> {
+    ) -> Result<(Vec<String>, Vec<Problem>)> {
         let mut derivation = derivation_of(subject);
         let (cache, served) = match self.find(path).await? {
             Ok(found) => found,
@@ -73,7 +74,7 @@ impl Search<'_> {
                 if let Some(cache) = self.offering_cache(&diagnoses) {
                     if !is_here(path) {
                         problems.push(kept_from_this_client(path));
-                        return Ok((None, problems));
+                        return Ok((Vec::new(), problems));
                     }
                     problems.extend(self.missing_references(path, references(path)).await?);
                     let place = format!(
@@ -81,13 +82,14 @@ impl Search<'_> {
                         path.name(),
                         cache.name
                     );
-                    return Ok((Some(place), problems));
+                    return Ok((vec![place], problems));
                 }
                 match self.excluded_from_push(path).await? {
                     Some(problem) => problems.push(problem),
                     None => problems.extend(self.why_missing(path, diagnoses).await),
                 }
-                return Ok((None, problems));
+                problems.extend(history::namesakes(self.viewer, self.caches, path).await);
+                return Ok((Vec::new(), problems));
             }
         };
         if !served.is_in_own_store
@@ -100,7 +102,7 @@ impl Search<'_> {
                 served.from
             );
             let remedy = "See `attic-node status` and `attic-node peers`, or push it again.";
-            return Ok((None, vec![Error.of(title, chain(&error), remedy)]));
+            return Ok((Vec::new(), vec![Error.of(title, chain(&error), remedy)]));
         }
         derivation = derivation.or_else(|| served.info.deriver.clone());
         let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
@@ -122,7 +124,10 @@ impl Search<'_> {
             && problems
                 .iter()
                 .any(|problem| problem.title == NEEDS_SOURCES);
-        if !supplies_sources && problems.iter().all(|problem| problem.severity != Error) {
+        if served.was_pushed_here_first && is_here(path) && self.client.endpoint().is_loopback() {
+            problems.push(history::pushed_here_first(path));
+            problems.extend(history::namesakes(self.viewer, self.caches, path).await);
+        } else if !supplies_sources && problems.iter().all(|problem| problem.severity != Error) {
             problems.extend(self.remembered_miss(cache, path));
         }
         let place = format!(
@@ -131,7 +136,9 @@ impl Search<'_> {
             path.name(),
             served.from
         );
-        Ok((Some(place), problems))
+        let mut facts = vec![place];
+        facts.extend(history::pushes(&served));
+        Ok((facts, problems))
     }
 
     /// The first cache that serves the path, or else what each knows of it.
@@ -400,7 +407,7 @@ impl Search<'_> {
         if is_here(path) {
             let title = format!("{} is in this machine's Nix store already", path.name());
             let remedy = format!(
-                "If Nix has built it, the reason cannot be told any more. Perhaps the cache got it later, or Nix remembered a miss, as it does for {ttl}."
+                "If Nix has built it here, then either it began before the push, or it remembered an earlier miss, as it does for {ttl}."
             );
             return Some(Notice.of(title, "", remedy));
         }

@@ -114,8 +114,8 @@ impl Report {
         };
         for subject in subjects {
             for path in subject.paths()? {
-                let (place, problems) = search.explain(&subject.path, &path).await?;
-                report.passed.extend(place);
+                let (facts, problems) = search.explain(&subject.path, &path).await?;
+                report.passed.extend(facts);
                 report.problems.extend(problems);
             }
         }

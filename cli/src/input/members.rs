@@ -1,5 +1,8 @@
 //! Finds the member that a command line names.
 
+use std::collections::BTreeSet;
+
+use attic_node_core::api::pushers::KnownNode;
 use attic_node_core::api::{NodeId, PeerState, PeerView};
 
 use crate::client::Client;
@@ -16,30 +19,50 @@ pub(crate) async fn peers_in_cluster(client: &Client) -> Result<Vec<PeerView>> {
 
 /// Resolves a full id, which need not be a known peer, or a peer's name or id prefix.
 pub(crate) fn find(peers: &[PeerView], text: &str) -> Result<NodeId> {
+    // Each job on a runner leaves a node with the runner's name.
+    let is_hidden = |peer: &&PeerView| {
+        let has_left = |peer: &PeerView| matches!(peer.state, PeerState::Left { .. });
+        let is_meant = |peer: &PeerView| means(text, peer.node, peer.name.as_deref());
+        has_left(peer)
+            && peers
+                .iter()
+                .any(|other| is_meant(other) && !has_left(other))
+    };
+    let known = peers
+        .iter()
+        .filter(|peer| !is_hidden(peer))
+        .map(|peer| KnownNode {
+            node: peer.node,
+            name: peer.name.clone(),
+        });
+    find_known(&known.collect::<Vec<_>>(), text)
+}
+
+/// Resolves a full id, or the name or id prefix of one of the `known` nodes.
+pub(crate) fn find_known(known: &[KnownNode], text: &str) -> Result<NodeId> {
     if let Ok(node) = text.parse() {
         return Ok(node);
     }
-    let begins = |peer: &PeerView| peer.node.to_string().starts_with(text);
-    let is_meant = |peer: &&PeerView| {
-        let by_id = text.len() >= ID_PREFIX_LEN_MIN && begins(peer);
-        by_id || peer.name.as_deref() == Some(text)
-    };
-    let mut meant: Vec<&PeerView> = peers.iter().filter(is_meant).collect();
-    // Each job on a runner leaves a node with the runner's name.
-    let has_left = |peer: &&PeerView| matches!(peer.state, PeerState::Left { .. });
-    if !meant.iter().all(has_left) {
-        meant.retain(|peer| !has_left(peer));
-    }
-    let meant: Vec<NodeId> = meant.iter().map(|peer| peer.node).collect();
+    let begins = |known: &KnownNode| known.node.to_string().starts_with(text);
+    let meant: BTreeSet<NodeId> = known
+        .iter()
+        .filter(|known| means(text, known.node, known.name.as_deref()))
+        .map(|known| known.node)
+        .collect();
     let ids: Vec<_> = meant.iter().map(ToString::to_string).collect();
-    Err(CliError::WhichPeer(match meant[..] {
+    Err(CliError::WhichPeer(match Vec::from_iter(meant)[..] {
         [node] => return Ok(node),
-        [] if peers.iter().any(begins) => format!(
-            "no peer is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
+        [] if known.iter().any(begins) => format!(
+            "no member is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
         ),
-        [] => format!("no peer is called {text}"),
+        [] => format!("no member is called {text}"),
         _ => format!("{text} could be {}", ids.join(" or ")),
     }))
+}
+
+fn means(text: &str, node: NodeId, name: Option<&str>) -> bool {
+    let by_id = text.len() >= ID_PREFIX_LEN_MIN && node.to_string().starts_with(text);
+    by_id || name == Some(text)
 }
 
 pub(crate) fn name_of(peers: &[PeerView], node: NodeId) -> Option<&str> {

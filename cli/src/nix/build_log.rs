@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use attic_store::store_path::StorePath;
 use bzip2::read::MultiBzDecoder;
@@ -46,6 +47,12 @@ impl BuildLogs {
             Ok(None) => Err(BuildLogError::TooLong(path)),
             Err(source) => Err(BuildLogError::Read(path, source)),
         }
+    }
+
+    /// The time since the log's file was created, if the file system knows that.
+    pub(super) fn age(&self, derivation: &StorePath) -> Option<Duration> {
+        let (path, _) = self.find(derivation)?;
+        path.metadata().ok()?.created().ok()?.elapsed().ok()
     }
 
     /// The file, and whether it is compressed. Nix shards logs by the first two characters of the

@@ -24,6 +24,8 @@ pub(super) struct Session {
     pub(super) challenge: [u8; 32],
     /// Whether the node wants a proof for every chunk it is asked about.
     pub(super) prove_chunks: bool,
+    /// Older nodes refuse a commit that has any.
+    pub(super) takes_build_times: bool,
     /// Sequence number within the push.
     pub(super) generation: u64,
     /// Chunks sent in this session.
@@ -43,6 +45,7 @@ impl Session {
                 .try_into()
                 .map_err(|_| bad())?,
             prove_chunks: grant.prove_chunks,
+            takes_build_times: grant.takes_build_times,
             generation,
             sent_chunks: Arc::default(),
             lost: AtomicBool::new(false),

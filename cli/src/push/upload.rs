@@ -7,6 +7,7 @@
 //! If the node runs out of space, the push stops after committing the fully uploaded paths of all
 //! batches in flight.
 
+use std::collections::BTreeMap;
 use std::collections::{HashMap, HashSet};
 use std::mem;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ pub(super) struct Upload {
     pub(super) client: Client,
     pub(super) sessions: Sessions,
     pub(super) paths: Vec<Arc<LocalPath>>,
+    pub(super) build_seconds: BTreeMap<StorePath, u32>,
     /// The NAR source; `None` for the local store.
     pub(super) nars: Option<Arc<dyn NarSource>>,
     pub(super) batches: Vec<Batch>,
@@ -449,7 +451,9 @@ impl Upload {
                 self.client.list(id, path, listed, self.body_max).await?;
             }
             ids.extend_from_slice(inline);
+            let build_seconds = self.build_seconds.get(&info.path).copied();
             paths.push(CommitPath {
+                build_seconds: build_seconds.filter(|_| session.takes_build_times),
                 info,
                 listed: listed.len() as u32,
                 chunks: inline.len() as u32,

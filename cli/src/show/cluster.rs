@@ -14,13 +14,13 @@ pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
         ui.note(format_args!("✅ Left cluster \"{name}\""));
     } else {
         ui.note(format_args!(
-            "✅ Left cluster \"{name}\" ({} handed over to other nodes)",
+            "✅ Left cluster \"{name}\" ({} handed over to other members)",
             count(reply.handed_off, "NAR")
         ));
     }
     if reply.only_here > 0 {
         ui.warn(format_args!(
-            "{} on no other node that is connected: not available to the cluster now",
+            "{} on no other member that is connected: not available to the cluster now",
             count(reply.only_here, "NAR")
         ));
     }

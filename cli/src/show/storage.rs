@@ -13,7 +13,7 @@ pub(crate) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<()> {
     ui.field("Chunks", format!("{} in {packs}", store.chunks))?;
     if store.full {
         ui.data(
-            "No room: pushes are refused, and paths from peers are served without being stored",
+            "No room: pushes are refused, and paths from members are served without being stored",
         )?;
     }
     ui.count_if_any("Damaged and not served", store.damaged_nars, "NAR")

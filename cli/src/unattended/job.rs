@@ -327,6 +327,14 @@ pub(crate) async fn of_job(given: Context, access: Access) -> Context {
     Context::new(&args, given.ui).ignoring_token_variable()
 }
 
+/// Like `of_job`, for a command that changes a cache. A token that was given is never replaced.
+pub(crate) async fn of_job_unless_token(given: Context) -> Context {
+    if given.has_named_token() {
+        return given;
+    }
+    of_job(given, Access::Caches).await
+}
+
 fn is_readable(file: &Path) -> bool {
     fs::File::open(file).is_ok()
 }

@@ -37,6 +37,7 @@ use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
+use crate::api::insight::Verdict;
 use crate::api::text;
 
 pub use attic_p2p::ids::{ClusterId, NodeId};
@@ -142,6 +143,20 @@ pub fn ticket_public_addresses(text: &str) -> Vec<String> {
 pub fn ticket_may_write(text: &str, cache: &CacheName) -> bool {
     let ticket = text.trim().parse::<Ticket>();
     ticket.is_ok_and(|ticket| ticket.terms().scopes.may_write(cache))
+}
+
+/// The patterns of the caches that a ticket may write; none if it is malformed.
+pub fn ticket_writes(text: &str) -> Vec<String> {
+    let Ok(ticket) = text.trim().parse::<Ticket>() else {
+        return Vec::new();
+    };
+    let terms = ticket.terms();
+    terms
+        .scopes
+        .write()
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
 /// Result of joining. Peers connect afterwards; [`PeerView`]s show them.
@@ -520,6 +535,9 @@ pub struct PeerView {
     pub state: PeerState,
     /// When the peer's certificate expires.
     pub certificate_expires: u64,
+    /// Its own word on its health. Only with `peers?verdicts=true` on an administrator, and if it has answered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verdict: Option<Verdict>,
 }
 
 impl PeerView {

@@ -2,10 +2,13 @@
 //!
 //! ```text
 //! GET caches/{name}/diagnosis/{hash}  -> Diagnosis  needs the right to pull
+//! GET caches/{name}/namesakes/{path}  -> [Namesake] the same; the newest first
 //! ```
 
 use attic_store::narinfo::PathInfo;
 use serde::{Deserialize, Serialize};
+
+use crate::api::pushers::PusherView;
 
 /// The places of a path, as far as the node and the connected members know them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -43,6 +46,12 @@ pub struct Served {
     pub is_in_own_store: bool,
     /// Its narinfo.
     pub info: PathInfo,
+    /// The first two members that pushed it. Empty if that is unknown, or it was not pushed.
+    #[serde(default)]
+    pub pushers: Vec<PusherView>,
+    /// Whether the first of them is the node that answers.
+    #[serde(default)]
+    pub was_pushed_here_first: bool,
 }
 
 /// Whether a Nix store offers a path, and why not.

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::CacheView;
 use crate::api::defaults::is_default;
+use crate::api::pushers::PusherView;
 use crate::api::rights::Rights;
 
 /// The node, as far as the caller may know it.
@@ -117,6 +118,65 @@ pub struct SentBytes {
     pub upstreams: u64,
 }
 
+/// The work that a node has spared Nix. Each fetch of a whole path counts once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Savings {
+    /// When counting began: midnight UTC six days ago, or later on a new node.
+    pub since: u64,
+    /// Derivations whose outputs Nix fetched, and that no upstream has signed.
+    pub builds: u64,
+    /// The time that these builds took, as far as it is known.
+    pub build_seconds: u64,
+    /// The builds among them whose time is not known.
+    pub untimed_builds: u64,
+    /// Bytes of NARs that came from this machine or a member, and not from an upstream or the bucket.
+    pub bytes: u64,
+}
+
+impl Savings {
+    /// Adds the figures of another node or day. The sum counts from the earlier beginning.
+    pub fn add(&mut self, more: &Savings) {
+        self.since = self.since.min(more.since);
+        self.builds = self.builds.saturating_add(more.builds);
+        self.build_seconds = self.build_seconds.saturating_add(more.build_seconds);
+        self.untimed_builds = self.untimed_builds.saturating_add(more.untimed_builds);
+        self.bytes = self.bytes.saturating_add(more.bytes);
+    }
+}
+
+/// A member's own report to an administrator.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Verdict {
+    /// Its errors and warnings, without their details. Empty if it is healthy.
+    pub problems: Vec<Problem>,
+    /// The work that it has saved.
+    pub savings: Savings,
+}
+
+/// The paths of a cache on this node, by the reason why they are here.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageReasons {
+    /// They were pushed to this node.
+    pub pushed: PathTotals,
+    /// Nix has fetched them through it.
+    pub fetched: PathTotals,
+    /// It has promised the other members to keep them.
+    pub copies: PathTotals,
+    /// Whether the figures are scaled up from a sample, as in a very large cache.
+    pub is_estimate: bool,
+}
+
+/// Some paths, and the sum of their `.nar.zst` lengths.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathTotals {
+    /// Their number.
+    pub paths: u64,
+    /// Nothing is deduplicated.
+    pub file_bytes: u64,
+}
+
 #[derive(Serialize)]
 pub(crate) struct SentInHour {
     /// When the hour began.
@@ -167,6 +227,7 @@ pub(crate) struct PathReport {
     /// Names of the other members that store it.
     pub(crate) holders: Vec<String>,
     pub(crate) pins: Vec<String>,
+    pub(crate) pushed_by: Option<PusherView>,
 }
 
 #[derive(Serialize)]
@@ -176,4 +237,5 @@ pub(crate) struct RecentPush {
     pub(crate) cache: CacheName,
     /// When the path, or the news of it, reached this node.
     pub(crate) at: u64,
+    pub(crate) pushed_by: Option<PusherView>,
 }

@@ -143,6 +143,11 @@ impl UpstreamKeys {
         if cache.cache_everything {
             return UpstreamKeys::default();
         }
+        UpstreamKeys::all_of(cache)
+    }
+
+    /// Those of a cache, even if it takes their paths too.
+    pub fn all_of(cache: &CacheView) -> UpstreamKeys {
         UpstreamKeys::new(&cache.skip_signed_by, &cache.upstream_key_names)
     }
 

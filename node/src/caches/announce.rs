@@ -4,7 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
-use attic_store::StorePathHash;
+use attic_store::pusher::Pushers;
+use attic_store::{PathInfo, StorePathHash};
 use parking_lot::RwLock;
 
 use crate::caches::Cache;
@@ -38,6 +39,9 @@ pub(crate) trait Announce: Send + Sync {
 
     /// The time that identifies a push of the path now.
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64;
+
+    /// The members that first pushed this build of the path, as the live records say.
+    fn pushers(&self, id: CacheId, info: &PathInfo) -> Pushers;
 
     /// Durably notes paths before they are committed, so that a crash cannot leave them unannounced.
     /// Returns the paths that need a new record.

@@ -9,12 +9,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use attic_store::pusher::Pushers;
 use attic_store::record::PathRow;
 use attic_store::{NarHash, PathInfo, PublicKey, Store, StoreError, StorePathHash};
 
 use crate::caches::announce::{AnnounceSlot, Cause, GROUP};
 use crate::caches::narinfo_memory::NarinfoMemory;
 use crate::caches::publish_error::PublishError;
+use crate::caches::push::Push;
 use crate::caches::quota::Reservation;
 use crate::caches::signatures::{
     check_required, check_signatures, is_signed, sign, sign_verified, sorted, without_signatures,
@@ -66,6 +68,18 @@ impl Publisher {
         infos: Vec<PathInfo>,
         arrival: Arrival,
     ) -> Vec<Outcome> {
+        self.publish_for(cache, infos, arrival, None)
+    }
+
+    /// Like [`publish`](Self::publish), and names the pusher. A path that the node has fetched by
+    /// itself has none.
+    pub(crate) fn publish_for(
+        &self,
+        cache: &Cache,
+        infos: Vec<PathInfo>,
+        arrival: Arrival,
+        push: Option<&Push>,
+    ) -> Vec<Outcome> {
         let hashes: Vec<_> = infos.iter().map(|info| *info.path.hash()).collect();
         let mut seen = BTreeSet::new();
         let check = |info: PathInfo| {
@@ -77,7 +91,9 @@ impl Publisher {
                 check_required(&latest, &info)?;
             }
             let pushed_at = self.push_time(cache, info.path.hash(), arrival);
-            self.checked_row(cache, info, arrival, pushed_at)
+            let mut checked = self.checked_row(cache, info, arrival, pushed_at)?;
+            checked.needs_write |= self.name_pushers(cache, &mut checked.row, push);
+            Ok(checked)
         };
         let outcome = cache.lifecycle.while_alive(|| {
             let _locks = cache.lifecycle.paths.lock(&hashes);
@@ -150,7 +166,12 @@ impl Publisher {
     /// are skipped.
     ///
     /// Paths without a valid cache signature are signed again, since they were pushed anew.
-    pub(crate) fn reannounce(&self, cache: &Cache, hashes: &[StorePathHash]) -> Outcome {
+    pub(crate) fn reannounce(
+        &self,
+        cache: &Cache,
+        hashes: &[StorePathHash],
+        push: &Push,
+    ) -> Outcome {
         let cluster = self.cluster.of(cache);
         let Some((id, cluster)) = cluster.filter(|(id, cluster)| cluster.is_accepted(*id)) else {
             return Ok(());
@@ -160,15 +181,16 @@ impl Publisher {
             let noted = cluster
                 .note(id, hashes, Cause::Pushed)
                 .map_err(|error| PublishError::Outbox(Arc::new(error)))?;
-            for group in noted.chunks(GROUP) {
-                if cache.secret.is_some() {
-                    let sign_if_unsigned = |cache: &Cache, info: &mut PathInfo| {
-                        if !is_signed(cache, info) {
-                            sign(cache, info);
-                        }
-                    };
-                    self.change_page(cache, group, sign_if_unsigned)?;
+            let push_again = |cache: &Cache, row: &mut PathRow| {
+                if cache.secret.is_some() && !is_signed(cache, &row.info) {
+                    sign(cache, &mut row.info);
                 }
+                self.name_pushers(cache, row, Some(push));
+            };
+            for page in noted.chunks(SIGN_PAGE) {
+                self.change_rows(cache, page, push_again)?;
+            }
+            for group in noted.chunks(GROUP) {
                 // Ensures a path's records are announced in the order of its rows.
                 let _locks = cache.lifecycle.paths.lock(group);
                 cluster.announce(id, group, Cause::Pushed);
@@ -178,14 +200,29 @@ impl Publisher {
         outcome.unwrap_or(Err(PublishError::CacheGone))
     }
 
+    /// Adds `push` to the pushers of a row, after those that the cluster knows. Returns whether they
+    /// have changed.
+    fn name_pushers(&self, cache: &Cache, row: &mut PathRow, push: Option<&Push>) -> bool {
+        let before = row.pushers.clone();
+        if before.is_empty()
+            && let Some((id, cluster)) = self.cluster.of(cache)
+        {
+            row.pushers = cluster.pushers(id, &row.info);
+        }
+        if let Some(push) = push {
+            row.pushers.add_latest(push.pusher_of(row.info.path.hash()));
+        }
+        row.pushers != before
+    }
+
     /// Stores a path that a peer published, with its signatures. Ignores the quota, which applies
     /// on the node pushed to. Another build of the path stays unless `replaces` says otherwise.
-    /// True if the path is new here.
+    /// `push` is set if the peer did so for this node. True if the path is new here.
     pub(crate) fn keep(
         &self,
         cache: &Cache,
         info: PathInfo,
-        times: Times,
+        (times, push): (Times, Option<&Push>),
         replaces: impl FnOnce(&PathRow) -> bool,
     ) -> Result<bool, PublishError> {
         let hash = *info.path.hash();
@@ -202,12 +239,13 @@ impl Publisher {
                 mut row,
                 needs_write,
             } = self.checked_row(cache, info, Arrival::Pushed, times.pushed_at)?;
+            let has_new_pushers = self.name_pushers(cache, &mut row, push);
             row.published_at = times.used_at;
             if let Some(old) = old {
                 row.published_at = row.published_at.max(old.published_at);
                 row.pushed_at = row.pushed_at.max(old.pushed_at);
             }
-            if needs_write {
+            if needs_write || has_new_pushers {
                 self.commit(cache, vec![row], Arrival::Pushed)?;
             }
             Ok(needs_write)
@@ -298,6 +336,15 @@ impl Publisher {
         hashes: &[StorePathHash],
         change: impl Fn(&Cache, &mut PathInfo),
     ) -> Result<u64, StoreError> {
+        self.change_rows(cache, hashes, |cache, row| change(cache, &mut row.info))
+    }
+
+    fn change_rows(
+        &self,
+        cache: &Cache,
+        hashes: &[StorePathHash],
+        change: impl Fn(&Cache, &mut PathRow),
+    ) -> Result<u64, StoreError> {
         let _locks = cache.lifecycle.paths.lock(hashes);
         let Some(cache) = &self.latest(cache) else {
             return Ok(0);
@@ -308,9 +355,9 @@ impl Publisher {
             let Some(mut row) = self.store.path(&cache.name, hash)? else {
                 continue;
             };
-            let before = row.info.clone();
-            change(cache, &mut row.info);
-            if row.info != before {
+            let before = row.clone();
+            change(cache, &mut row);
+            if row != before {
                 rows.push(row);
             }
         }
@@ -388,6 +435,10 @@ impl Publisher {
         if merged.signatures.len() > SIGNATURES_MAX {
             return Err(PublishError::TooManySignatures(merged.signatures.len()));
         }
+        let pushers = match &old {
+            Some(row) if row.info.nar_hash == merged.nar_hash => row.pushers.clone(),
+            Some(_) | None => Pushers::default(),
+        };
         let same = old.filter(|row| row.info == merged);
         let needs_write = same.is_none();
         let mut row = same.unwrap_or_else(|| PathRow {
@@ -395,6 +446,7 @@ impl Publisher {
             info: merged,
             published_at: unix_now(),
             pushed_at,
+            pushers,
         });
         row.pushed_at = row.pushed_at.max(pushed_at);
         Ok(Checked { row, needs_write })

@@ -97,7 +97,7 @@ fn add_replica(
         used_at,
     };
     let mut replaced = None;
-    let is_new = local.publisher.keep(cache, info, times, |other| {
+    let is_new = local.publisher.keep(cache, info, (times, None), |other| {
         replaced = Some(other.clone());
         !announcer.is_noted(id, hash)
             && view

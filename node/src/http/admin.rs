@@ -16,6 +16,7 @@ use serde::Deserialize;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
+use crate::api::pushers::{KnownNode, MemberPushes};
 use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
@@ -34,10 +35,10 @@ use crate::service::caches::manage::{
 };
 use crate::service::caches::pinning::{self, pin_view};
 use crate::service::caches::remove::remove_paths;
-use crate::service::caches::{maintenance, manage, pushed_by};
+use crate::service::caches::{maintenance, manage, pushed_by, pushers};
 use crate::service::errors::try_blocking;
 use crate::service::state::probes::Freshness;
-use crate::service::status::overview;
+use crate::service::status::{overview, usage};
 use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
@@ -52,6 +53,8 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .route("/caches/{name}/paths", get(paths))
         .route("/caches/{name}/remove", post(remove))
         .route("/caches/{name}/pushed-by", post(pushed_by))
+        .route("/caches/{name}/pushed-by/{node}", get(pushed_by_member))
+        .route("/caches/{name}/pushers", get(known_nodes))
         .route(
             "/caches/{name}/attic-nars",
             post(attic_nar::note_attic_nars),
@@ -96,11 +99,13 @@ fn is_open_to_guests(server: &Server, path: &str) -> bool {
         .strip_prefix("/caches/")
         .and_then(|below| below.split_once('/'))
     {
-        Some((name, what)) => {
-            server.is_public(name) && (what == "paths" || what.starts_with("diagnosis/"))
-        }
+        Some((name, what)) => server.is_public(name) && (what == "paths" || is_for_doctor(what)),
         None => matches!(path, "/status" | "/nix-store"),
     }
+}
+
+fn is_for_doctor(route: &str) -> bool {
+    route.starts_with("diagnosis/") || route.starts_with("namesakes/")
 }
 
 /// Whether a non-admin caller's rights on the cache allow this request.
@@ -122,7 +127,7 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> boo
         // Anyone who may read a cache may see its settings.
         ("GET", "") | ("POST", "sample") => rights.pull || server.is_public(name),
         ("GET", "paths" | "search") => rights.pull,
-        ("GET", _) if what.starts_with("paths/") || what.starts_with("diagnosis/") => rights.pull,
+        ("GET", _) if what.starts_with("paths/") || is_for_doctor(what) => rights.pull,
         ("POST", "remove") => rights.delete,
         ("GET", "pins") => rights.pin,
         ("PUT" | "DELETE" | "POST", _) if what.starts_with("pins/") => rights.pin,
@@ -289,7 +294,9 @@ async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Re
         let mut last = None;
         for row in store.paths(&cache.name, page.after, limit)? {
             last = Some(*row.info.path.hash());
+            let pushers = server.services.pushers_of_row(&cache, &row);
             paths.push(PathView {
+                pushed_by: server.services.first_pusher(&pushers),
                 file_size: store.nar(&row.info.nar_hash)?.map(|nar| nar.file_size),
                 info: row.info,
                 published_at: row.published_at,
@@ -324,6 +331,29 @@ async fn pushed_by(server: Shared, name: Path<String>, request: Request) -> Repl
     let cache = server.cache(&name)?;
     let reply = pushed_by::find(&server.services, cache, subject);
     Ok(Json(reply.await?))
+}
+
+#[derive(Deserialize)]
+struct SinceQuery {
+    #[serde(default)]
+    since: u64,
+}
+
+async fn pushed_by_member(
+    server: Shared,
+    Path((name, node)): Path<(String, String)>,
+    query: Query<SinceQuery>,
+) -> Reply<MemberPushes> {
+    let cache = server.cache(&name)?;
+    let node = node.parse().map_err(Failure::bad_request)?;
+    let found = blocking(move || pushers::pushes_of(&server.services, &cache, node, query.since));
+    Ok(Json(found.await?))
+}
+
+async fn known_nodes(server: Shared, name: Path<String>) -> Reply<Vec<KnownNode>> {
+    let cache = server.cache(&name)?;
+    let known = blocking(move || pushers::known_nodes(&server.services, &cache));
+    Ok(Json(known.await?))
 }
 
 async fn pins(
@@ -368,9 +398,15 @@ async fn unpin(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn usage(server: Shared) -> Reply<UsageReply> {
+#[derive(Deserialize)]
+struct UsageQuery {
+    #[serde(default)]
+    reasons: bool,
+}
+
+async fn usage(server: Shared, query: Query<UsageQuery>) -> Reply<UsageReply> {
     server.services.store_downloads().await;
-    let usage = blocking(move || overview::usage(&server.local));
+    let usage = blocking(move || usage::of_node(&server.services, query.reasons));
     Ok(Json(usage.await?))
 }
 

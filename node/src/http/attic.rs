@@ -136,7 +136,8 @@ async fn missing_paths(server: Shared, request: Request) -> Result<Json<Value>, 
             }
         }
         // The client treats these as pushed.
-        server.local.publisher.reannounce(&cache, &present)?;
+        let push = server.services.own_push(&caller);
+        server.local.publisher.reannounce(&cache, &present, &push)?;
         for hash in present {
             if server.local.store.path(&cache.name, &hash)?.is_none() {
                 missing.push(hash);

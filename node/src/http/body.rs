@@ -17,6 +17,7 @@ use crate::http::connection::Busy;
 use crate::http::state::Server;
 use crate::http::stored_nar::StoreReader;
 use crate::metrics::Origin;
+use crate::service::savings::Fetch;
 use crate::sys::log::chain;
 
 /// Any body the node sends.
@@ -50,16 +51,28 @@ impl Body {
     }
 
     /// Yields exactly `len` bytes, or an error that makes the server break the connection.
-    pub(crate) fn nar(server: &Arc<Server>, reader: NarBody, len: u64) -> Body {
-        let start = (Arc::clone(server), reader, len);
-        let blocks = stream::try_unfold(start, |(server, mut reader, left)| async move {
-            let block = reader.next(left).await?;
-            let block = block.filter(|(_, block)| block.len() as u64 <= left);
-            let (origin, block) = block.ok_or(NarBodyError::Length)?;
-            server.count_sent(origin, &block);
-            let left = left - block.len() as u64;
-            Ok(Some((block, (server, reader, left))))
-        });
+    pub(crate) fn nar(
+        server: &Arc<Server>,
+        reader: NarBody,
+        len: u64,
+        fetch: Option<Fetch>,
+    ) -> Body {
+        let start = (Arc::clone(server), reader, len, fetch);
+        let blocks =
+            stream::try_unfold(start, |(server, mut reader, left, mut fetch)| async move {
+                let block = reader.next(left).await?;
+                let block = block.filter(|(_, block)| block.len() as u64 <= left);
+                let (origin, block) = block.ok_or(NarBodyError::Length)?;
+                server.count_sent(origin, &block);
+                let left = left - block.len() as u64;
+                if let Some(fetch) = &mut fetch {
+                    fetch.note_origin(origin);
+                }
+                if let Some(fetch) = fetch.take_if(|_| left == 0) {
+                    fetch.complete();
+                }
+                Ok(Some((block, (server, reader, left, fetch))))
+            });
         Body::new(Content::Nar(Box::pin(blocks), len))
     }
 

@@ -69,6 +69,11 @@ impl<'a> NixRequest<'a> {
         is_from_loopback(self.head)
     }
 
+    /// `None` for a unix socket.
+    pub(super) fn ip(&self) -> Option<IpAddr> {
+        self.client.ip
+    }
+
     /// The client's session, which begins with its first request.
     pub(super) fn session(&self, all: &FetchAhead, cache: &Cache) -> Option<Arc<Session>> {
         self.hold(all.find_or_begin(self.key(cache))?)

@@ -16,8 +16,8 @@ use crate::api::tickets::{TicketRevoked, TicketView};
 use crate::http::request::{Created, Reply, Shared};
 use crate::http::state::Server;
 use crate::service::members::{joining, membership, tickets, withdrawals};
-use crate::service::status::overview;
 use crate::service::status::peers::{own_view, views};
+use crate::service::status::{overview, verdicts};
 use crate::sys::task::blocking;
 
 pub(crate) fn routes() -> Router<Arc<Server>> {
@@ -77,12 +77,19 @@ async fn revoke(server: Shared, Path(node): Path<String>) -> Reply<RevokeReply> 
 struct PeersQuery {
     #[serde(default)]
     all: bool,
+    #[serde(default)]
+    verdicts: bool,
 }
 
 async fn peers(server: Shared, query: Query<PeersQuery>) -> Json<Vec<PeerView>> {
-    let list = move || {
-        let own = query.all.then(|| own_view(&server.services)).flatten();
-        own.into_iter().chain(views(&server.services)).collect()
-    };
-    Json(blocking(list).await)
+    let all = query.all;
+    let list = server.services.blocking(move |services| {
+        let own = all.then(|| own_view(services)).flatten();
+        own.into_iter().chain(views(services)).collect()
+    });
+    let mut peers: Vec<PeerView> = list.await;
+    if query.verdicts {
+        verdicts::add_to(&server.services, &mut peers).await;
+    }
+    Json(peers)
 }

@@ -13,6 +13,7 @@ use crate::api::GcReply;
 use crate::api::diagnosis::Diagnosis;
 use crate::api::failure::Failure;
 use crate::api::insight::{About, Matches, PathReport, Progress, RecentPush, SentInHour};
+use crate::api::pushers::Namesake;
 use crate::auth::Caller;
 use crate::http::client::own_paths;
 use crate::http::request::{Reply, Shared};
@@ -31,6 +32,7 @@ pub(super) fn routes() -> Router<Arc<Server>> {
         .route("/caches/{name}/search", get(search))
         .route("/caches/{name}/paths/{hash}", get(report))
         .route("/caches/{name}/diagnosis/{hash}", get(diagnosis))
+        .route("/caches/{name}/namesakes/{path}", get(namesakes))
         .route("/pushes", get(pushes))
         .route("/traffic", get(traffic))
         .route("/gc/next", get(next_collection))
@@ -97,6 +99,15 @@ async fn diagnosis(
     diagnose(&server.services, &caller, cache, hash, own_paths(&head))
         .await
         .map(Json)
+}
+
+async fn namesakes(
+    server: Shared,
+    Path((name, path)): Path<(String, StorePath)>,
+) -> Reply<Vec<Namesake>> {
+    let cache = server.cache(&name)?;
+    let found = blocking(move || browse::namesakes(&server.services, &cache, &path));
+    Ok(Json(found.await?))
 }
 
 async fn pushes(server: Shared, caller: Extension<Caller>) -> Json<Vec<RecentPush>> {

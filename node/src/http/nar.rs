@@ -13,9 +13,10 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 use attic_store::narinfo::Compression;
-use attic_store::{FileHash, NarHash, Store, StoreError, StorePathHash};
+use attic_store::{FileHash, NarHash, PathInfo, Store, StoreError, StorePathHash};
 use hyper::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE, RANGE,
 };
@@ -35,7 +36,9 @@ use crate::http::headers::{NAR_TYPE, etag, is_known, object};
 use crate::http::recompress::recompressed;
 use crate::http::state::Server;
 use crate::http::stored_nar::{Repair, StoreReader, read_stored};
+use crate::metrics::Origin;
 use crate::resolve::{NarQuery, ResolvedNar, StartedDownload};
+use crate::service::savings::Fetch;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -92,8 +95,11 @@ impl NarRequest<'_> {
             return self.fetch(started).await;
         };
         let nar = entry.nar_hash;
+        let origin = started
+            .as_ref()
+            .map_or(Origin::Local, |started| started.handle.spec.key.origin);
         match entry.content {
-            Content::Served(encoding) => match self.serve(&entry, encoding).await {
+            Content::Served(encoding) => match self.serve(&entry, encoding, origin).await {
                 None => self.fetch(started).await,
                 response => response,
             },
@@ -112,12 +118,41 @@ impl NarRequest<'_> {
         session.nar_requested(self.cache, NarHash::from_bytes(self.file.hash), self.path)
     }
 
-    /// Serves a stored NAR; `None` if it turns out to be damaged.
-    async fn serve(&self, entry: &Entry, encoding: NarEncoding) -> Option<Response<Body>> {
+    /// The fetch that sending this range of a file would complete, if Nix asks.
+    fn fetch_of(&self, range: &Range<u64>, len: u64, info: Option<PathInfo>) -> Option<Fetch> {
+        let services = &self.server.services;
+        let client = NixRequest::of(self.head)?.ip();
+        let key = (client, NarHash::from_bytes(self.file.hash), self.path);
+        let completes =
+            range.end == len && services.fetches.begin(key, range.start, Instant::now());
+        completes.then(|| Fetch {
+            services: Arc::clone(services),
+            cache: Arc::clone(self.cache),
+            key,
+            info,
+            len,
+            outside: None,
+        })
+    }
+
+    /// Serves a stored NAR; `None` if it turns out to be damaged. `origin` is its source, if it was
+    /// downloaded for this client.
+    async fn serve(
+        &self,
+        entry: &Entry,
+        encoding: NarEncoding,
+        origin: Origin,
+    ) -> Option<Response<Body>> {
         let (response, range) = self.begin(entry);
         let hash = entry.nar_hash;
         let body = match range {
-            Some(range) => self.open(hash, encoding, range).await,
+            Some(range) => {
+                let mut fetch = self.fetch_of(&range, entry.len, None);
+                if let Some(fetch) = &mut fetch {
+                    fetch.note_origin(origin);
+                }
+                self.open(hash, encoding, range, fetch).await
+            }
             None if response.status().is_success() => {
                 let nar = self.server.read("nar", move |store| store.open_nar(&hash));
                 nar.await.map(|nar| nar.map(|_| Body::empty()))
@@ -138,6 +173,7 @@ impl NarRequest<'_> {
         nar_hash: NarHash,
         encoding: NarEncoding,
         Range { start, end }: Range<u64>,
+        fetch: Option<Fetch>,
     ) -> Result<Option<Body>, StoreError> {
         let len_max = self.server.block_len();
         let first = self.server.read("nar", move |store| {
@@ -156,7 +192,7 @@ impl NarRequest<'_> {
                 end,
             });
             let reader = StoreReader::new(self.server, (blocks, Ok(Some(first))), repair);
-            Body::nar(self.server, NarBody::Store(reader), end - start)
+            Body::nar(self.server, NarBody::Store(reader), end - start, fetch)
         }))
     }
 
@@ -176,13 +212,15 @@ impl NarRequest<'_> {
             path: self.path,
             encoding,
         };
-        let select = |spec: &DownloadSpec| {
-            let (response, range) = self.begin(&match (encoding, spec.file) {
+        let select = |spec: &DownloadSpec, info: &PathInfo| {
+            let entry = match (encoding, spec.file) {
                 (NarEncoding::Frames, Some((hash, len))) => frames_entry(nar, len, &hash),
                 _ => plain_entry(nar, spec.nar_size),
-            });
-            let len = range.as_ref().map_or(0, |range| range.end - range.start);
-            ((response, len), range)
+            };
+            let (response, range) = self.begin(&entry);
+            let sent = range.clone().unwrap_or_default();
+            let fetch = self.fetch_of(&sent, entry.len, Some(info.clone()));
+            ((response, sent.end - sent.start, fetch), range)
         };
         match self
             .server
@@ -191,18 +229,19 @@ impl NarRequest<'_> {
             .nar(&query, own_paths(self.head), started, select)
             .await?
         {
-            ResolvedNar::Remote((response, _), None) => Some(response),
-            ResolvedNar::Remote((response, len), Some(reader)) => {
-                Some(response.map(|_| Body::nar(self.server, NarBody::Download(reader), len)))
-            }
+            ResolvedNar::Remote((response, ..), None) => Some(response),
+            ResolvedNar::Remote((response, len, fetch), Some(reader)) => Some(
+                response.map(|_| Body::nar(self.server, NarBody::Download(reader), len, fetch)),
+            ),
             ResolvedNar::Busy => {
                 Some(Failure::new(ErrorKind::Busy, "too many downloads").into_text())
             }
-            ResolvedNar::Stored(_handle) => {
+            ResolvedNar::Stored(handle) => {
                 let store = self.server.local.store.clone();
                 let file = self.file;
                 let entry = blocking(move || find(&store, &query.cache, &file, true)).await;
-                self.serve(&entry.ok()??, encoding).await
+                self.serve(&entry.ok()??, encoding, handle.spec.key.origin)
+                    .await
             }
         }
     }

@@ -62,10 +62,11 @@ fn file(status: StatusCode, kind: &str, text: &'static str) -> Option<Response<B
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 
-const FILES: [(&str, &str); 14] = [
+const FILES: [(&str, &str); 15] = [
     ("api.js", include_str!("page/api.js")),
     ("app.js", include_str!("page/app.js")),
     ("dom.js", include_str!("page/dom.js")),
+    ("headline.js", include_str!("page/headline.js")),
     ("icon.svg", include_str!("page/icon.svg")),
     ("machines.js", include_str!("page/machines.js")),
     ("mesh.js", include_str!("page/mesh.js")),

@@ -207,8 +207,9 @@ async fn put_narinfo(
     drop(permit);
     let published: Result<(), _> = publication.results().await.into_iter().collect();
     published.inspect_err(|_| services.refused())?;
-    let announced =
-        services.blocking(move |services| services.reannounce_references(&cache, hash, references));
+    let announced = services.blocking(move |services| {
+        services.reannounce_references(&caller, &cache, hash, references)
+    });
     announced.await?;
     services.local.metrics.push.paths.inc();
     services.local.metrics.push.nar_bytes.inc_by(nar_size);

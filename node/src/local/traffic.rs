@@ -1,5 +1,5 @@
-//! The bytes that the node has served and the work that it has saved, over all its runs, and the
-//! bytes of each of the last 24 hours.
+//! The bytes that the node has served and the work that it has saved, over all its runs; the bytes
+//! of each of the last 24 hours; and the savings of each of the last seven days.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::api::insight::{SentBytes, SentInHour};
+use crate::api::insight::{Savings, SentBytes, SentInHour};
 use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
 use crate::sys::data_dir::{FileError, Secrecy, read_file, replace_file};
@@ -33,20 +33,26 @@ pub(crate) struct Traffic {
 }
 
 /// The contents of the file.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct History {
     #[serde(flatten)]
     total: Traffic,
     /// By hours since 1970.
     #[serde(default)]
     hours: BTreeMap<u64, SentBytes>,
+    /// By days since 1970.
+    #[serde(default)]
+    days: BTreeMap<u64, Savings>,
+    /// When `days` began. Older versions count none.
+    #[serde(default)]
+    days_since: Option<u64>,
 }
 
 pub(crate) struct TrafficFile {
     file: PathBuf,
     before_start: Traffic,
     history: Mutex<History>,
-    saved: Mutex<Traffic>,
+    saved: Mutex<History>,
 }
 
 impl TrafficFile {
@@ -55,19 +61,19 @@ impl TrafficFile {
         let saved = read_file(&file)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
-        let history = saved.unwrap_or(History {
+        let mut history = saved.unwrap_or(History {
             total: Traffic {
                 since: unix_now(),
                 ..Traffic::default()
             },
             ..History::default()
         });
-        let before_start = history.total;
+        history.days_since.get_or_insert_with(unix_now);
         TrafficFile {
             file,
-            before_start,
+            before_start: history.total,
+            saved: Mutex::new(history.clone()),
             history: Mutex::new(history),
-            saved: Mutex::new(before_start),
         }
     }
 
@@ -111,14 +117,33 @@ impl TrafficFile {
             .collect()
     }
 
+    pub(crate) fn add_savings(&self, more: &Savings, now: u64) {
+        let days = &mut self.history.lock().days;
+        days.retain(|day, _| week_until(now).contains(day));
+        days.entry(now / DAY_SECONDS).or_default().add(more);
+    }
+
+    /// The sum of the day that `now` is in, and the six before it.
+    pub(crate) fn savings(&self, now: u64) -> Savings {
+        let history = self.history.lock();
+        let week = week_until(now);
+        let mut sum = Savings::default();
+        for (_, day) in history.days.range(week.clone()) {
+            sum.add(day);
+        }
+        let began = history.days_since.unwrap_or(now).min(now);
+        sum.since = began.max(week.start() * DAY_SECONDS);
+        sum
+    }
+
     /// Writes only if the totals have changed, so an idle disk can sleep. Blocks on the disk.
     pub(crate) fn save(&self, metrics: &Metrics, now: u64) -> Result<(), FileError> {
         let mut saved = self.saved.lock();
         let history = self.record(metrics, now);
-        if *saved != history.total {
+        if *saved != history {
             let text = serde_json::to_string(&history).expect("plain data");
             replace_file(&self.file, &text, Secrecy::Public)?;
-            *saved = history.total;
+            *saved = history;
         }
         Ok(())
     }
@@ -154,7 +179,14 @@ fn day_until(now: u64) -> RangeInclusive<u64> {
     hour.saturating_sub(23)..=hour
 }
 
+/// In days since 1970.
+fn week_until(now: u64) -> RangeInclusive<u64> {
+    let day = now / DAY_SECONDS;
+    day.saturating_sub(6)..=day
+}
+
 const HOUR_SECONDS: u64 = 3600;
+const DAY_SECONDS: u64 = 24 * HOUR_SECONDS;
 
 #[cfg(test)]
 mod tests {
@@ -184,6 +216,28 @@ mod tests {
         let day = traffic.last_day(&Metrics::new(), START + 31 * HOUR_SECONDS);
         let sent: Vec<u64> = day.iter().map(|hour| hour.sent.peers).collect();
         assert_eq!(sent, (8..30).chain([0, 0]).collect::<Vec<u64>>());
+    }
+
+    #[test]
+    fn savings_are_those_of_the_last_seven_days_and_outlast_restarts() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("traffic.json");
+        let first = unix_now();
+        for day in 0..10 {
+            let now = first + day * DAY_SECONDS;
+            let traffic = TrafficFile::open(file.clone());
+            let fetch = Savings {
+                builds: 1,
+                build_seconds: day,
+                ..Savings::default()
+            };
+            traffic.add_savings(&fetch, now);
+            traffic.save(&Metrics::new(), now).unwrap();
+        }
+        let now = first + 9 * DAY_SECONDS;
+        let week = TrafficFile::open(file).savings(now);
+        assert_eq!((week.builds, week.build_seconds), (7, (3..10).sum()));
+        assert_eq!(week.since, (now / DAY_SECONDS - 6) * DAY_SECONDS);
     }
 
     #[test]

@@ -5,4 +5,5 @@ pub(crate) mod maintenance;
 pub(crate) mod manage;
 pub(crate) mod pinning;
 pub(crate) mod pushed_by;
+pub(crate) mod pushers;
 pub(crate) mod remove;

@@ -1,5 +1,6 @@
 //! The state that operations keep in memory between requests.
 
+pub(crate) mod fetches;
 pub(crate) mod join_state;
 pub(crate) mod log_waits;
 pub(crate) mod next_collection;
@@ -8,3 +9,4 @@ pub(crate) mod progress;
 pub(crate) mod pusher_downloads;
 pub(crate) mod recent_pushes;
 pub(crate) mod sessions;
+pub(crate) mod verdicts;

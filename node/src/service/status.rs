@@ -6,3 +6,5 @@ mod health;
 pub(crate) mod overview;
 pub(crate) mod peers;
 pub(crate) mod stalls;
+pub(crate) mod usage;
+pub(crate) mod verdicts;

@@ -27,6 +27,9 @@ pub struct Entry {
     /// The derivation that was built, when that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub derivation: Option<StorePath>,
+    /// How long the build took, when that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub build_seconds: Option<u32>,
     /// Attempts in a row that failed because of this path.
     #[serde(default)]
     pub failures: u32,

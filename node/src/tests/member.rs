@@ -182,10 +182,13 @@ impl Member {
                     .keep(
                         cache,
                         record.info,
-                        Times {
-                            pushed_at: 0,
-                            used_at: unix_now()
-                        },
+                        (
+                            Times {
+                                pushed_at: 0,
+                                used_at: unix_now()
+                            },
+                            None
+                        ),
                         |_| true
                     )
                     .unwrap()

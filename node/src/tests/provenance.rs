@@ -54,6 +54,7 @@ impl Member {
             renews: Vec::new(),
             origin: Default::default(),
             seen_quarantine: None,
+            pushers: Default::default(),
         });
         let records = vec![Record::Hold(vec![NarTag::of(&nar.nar)]), path];
         self.append(records).await;

@@ -393,6 +393,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
         frontiers: Vec::new(),
     };
     vec![
+        Query::Verdict,
         Query::Paths {
             cache,
             hashes: hashes(),

@@ -131,6 +131,7 @@ fn body_of(paths: &[Committed], listed: usize) -> Vec<u8> {
         info: sample.info(),
         chunks: chunks.len() as u32,
         proof: proof.clone(),
+        build_seconds: None,
     };
     let paths = paths.iter().map(path).collect();
     commit_body(&CommitRequest { paths }, &ids).unwrap()

@@ -154,6 +154,7 @@ impl Directory {
         }
         repeat.origin = PathOrigin::Repeat(pushed_at);
         repeat.renews.clear();
+        self.name_pushers(log, &mut repeat)?;
         Ok(Some(repeat))
     }
 }
@@ -251,6 +252,8 @@ impl<L: Log> Review<'_, L> {
         {
             return Ok(false);
         }
+        let job = *directory.nodes.name(self.job).as_bytes();
+        let pushers = directory.pushers(self.log, (path.cache, hash), &path.info.nar_hash)?;
         let inherited = directory.first_trusted(
             self.log,
             config,
@@ -259,6 +262,7 @@ impl<L: Log> Review<'_, L> {
                 own.manifest == path.manifest
                     && own.pushed_at() >= path.pushed_at()
                     && own.used_at >= path.used_at
+                    && (own.pushers.contains(&job) || !pushers.contains(&job))
             },
         )?;
         let Some((own, _)) = inherited else {

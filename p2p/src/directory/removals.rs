@@ -216,6 +216,7 @@ impl Directory {
             .seen_quarantine
             .max(Some(self.seen_quarantine(cache, hash)));
         record.renews = self.renewed(log, cache, hash)?;
+        self.name_pushers(log, &mut record)?;
         Ok(Some(record))
     }
 

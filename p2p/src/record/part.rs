@@ -74,6 +74,7 @@ impl PathRecord {
         PathRecord {
             info,
             renews,
+            pushers: self.pushers.clone(),
             ..*self
         }
     }

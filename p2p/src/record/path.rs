@@ -1,11 +1,12 @@
 //! A path of a cache, in compact binary.
 
 use attic_store::narinfo::ContentAddress;
+use attic_store::pusher::{Pusher, Pushers};
 use attic_store::{FileHash, NarHash, PathInfo, Signature, StorePath, StorePathHash};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{CacheId, Dot, ManifestId};
+use crate::ids::{CacheId, Dot, ManifestId, NodeId};
 use crate::membership::time::UnixTime;
 use crate::raw_record::RECORD_LEN_MAX;
 
@@ -36,6 +37,9 @@ pub struct PathRecord {
     /// The time of the path's latest quarantine that the author knew of, or 0. `None` if it does
     /// not say, as before version 0.3.0.
     pub seen_quarantine: Option<UnixTime>,
+    /// The members that pushed this build first, as the author says. They follow `seen_quarantine` on
+    /// the wire, so a record without that has none.
+    pub pushers: Pushers,
 }
 
 /// The push that a path record goes back to.
@@ -63,6 +67,19 @@ impl PathRecord {
         match self.origin {
             PathOrigin::Push(at) | PathOrigin::Repeat(at) => at,
             PathOrigin::Unstated => self.used_at,
+        }
+    }
+
+    /// The pushers that the record names, given its author. An older version names none, but tells
+    /// whether the record is its own push.
+    pub fn pushers_stated_by(&self, author: NodeId) -> Pushers {
+        match self.origin {
+            PathOrigin::Push(at) if self.pushers.is_empty() => Pushers::from(vec![Pusher {
+                node: *author.as_bytes(),
+                at: at.0,
+                ..Pusher::default()
+            }]),
+            _ => self.pushers.clone().stated_by(author.as_bytes()),
         }
     }
 
@@ -113,6 +130,9 @@ impl PathRecord {
         }
         if let Some(seen) = self.seen_quarantine {
             encoded = postcard::to_extend(&seen, encoded).expect("plain data");
+            if !self.pushers.is_empty() {
+                encoded = postcard::to_extend(&self.pushers, encoded).expect("plain data");
+            }
         }
         encoded
     }
@@ -124,7 +144,10 @@ impl PathRecord {
         let (renews, rest) = read_or(Vec::<Dot>::new(), rest)?;
         let (other_lines, rest) = read_or(Vec::<&str>::new(), rest)?;
         let (origin, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let seen_quarantine = postcard::from_bytes(rest).ok();
+        let (seen_quarantine, pushers) = match postcard::take_from_bytes(rest) {
+            Ok((seen, rest)) => (Some(seen), postcard::from_bytes(rest).unwrap_or_default()),
+            Err(_) => (None, Pushers::default()),
+        };
         if renews.len() > PathRecord::RENEWS_MAX || wire.nar_size == 0 {
             return None;
         }
@@ -150,6 +173,7 @@ impl PathRecord {
             renews,
             origin,
             seen_quarantine,
+            pushers,
         })
     }
 }
@@ -218,7 +242,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::ids::NodeId;
 
     fn sample() -> PathRecord {
         let path = |name: &str, byte: u8| {
@@ -247,6 +270,7 @@ mod tests {
             renews: Vec::new(),
             origin: PathOrigin::Unstated,
             seen_quarantine: None,
+            pushers: Default::default(),
         }
     }
 
@@ -289,6 +313,22 @@ mod tests {
             record.info.other_lines = [long].into_iter().collect();
             assert_eq!(record.encode(), older);
         }
+    }
+
+    #[test]
+    fn pushers_follow_what_older_versions_read() {
+        let mut record = sample();
+        record.seen_quarantine = Some(UnixTime(0));
+        let older = record.encode();
+        record.pushers.add_latest(Pusher {
+            name: "build-server".to_owned(),
+            at: 1_800_000_000,
+            build_seconds: Some(600),
+            ..Pusher::default()
+        });
+        let encoded = record.encode();
+        assert!(encoded.starts_with(&older) && encoded.len() <= older.len() + 60);
+        assert_eq!(PathRecord::decode(&encoded), Some(record));
     }
 
     #[test]

@@ -182,6 +182,7 @@ impl Cluster {
             renews: Vec::new(),
             origin: Default::default(),
             seen_quarantine: None,
+            pushers: Default::default(),
         }
     }
 

@@ -24,6 +24,7 @@ mod ended_jobs;
 mod fewer_rights;
 mod jobs;
 mod placement;
+mod pushers;
 mod quarantine;
 mod required_keys;
 

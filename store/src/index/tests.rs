@@ -25,6 +25,7 @@ fn path_row(index: u8, published_at: u64) -> Change {
         },
         published_at,
         pushed_at: published_at,
+        pushers: Default::default(),
     })
 }
 

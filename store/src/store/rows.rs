@@ -414,6 +414,15 @@ impl Store {
         Ok(())
     }
 
+    /// One of the paths of a cache that have this NAR.
+    pub fn path_with_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<Option<PathRow>> {
+        let first = self.inner.index()?.paths_with_nar(cache, nar).next();
+        match first.transpose()? {
+            Some(hash) => self.path(cache, &hash),
+            None => Ok(None),
+        }
+    }
+
     /// Notes that a path was served. Cheap; written out by [`Store::maintain`].
     pub fn touch(&self, cache: &CacheName, hash: &StorePathHash, at: u64) {
         let mut pending = self.inner.touches.lock();

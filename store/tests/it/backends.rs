@@ -251,6 +251,7 @@ fn path_row(index: u8, nar: &Imported, references: &[u8], published_at: u64) -> 
         },
         published_at,
         pushed_at: published_at,
+        pushers: Default::default(),
     }
 }
 

@@ -155,6 +155,7 @@ impl Credentials {
             renews: Vec::new(),
             origin: Default::default(),
             seen_quarantine: None,
+            pushers: Default::default(),
         };
         let fingerprint = path.info.fingerprint(&StoreDir::default());
         path.info.add_signature(key.sign(fingerprint.as_ref()));

@@ -13,12 +13,14 @@ mod keys;
 mod names;
 mod partition;
 mod pins;
+mod pushers;
 mod revoke;
 mod slow_disk;
 mod start;
 mod stop;
 mod substitute;
 mod tickets;
+mod verdicts;
 mod visible;
 
 mod long {

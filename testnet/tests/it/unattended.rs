@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rustix::process::{Signal, kill_process};
 use testnet::cluster::Cluster;
+use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, attic_node, eventually, until};
@@ -32,6 +33,48 @@ fn nix_with_hook(dir: &Path, queue: &Path) -> NixClient {
     fs::write(&script, line).expect("write the hook");
     fs::set_permissions(&script, Permissions::from_mode(0o755)).expect("make it a program");
     NixClient::host().set("post-build-hook", &script.display().to_string())
+}
+
+#[test]
+fn a_fetch_saves_the_time_of_its_build_once() {
+    let mut node = TestNode::start();
+    let dir = temp_dir();
+    let builder = nix_with_hook(dir.path(), &node.data_dir().join("queue"));
+    let script = format!(
+        "sleep 2; seq 9999 > $out; echo {} >> $out",
+        dir.path().display()
+    );
+    let slow = builder
+        .build(&format!(r#"run "slow" "{script}""#))
+        .remove(0);
+    node.run_ok(&["queue", "flush", "main", "--wait"]);
+    let untimed = fresh_path(&NixClient::host(), "pushed-by-hand");
+    node.push(&[&untimed]).succeeds();
+    let savings = |node: &TestNode| node.status().savings.expect("a current node");
+
+    node.read_whole(&slow);
+    let tail = Request::get(&node.nar_target(&slow))
+        .header("user-agent", "curl/8 Nix/2.24")
+        .header("range", "bytes=10-");
+    assert_eq!(node.send(tail).status, 206);
+    for _ in 0..2 {
+        NixClient::fresh(&node, "main").realise(&[&slow]).succeeds();
+    }
+    until("the savings", || savings(&node).builds > 0);
+    let first = savings(&node);
+    assert_eq!((first.builds, first.untimed_builds), (1, 0));
+    assert!(first.build_seconds >= 2, "{first:?}");
+
+    NixClient::fresh(&node, "main")
+        .realise(&[&untimed])
+        .succeeds();
+    until("the second build", || savings(&node).untimed_builds == 1);
+    node.stop();
+    node.start_again();
+    let last = savings(&node);
+    assert_eq!((last.builds, last.build_seconds), (2, first.build_seconds));
+    assert_eq!(last.bytes, node.file_size(&slow) + node.file_size(&untimed));
+    node.run_ok(&["status"]).prints("Saved: 2 builds (at least");
 }
 
 #[test]

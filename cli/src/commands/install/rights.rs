@@ -1,6 +1,6 @@
 //! Whether the node will be allowed to write a cache, before it has started or joined.
 
-use attic_node_core::api::cluster::ticket_may_write;
+use attic_node_core::api::cluster::{ticket_may_write, ticket_writes};
 use attic_store::CacheName;
 
 use crate::args::setup::InstallArgs;
@@ -23,6 +23,14 @@ pub(super) async fn check(
     }
     for (option, cache) in written {
         if !may_write(service, ticket, &cache).await {
+            // A mistyped name is more likely than a missing right.
+            let writable = ticket.map(ticket_writes).unwrap_or_default();
+            if !writable.is_empty() {
+                return Err(CliError::Incomplete(format!(
+                    "nothing was changed, since {option} needs the right to write \"{cache}\", and the ticket may write only {}: check the name, or ask for another ticket",
+                    writable.join(", ")
+                )));
+            }
             return Err(CliError::Incomplete(format!(
                 "nothing was changed, since {option} needs the right to write \"{cache}\": leave the option out, or use a ticket from `attic-node invite --write {cache}`"
             )));

@@ -22,7 +22,9 @@ pub(super) fn print(ui: &Ui, snapshot: &Snapshot) -> Result<()> {
     print_node(ui, status)?;
     sharing::print(ui, &status.nix_store)?;
     show::builds::print(ui, snapshot.builds_once, &status.builds)?;
-    ui.field("Next collection", snapshot.collection())
+    ui.field("Next collection", snapshot.collection())?;
+    let saved = status.savings.as_ref().map(show::savings::line);
+    ui.extra_lines(saved.map(|saved| format!("Saved: {saved}")))
 }
 
 pub(super) fn print_health(ui: &Ui, problems: &[Problem], in_cluster: Option<bool>) -> Result<()> {

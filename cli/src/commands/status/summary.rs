@@ -18,6 +18,11 @@ pub(super) fn of<'a>(ui: &Ui, snapshot: &'a Snapshot) -> Summary<'a> {
     let now = status.now.unwrap_or_else(unix_now);
     let mut summary = of_health(&status.problems, Some(status.cluster.is_some()));
     let facts = &mut summary.facts;
+    facts.extend(
+        status
+            .savings
+            .map(|savings| ("Saved", show::savings::line(&savings))),
+    );
     if let Some(cluster) = &status.cluster {
         facts.extend(cluster_facts(ui, cluster, now));
     }
@@ -100,10 +105,16 @@ fn cluster_facts(ui: &Ui, cluster: &ClusterStatus, now: u64) -> Vec<Fact> {
 fn traffic_facts(status: &Status, now: u64) -> Vec<Fact> {
     let sent = bytes(status.nar_bytes_sent);
     let hits = status.narinfo_hits;
+    let started = date(status.started_at);
+    let counted = date(status.counted_since);
     let lookups = count(hits + status.narinfo_misses, "lookup");
-    let mut facts = vec![("Served", format!("{sent}; {hits} of {lookups} found"))];
+    let mut facts = vec![(
+        "Served",
+        format!("{sent}; {hits} of {lookups} found, since {started}"),
+    )];
     if status.delta_saved_bytes > 0 {
-        facts.push(("Saved by deltas", bytes(status.delta_saved_bytes)));
+        let saved = bytes(status.delta_saved_bytes);
+        facts.push(("Saved by deltas", format!("{saved} since {counted}")));
     }
     if let Some(bucket) = &status.bucket
         && status.cluster.is_some()
@@ -130,21 +141,21 @@ fn sharing_facts(ui: &Ui, snapshot: &Snapshot) -> Vec<Fact> {
             .builds_once
             .map(|is_on| if is_on { "on; " } else { "off; " }),
     );
-    let fetched = count(builds.fetched, "build");
-    let saved = elapsed(builds.saved_seconds);
+    let awaited = count(builds.fetched, "build");
+    let since = date(snapshot.status.counted_since);
     let under_way = builds.under_way.len();
     let mut facts = vec![
-        ("Nix store", format!("{state}; {served} sent")),
+        ("Nix store", format!("{state}; {served} sent since {since}")),
         (
             "Other stores",
             format!(
-                "{} shared by members; {taken} came from them",
+                "{} shared by members; {taken} from them since {since}",
                 nix_store.sources
             ),
         ),
         (
             "Build once",
-            format!("{switch}{under_way} under way; {fetched} fetched, which saved {saved}"),
+            format!("{switch}{under_way} under way; waited for {awaited} since {since}"),
         ),
     ];
     for build in &builds.under_way {

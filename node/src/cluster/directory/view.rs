@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use attic_p2p::collector::Liveness;
 use attic_p2p::copies::Knowledge;
-use attic_p2p::directory::{Directory, PathUse, StaleRenewal, Standing};
+use attic_p2p::directory::{Directory, Involvement, PathUse, StaleRenewal, Standing};
 use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::log::{Log, LogError};
 use attic_p2p::membership::certificate::Certificate;
@@ -20,6 +20,7 @@ use attic_p2p::record::{
 };
 use attic_p2p::replica::{Lag, Replica};
 use attic_p2p::wire::Object;
+use attic_store::pusher::Pushers;
 use attic_store::{CacheName, NarHash, StorePathHash};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
@@ -166,6 +167,21 @@ impl DirectoryView {
     pub(crate) fn standing(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> Standing {
         let standing = self.read(|directory, log| directory.standing(log, key, nar, pushed_at));
         logged(standing.map(Some)).unwrap_or(Standing::Unverified)
+    }
+
+    /// See [`Directory::pushers`].
+    pub(crate) fn pushers(&self, key: PathKey, nar: &NarHash) -> Pushers {
+        let pushers = self.read(|directory, log| directory.pushers(log, key, nar));
+        logged(pushers.map(Some)).unwrap_or_default()
+    }
+
+    /// See [`Directory::involvement`].
+    pub(crate) fn involvement(
+        &self,
+        key: PathKey,
+        member: NodeId,
+    ) -> Result<(Involvement, u64), LogError> {
+        self.read(|directory, log| directory.involvement(log, key, member))
     }
 
     /// See [`Directory::last_push`].

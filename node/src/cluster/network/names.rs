@@ -97,6 +97,11 @@ impl Names {
         }
     }
 
+    /// The nodes whose names are remembered, former members too.
+    pub(crate) fn nodes(&self) -> Vec<NodeId> {
+        self.labels.lock().keys().copied().collect()
+    }
+
     /// A node's own name for itself, or else its id.
     pub(crate) fn name_of(&self, network: &Network, node: NodeId) -> String {
         self.label_of(network, node)

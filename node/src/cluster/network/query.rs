@@ -86,6 +86,8 @@ pub(crate) enum Query {
     KeepAttachments(AttachmentRequest),
     /// Asks a peer with that ability which of these paths are private. At most [`PRIVATE_MAX`].
     Private(Vec<StorePathHash>),
+    /// An administrator asks how the peer is. Older versions do not answer.
+    Verdict,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,6 +152,8 @@ pub(crate) enum Reply {
     Keep(Vec<Answer>),
     /// `None` if the peer cannot tell.
     Private(Option<PrivateFacts>),
+    /// As JSON, so that it can gain fields. At most [`VERDICT_LEN_MAX`] bytes.
+    Verdict(String),
 }
 
 /// What a peer knows of the private caches that the sender of a query may read.
@@ -254,6 +258,7 @@ impl Reply {
         let is_long = |peer: &PeerAddresses| peer.addresses.len() > PEER_ADDRESSES_MAX;
         match postcard::from_bytes(bytes).ok()? {
             Reply::Peers(peers) if peers.len() > PEERS_MAX || peers.iter().any(is_long) => None,
+            Reply::Verdict(json) if json.len() > VERDICT_LEN_MAX => None,
             reply => Some(reply),
         }
     }
@@ -345,6 +350,7 @@ pub(crate) const PRIVATE_MAX: usize = 1024;
 /// Maximum bytes of the records in one reply, which leaves room for their lengths.
 const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - 8 * HASHES_MAX;
 const _: () = assert!(PathRecord::LEN_MAX + 8 <= PATHS_LEN_MAX);
+const VERDICT_LEN_MAX: usize = 16 << 10;
 /// Maximum nodes per reply.
 pub(crate) const PEERS_MAX: usize = 64;
 /// Maximum addresses per node: as many as a dialer keeps.
@@ -406,6 +412,7 @@ mod tests {
         };
         query(Query::Pull(pull), &format!("05{one}{two}{three}ac02"));
         query(Query::Clock, "06");
+        query(Query::Verdict, "17");
         query(Query::Private(vec![hash]), &format!("1601{two}"));
         let sign = SignRequest {
             cache,

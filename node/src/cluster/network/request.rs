@@ -11,6 +11,7 @@ use attic_p2p::request_queue::Slot;
 use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 
+use crate::api::insight::Verdict;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::query::{
     AttachmentRequest, KeepRequest, PeerAddresses, PrivateFacts, Pull, Pulled, PushedBy, Query,
@@ -128,6 +129,14 @@ request! {
     ListPeers => Vec<PeerAddresses>, PROMPT;
     send ListPeers => Query::Peers;
     receive Reply::Peers(peers) => peers;
+}
+
+/// The response is `None` if it is malformed.
+pub(crate) struct ReadVerdict;
+request! {
+    ReadVerdict => Option<Verdict>, PROMPT;
+    send ReadVerdict => Query::Verdict;
+    receive Reply::Verdict(json) => serde_json::from_str(&json).ok();
 }
 
 /// The response is in seconds since 1970.

@@ -6,7 +6,7 @@
 //!
 //! Pushing an existing path announces it again, even if this node announced it before. A concurrent
 //! removal may cover all earlier records, and the new push must survive it. So each push gets its
-//! own record, unless that of an earlier push is still unwritten. A record takes 300 to 500 bytes
+//! own record, unless that of an earlier push is still unwritten. A record takes 350 to 550 bytes
 //! in the log and in gossip, and supersedes this node's previous one, which the next checkpoint
 //! drops. A plan is one outbox entry, synced before the response, and its records share segments. A
 //! client that pushes faster than the log is written waits.
@@ -289,6 +289,7 @@ impl PathAnnouncer {
             renews: Vec::new(),
             origin: PathOrigin::Repeat(UnixTime(row.pushed_at)),
             seen_quarantine: Some(self.seen_quarantine(cache.id, &row)),
+            pushers: row.pushers,
             info: row.info,
         }))
     }

@@ -63,12 +63,16 @@ function signInView() {
 /** @param {Problem[]} problems */
 function showHealth(problems) {
   const isWell = problems.every(({ severity }) => severity === "notice");
-  // A closed laptop is no news for somebody who looks for a path.
-  const hasNotices = ["#overview", "#machines"].includes(location.hash);
+  /** @param {Problem} problem */
+  const show = ({ severity, title, detail, remedy }) => banner(severity, `${title}.`, detail && note(detail), prose(remedy));
+  // A closed laptop is everyday life, so notices are folded away, and no news for somebody who looks for a path.
+  const notices = ["#overview", "#machines"].includes(location.hash) ? problems.filter(({ severity }) => severity === "notice") : [];
+  const isOpen = byId("health").querySelector("details")?.open;
   update(byId("health"),
     isWell && banner("good", "This node is healthy."),
-    ...problems.filter(({ severity }) => hasNotices || severity !== "notice").map(({ severity, title, detail, remedy }) =>
-      banner(severity, `${title}.`, detail && note(detail), prose(remedy))));
+    ...problems.filter(({ severity }) => severity !== "notice").map(show),
+    notices.length > 0 && h("details", isOpen ? { open: "" } : {},
+      h("summary", { class: "soft" }, notices.map(({ title }) => `${title}.`).join(" ")), ...notices.map(show)));
 }
 
 /** @returns {Promise<void>} */

@@ -6,7 +6,7 @@ import { badges } from "./mesh.js";
 import { asAdmin, bytes, date } from "./words.js";
 
 /** @type {Record<string, string>} */
-const TONES = { connected: "good", away: "notice", banned: "error" };
+const TONES = { connected: "good", away: "away", banned: "error" };
 
 /** @param {string} text @param {Child[]} details */
 const withDetails = (text, ...details) => h("div", {}, text, ...details.map((it) => it && h("div", { class: "soft" }, it)));
@@ -77,11 +77,14 @@ function members(program) {
   /** @param {Peer} peer @param {boolean} mayChange */
   const row = (peer, mayChange) => {
     const name = peer.name ?? peer.node;
-    const state = h("span", { class: `dot ${TONES[peer.state]}` }, peer.is_self ? "this machine" : peer.state);
+    const problems = peer.verdict?.problems ?? [];
+    const tone = problems[0]?.severity ?? TONES[peer.state];
+    const health = peer.verdict && problems.length === 0 ? ", healthy" : "";
+    const state = h("span", { class: `dot ${tone}` }, (peer.is_self ? "this machine" : peer.state) + health);
     const seen = peer.state !== "connected" && peer.last_seen ? `last seen ${date(peer.last_seen)}` : null;
     return {
       Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, peer.node.slice(-6)), `version ${peer.version ?? "unknown"}`),
-      State: h("div", {}, state, withDetails("", route(peer), seen, peer.reason,
+      State: h("div", {}, state, withDetails("", ...problems.map(({ title }) => `${title}.`), route(peer), seen, peer.reason,
         peer.needs_upgrade && "needs an upgrade to carry paths through a relay"), badges(peer)),
       Rights: withDetails(`${peer.admin ? "administrator" : peer.role}${peer.pending ? " (pending)" : ""}`,
         !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}`),
@@ -96,7 +99,7 @@ function members(program) {
   /** A row that looks the same keeps its buttons, so they look the member up. @type {Map<string, Peer>} */
   const known = new Map();
   const list = live(3, async () => {
-    const peers = await call("GET peers?all=true");
+    const peers = await call("GET peers?all=true&verdicts=true");
     for (const peer of peers) known.set(peer.node, peer);
     const mayChange = peers.some((peer) => peer.is_self && peer.admin);
     const present = peers.filter((peer) => peer.state !== "left");
@@ -113,8 +116,8 @@ function members(program) {
 
 /** @param {string} program */
 async function tickets(program) {
-  const isAdministrator = (await call("GET peers?all=true")).some((peer) => peer.is_self && peer.admin);
-  const known = isAdministrator ? await call("GET cluster/tickets") : [];
+  // A node in no cluster has none.
+  const known = await call("GET cluster/tickets").catch(() => []);
   const rows = known.filter(({ withdrawn }) => !withdrawn).map(({ id, uses_left, role, read, write, expires }) => ({
     Ticket: h("code", {}, id),
     Admits: uses_left === undefined ? "any number" : `${uses_left} more`,
@@ -146,4 +149,11 @@ function invitation(about) {
 }
 
 /** @param {About} about */
-export const machines = (about) => [title("Machines"), members(asAdmin(about)), invitation(about)];
+export function machines(about) {
+  const inviting = live(0, async () => {
+    const self = (await call("GET peers?all=true")).find(({ is_self }) => is_self);
+    // The first ticket makes the cluster.
+    return [(!self || self.admin) && invitation(about)];
+  });
+  return [title("Machines"), members(asAdmin(about)), inviting];
+}

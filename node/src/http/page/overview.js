@@ -1,41 +1,38 @@
-// The node at a glance: the mesh, traffic, builds, caches, recent pushes and the next collection.
+// The node at a glance: its savings, the members, traffic, builds, caches, recent pushes and the next collection.
 
 import { call } from "./api.js";
 import { card, figures, h, live, note, prose, table, title } from "./dom.js";
+import { headline } from "./headline.js";
 import { mesh } from "./mesh.js";
 import { pathLink } from "./paths.js";
 import { SOURCES, plot } from "./plot.js";
-import { asAdmin, bytes, count, date, span } from "./words.js";
+import { asAdmin, bytes, count, date, pusherName, span } from "./words.js";
 
+/** A figure that is zero or not in use is left out. */
 async function numbers() {
   const { sent, store, cluster, bucket, nix_store: shared, delta_saved_bytes, counted_since } = await call("GET status?recent=true");
+  const served = [...SOURCES.map(([source, label]) => ({ label, size: sent[source] })), { label: "Saved by deltas", size: delta_saved_bytes }]
+    .filter(({ size }) => size > 0);
   return [
-    card(`Served since ${date(counted_since)}`, figures({
-      ...Object.fromEntries(SOURCES.map(([source, label]) => [label, bytes(sent[source])])),
-      "Saved by deltas": bytes(delta_saved_bytes),
-    })),
-    card("Now", figures({
+    figures({
       "On disk, with index": bytes(store.disk_bytes),
-      "Free disk": bytes(store.free_bytes ?? 0),
-      "Waiting for the bucket": bucket && cluster ? count(bucket.waiting, "path") : "not in use",
-      "Nix store shared": shared.state === "on" ? count(shared.paths, "path") : shared.state.startsWith("paused") ? "paused" : "no",
-    })),
+      "Free disk": store.free_bytes === undefined ? undefined : bytes(store.free_bytes),
+      "Waiting for the bucket": bucket && cluster ? count(bucket.waiting, "path") : undefined,
+      "Nix store shared": shared.state === "on" ? count(shared.paths, "path") : shared.state.startsWith("paused") ? "paused" : undefined,
+    }),
+    served.length > 0 && note(`Served since ${date(counted_since)}. ${served.map(({ label, size }) => `${label}: ${bytes(size)}.`).join(" ")}`),
   ];
 }
 
 async function builds() {
-  const { under_way, fetched, saved_seconds } = (await call("GET status?recent=true")).builds;
+  const { under_way } = (await call("GET status?recent=true")).builds;
   const rows = under_way.slice(0, 20).map(({ path, member, seconds, is_awaited }) => ({
     Build: path?.replace(/^\w+-/, "") ?? "not known here",
     Machine: member ?? "this one",
     "Running for": span(seconds),
     "Awaited here": is_awaited ? "yes" : "no",
   }));
-  return [
-    figures({ "Under way": count(under_way.length, "build"), "Fetched instead": count(fetched, "build"), "Build time saved": span(saved_seconds) }),
-    rows.length > 0 && table(rows, ""),
-    rows.length + fetched === 0 && prose("With `sudo attic-node build-once on`, machines that need the same derivation let one of them build it."),
-  ];
+  return [rows.length > 0 && card("Builds under way", table(rows, ""))];
 }
 
 /** @param {About} about */
@@ -55,8 +52,8 @@ async function caches(about) {
 }
 
 async function pushes() {
-  const rows = (await call("GET pushes")).slice(0, 10).map(({ cache, path, nar_size, at }) =>
-    ({ Path: pathLink(cache, path), Cache: cache, Size: bytes(nar_size), Arrived: date(at) }));
+  const rows = (await call("GET pushes")).slice(0, 10).map(({ cache, path, nar_size, at, pushed_by }) =>
+    ({ Path: pathLink(cache, path), Cache: cache, Size: bytes(nar_size), "Pushed by": pusherName(pushed_by), Time: date(pushed_by?.at ?? at) }));
   return [table(rows, "Nothing was pushed since the node started.")];
 }
 
@@ -76,11 +73,12 @@ async function collection(about) {
 /** @param {About} about */
 export const overview = (about) => [
   title("Overview"),
-  about.admin && card("Mesh", mesh()),
+  about.admin ? live(5, headline) : note("The admin token also shows savings, traffic, sizes, machines and tokens."),
+  about.admin && card("Cluster", mesh()),
+  about.admin && live(2, builds),
   about.admin && card("Served in the last 24 hours", live(5, plot)),
-  about.admin ? live(3, numbers) : note("The admin token also shows traffic, sizes, machines and tokens."),
-  about.admin && card("Builds", live(2, builds)),
-  card("Caches", live(2, () => caches(about))),
   card("Recent pushes", live(2, pushes)),
+  about.admin && card("This machine", live(3, numbers)),
+  card("Caches", live(2, () => caches(about))),
   about.admin && card("Next garbage collection", live(300, () => collection(about))),
 ];

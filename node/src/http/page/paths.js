@@ -2,7 +2,7 @@
 
 import { call } from "./api.js";
 import { announce, button, card, dangerous, field, figures, form, h, live, note, select, snippet, table, title } from "./dom.js";
-import { bytes, count } from "./words.js";
+import { bytes, count, date, pusherName, span } from "./words.js";
 
 const HASH_LENGTH = 32;
 
@@ -79,6 +79,13 @@ function pins(cache, { path, pins }, reload) {
     pins.length === 0 && form([field("Name of the pin", name)], "Pin", pin));
 }
 
+/** @param {Pusher | null} pusher */
+function pushed(pusher) {
+  if (!pusher) return "Pushed by: unknown.";
+  const took = pusher.build_seconds === undefined ? "" : `, after a build of ${span(pusher.build_seconds)}`;
+  return `Pushed by: ${pusherName(pusher)}, ${date(pusher.at)}${took}.`;
+}
+
 /** @param {About} about @param {CacheView} cache @param {string} path */
 function details(about, cache, path) {
   const [hash, name] = [path.slice(0, HASH_LENGTH), path.slice(HASH_LENGTH + 1)];
@@ -97,6 +104,7 @@ function details(about, cache, path) {
       card(`${isCached ? "In" : "Shared with the readers of"} “${cache.name}”`,
         snippet(`${cache.store_dir}/${report.path}`),
         figures({ Size: bytes(report.nar_size), Closure: count(report.closure_paths, "path"), "Size of the closure": bytes(report.closure_bytes) }),
+        isCached && h("p", {}, pushed(report.pushed_by)),
         h("p", {}, isCached
           ? `Stored by: ${holders.join(", ") || "no known machine"}.`
           : "Members fetch it from this machine's Nix store. The cache has no copy until it is pushed."),

@@ -6,8 +6,8 @@ import { bytes, sum } from "./words.js";
 
 /** @type {[Source, string][]} */
 export const SOURCES = [
-  ["local", "From this node"],
-  ["peers", "From peers"],
+  ["local", "From this machine"],
+  ["peers", "From members"],
   ["nix_stores", "From their Nix stores"],
   ["bucket", "From the bucket"],
   ["upstreams", "From upstreams"],

@@ -66,7 +66,7 @@ sudo attic-node invite --write main --uses 10
 sudo attic-node install TICKET --share-store --push main --build-once --size-cap 50GiB`;
 
 const office = () => card("Set up an office",
-  prose("What one machine builds or downloads, the others get. A derivation is built once. " +
+  prose("The other machines get each new build, and the packages that cache.nixos.org has signed. " +
     "Builds are there while their laptop is off, and expire after 30 days without use."),
   snippet(RECIPE),
   prose("Members then learn which programs the others have, can read all that they build, and trust every Nix user among them to run code on their machines."));
@@ -85,6 +85,6 @@ export function setup(about) {
     card("Push your builds",
       prose("Ask the person who runs this node for a token. Then:"),
       snippet(`ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${location.origin}' push ${caches[0].name} ./result`)),
-    office(),
+    !about.in_cluster && office(),
   ];
 }

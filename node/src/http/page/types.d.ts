@@ -4,6 +4,8 @@ type Child = Node | string | false | null | undefined;
 type Rights = Record<string, number | undefined>;
 type Problem = { severity: string; title: string; detail: string; remedy: string };
 type Source = "local" | "peers" | "nix_stores" | "bucket" | "upstreams";
+type Pusher = { node: string; name?: string; ci_job?: boolean; subject?: string; at: number; build_seconds?: number };
+type Savings = { since: number; builds: number; build_seconds: number; untimed_builds: number; bytes: number };
 type SizedPath = { path: string; nar_size: number; from_nix_store?: boolean };
 
 interface CacheView {
@@ -20,6 +22,7 @@ interface About {
   version: string;
   admin: boolean;
   service: boolean;
+  in_cluster?: boolean;
   machine?: string;
   cluster?: string;
   caches: CacheView[];
@@ -35,6 +38,7 @@ interface Build {
 
 interface Status {
   counted_since: number;
+  savings: Savings;
   delta_saved_bytes: number;
   sent: Record<Source, number>;
   store: { disk_bytes: number; free_bytes?: number };
@@ -54,6 +58,7 @@ interface PathReport extends SizedPath {
   durable: boolean;
   holders: string[];
   pins: string[];
+  pushed_by: Pusher | null;
 }
 
 interface Peer {
@@ -82,6 +87,7 @@ interface Peer {
   direction?: string;
   sent_bytes: number;
   received_bytes: number;
+  verdict?: { problems: Problem[]; savings: Savings };
 }
 
 interface RightsReply {
@@ -103,9 +109,10 @@ interface Answers {
   "GET status?recent=true": Status;
   "GET traffic": { start: number; sent: Record<Source, number> }[];
   "GET usage": { caches: { name: string; paths: number; file_bytes: number }[] };
-  "GET pushes": (SizedPath & { cache: string; at: number })[];
+  "GET pushes": (SizedPath & { cache: string; at: number; pushed_by: Pusher | null })[];
   "GET gc/next": { freed_bytes: number; evicted_paths: number; expired: { cache: string; paths: number; named?: string[] }[] };
   "GET peers?all=true": Peer[];
+  "GET peers?all=true&verdicts=true": Peer[];
   "PUT peers/*/admin": RightsReply;
   "DELETE peers/*/admin": RightsReply;
   "PATCH peers/*/rights": RightsReply;

@@ -31,3 +31,10 @@ export function sentence(error) {
 
 /** How a command begins that needs the admin token. @param {About} about */
 export const asAdmin = (about) => (about.service ? "sudo attic-node" : "attic-node");
+
+/** @param {Pusher | null} pusher */
+export function pusherName(pusher) {
+  if (!pusher) return "unknown";
+  const token = pusher.subject ? ` (token ${pusher.subject})` : "";
+  return `${pusher.ci_job ? "CI job on " : ""}${pusher.name ?? pusher.node.slice(0, 12)}${token}`;
+}

@@ -5,12 +5,14 @@
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::time::{Duration, Instant};
 
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::insight::{Matches, PathReport, RecentPush, SizedPath};
+use crate::api::pushers::Namesake;
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::requests::nix_store_request::is_removed;
@@ -191,11 +193,61 @@ pub(crate) fn report(
         holders: holders.collect(),
         durable: shared.is_some_and(|(shared, cluster)| cluster.view.is_durable(shared.id, hash)),
         pins: pins.map(|pin| pin.name).collect(),
+        pushed_by: services.first_pusher(&services.pushers_of(cache, &root)?),
         path: SizedPath {
             from_nix_store,
             ..sized(root)
         },
     })
+}
+
+/// The newest few paths that have the name of `path`, but another hash.
+pub(crate) fn namesakes(
+    services: &Services,
+    cache: &Cache,
+    path: &StorePath,
+) -> Result<Vec<Namesake>, StoreError> {
+    let is_namesake = |info: &PathInfo| info.path.name() == path.name() && info.path != *path;
+    let mut found = Vec::new();
+    for info in scan(services, cache, is_namesake, LISTED_MAX)? {
+        found.push(Namesake {
+            pushed_by: services.first_pusher(&services.pushers_of(cache, &info)?),
+            path: info.path,
+            deriver: info.deriver,
+        });
+    }
+    found.sort_by_key(|namesake| Reverse(namesake.pushed_by.as_ref().map(|pusher| pusher.at)));
+    found.truncate(NAMESAKES_MAX);
+    Ok(found)
+}
+
+/// Up to `limit` paths of a cache, on whichever node they are. In a huge cache it gives up early.
+pub(super) fn scan(
+    services: &Services,
+    cache: &Cache,
+    is_wanted: impl Fn(&PathInfo) -> bool,
+    limit: usize,
+) -> Result<Vec<PathInfo>, StoreError> {
+    let deadline = Instant::now() + SCAN_MAX;
+    if let Some((shared, cluster)) = services.shared(cache) {
+        let view = &cluster.view;
+        let records = view
+            .hashes(shared.id)
+            .take_while(|_| Instant::now() < deadline)
+            .filter_map(|hash| view.unverified_path(shared.id, &hash));
+        let infos = records.map(|record| record.info);
+        return Ok(infos.filter(is_wanted).take(limit).collect());
+    }
+    let mut found = Vec::new();
+    let mut after = None;
+    while found.len() < limit && Instant::now() < deadline {
+        let rows = services.local.store.paths(&cache.name, after, PAGE)?;
+        let Some(last) = rows.last() else { break };
+        after = Some(*last.info.path.hash());
+        found.extend(rows.into_iter().map(|row| row.info).filter(&is_wanted));
+    }
+    found.truncate(limit);
+    Ok(found)
 }
 
 /// Leaves out the paths that were refused, or removed since.
@@ -206,8 +258,10 @@ pub(crate) fn recent_pushes(services: &Services, caller: &Caller) -> Vec<RecentP
         let cache = caches.values().find(|cache| {
             cache.serial == id && services.rights(caller, cache.name.as_str()).pull
         })?;
+        let info = services.info(cache, &hash).ok()??;
         Some(RecentPush {
-            path: sized(services.info(cache, &hash).ok()??),
+            pushed_by: services.first_pusher(&services.pushers_of(cache, &info).ok()?),
+            path: sized(info),
             cache: cache.name.clone(),
             at,
         })
@@ -224,3 +278,5 @@ fn sized(info: PathInfo) -> SizedPath {
 }
 
 const PAGE: usize = 1024;
+const NAMESAKES_MAX: usize = 3;
+const SCAN_MAX: Duration = Duration::from_secs(2);

@@ -9,6 +9,7 @@ use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::api::failure::Failure;
 use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
+use crate::caches::announce::Announce;
 use crate::caches::{Cache, CacheError, SharedCache, fresh_key, patched};
 use crate::jobs::keys::retire::{IfUnreachable, retire};
 use crate::service::Services;
@@ -330,6 +331,9 @@ pub(crate) fn shared_to_write(
         return Ok(Some((shared, cluster)));
     }
     let name = &cache.name;
+    if let Some(why) = cluster.owners.announcer.exclusion_reason() {
+        return Err(Failure::new(ErrorKind::Forbidden, why));
+    }
     if cluster.owners.writer.is_accepted(shared.id) && !cluster.view.is_revoked(cluster.context.me)
     {
         let message = format!(

@@ -12,6 +12,7 @@ use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::service::Services;
+use crate::service::caches::browse::scan;
 use crate::sys::log::chain;
 
 pub(crate) fn remove_paths(
@@ -140,34 +141,8 @@ fn referrers(
                 .iter()
                 .any(|path| needed.contains(path.hash()))
     };
-    let deadline = Instant::now() + SCAN_MAX;
-    let mut found = Vec::new();
-    if let Some((shared, cluster)) = services.shared(cache) {
-        let view = &cluster.view;
-        let records = view
-            .hashes(shared.id)
-            .take_while(|_| Instant::now() < deadline)
-            .filter_map(|hash| view.unverified_path(shared.id, &hash));
-        found.extend(
-            records
-                .map(|record| record.info)
-                .filter(refers)
-                .take(REFERRERS_MAX),
-        );
-    } else {
-        let mut after = None;
-        while found.len() < REFERRERS_MAX && Instant::now() < deadline {
-            let rows = services.local.store.paths(&cache.name, after, PAGE)?;
-            let Some(last) = rows.last() else { break };
-            after = Some(*last.info.path.hash());
-            found.extend(rows.into_iter().map(|row| row.info).filter(refers));
-        }
-    }
-    Ok(found
-        .into_iter()
-        .take(REFERRERS_MAX)
-        .map(|info| info.path)
-        .collect())
+    let found = scan(services, cache, refers, REFERRERS_MAX)?;
+    Ok(found.into_iter().map(|info| info.path).collect())
 }
 
 /// A path of this node, even if it is damaged, or else of the cluster.
@@ -236,9 +211,6 @@ fn pinned_paths(
 }
 
 const REFERRERS_MAX: usize = 10;
-/// In a huge cache, fewer referrers are named.
-const SCAN_MAX: Duration = Duration::from_secs(2);
-const PAGE: usize = 1024;
 /// How long a removal waits for a peer-reported path to reach the directory.
 const GOSSIP_WAIT_MAX: Duration = Duration::from_secs(2);
 const GOSSIP_PAUSE: Duration = Duration::from_millis(50);

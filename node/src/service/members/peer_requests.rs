@@ -16,6 +16,7 @@ use crate::service::caches::pushed_by::answer_pushed_by;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins;
 use crate::service::push::sign_for_peer::sign_for;
+use crate::service::status::verdicts;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -62,6 +63,7 @@ pub(crate) async fn respond(
         }
         Query::Pull(pull) => Reply::Pull(cluster.providers.upstream.respond(from, pull).await),
         Query::Sign(request) => Reply::Sign(sign_for(&cluster, services, from, request).await),
+        Query::Verdict => verdicts::answer(services, &cluster, from).await?,
         query => blocking(move || respond_blocking(&cluster, from, query)).await?,
     })
 }
@@ -121,6 +123,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         | Query::Pull(_)
         | Query::Sign(_)
         | Query::Store(_)
-        | Query::Sync(_) => None,
+        | Query::Sync(_)
+        | Query::Verdict => None,
     }
 }

@@ -1,6 +1,6 @@
 //! Commits: assembles NARs from chunks, verifies the client's claims, and publishes the paths.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use attic_store::{Assembled, ChunkId, ImportError, StorePathHash};
@@ -49,6 +49,7 @@ impl Committer {
     ) -> Result<(Vec<Checked>, Publishing), Failure> {
         let mut checked = Vec::new();
         let mut valid = Vec::new();
+        let mut build_seconds = BTreeMap::new();
         let mut refused = BTreeSet::new();
         let mut incomplete = BTreeSet::new();
         for (path, chunks) in paths.into_iter().zip(chunk_lists) {
@@ -68,6 +69,8 @@ impl Committer {
             }
             if verdict.is_ok() {
                 valid.push(path.info.clone());
+                let hash = *path.info.path.hash();
+                build_seconds.extend(path.build_seconds.map(|seconds| (hash, seconds)));
             }
             checked.push(Checked {
                 path: *path.info.path.hash(),
@@ -77,7 +80,9 @@ impl Committer {
         }
         let caller = &self.caller;
         let cache = &self.cache;
-        let publication = self.services.publish(caller, cache, valid, Arrival::Pushed);
+        let publication =
+            self.services
+                .publish_builds(caller, cache, valid, Arrival::Pushed, build_seconds);
         if let Publishing::Done(published) = &publication {
             self.note_committed(&checked, published);
         }

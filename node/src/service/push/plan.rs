@@ -49,7 +49,9 @@ pub(crate) fn plan(
         if !plan.dry_run {
             // Touch first: the announcement carries the time of last use.
             touch(present);
-            local.publisher.reannounce(cache, present)?;
+            local
+                .publisher
+                .reannounce(cache, present, &services.own_push(caller))?;
         }
         Ok(split(local, plan, false)?)
     };
@@ -212,6 +214,7 @@ fn grant(
         id,
         challenge: HEXLOWER.encode(&session.challenge),
         prove_chunks: must_prove(caller),
+        takes_build_times: true,
     };
     Ok((session, grant))
 }

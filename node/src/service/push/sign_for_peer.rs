@@ -103,16 +103,19 @@ fn sign(
     if !may_push {
         return Err(refused(WRONG_TOKEN));
     }
-    let info = path_of(cluster, from, request)?;
+    let PathRecord { info, pushers, .. } = path_of(cluster, from, request)?;
     if request.token.as_bytes().is_empty() && cluster.view.is_temporary(from) {
         refuse_private(cluster, &cache, from, &info)?;
     }
     let hash = *info.path.hash();
+    let mut push = services.push_of(from, &caller);
+    push.build_seconds
+        .extend(pushers.build_seconds().map(|seconds| (hash, seconds)));
     let store_dir = &cache.settings.store_dir;
     let known = local.store.path(&cache.name, &hash)?;
     let fingerprint = info.fingerprint(store_dir);
     if known.is_some_and(|row| row.info.fingerprint(store_dir) == fingerprint) {
-        local.publisher.reannounce(&cache, &[hash])?;
+        local.publisher.reannounce(&cache, &[hash], &push)?;
     } else {
         local.publisher.check_quota(&cache, from_ref(&info))?;
         let lease = local.store.lease();
@@ -123,7 +126,9 @@ fn sign(
             Arrival::Put
         };
         services.note_pusher(&caller, &cache, from_ref(&info))?;
-        let published = local.publisher.publish(&cache, vec![info], arrival);
+        let published = local
+            .publisher
+            .publish_for(&cache, vec![info], arrival, Some(&push));
         published.into_iter().collect::<Result<(), _>>()?;
     }
     let record = cluster.owners.announcer.path_record(&cache, &hash)?;
@@ -163,7 +168,11 @@ fn refuse_private(
 }
 
 /// The path of a request. A long one is fetched from the requester, which blocks.
-fn path_of(cluster: &Cluster, from: NodeId, request: &SignRequest) -> Result<PathInfo, SignReply> {
+fn path_of(
+    cluster: &Cluster,
+    from: NodeId,
+    request: &SignRequest,
+) -> Result<PathRecord, SignReply> {
     let record = match request.path[..].try_into() {
         Ok(hash) => {
             let reply =
@@ -174,7 +183,7 @@ fn path_of(cluster: &Cluster, from: NodeId, request: &SignRequest) -> Result<Pat
         Err(_) => PathRecord::from_message(&request.path),
     };
     let record = record.filter(|record| record.cache == request.cache);
-    Ok(record.ok_or_else(|| refused("the path is malformed"))?.info)
+    record.ok_or_else(|| refused("the path is malformed"))
 }
 
 /// Reads a path's NAR from the requester and verifies its hash and size.

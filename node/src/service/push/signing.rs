@@ -16,7 +16,7 @@
 //!
 //! This file is the requester. The signer is [`super::sign_for_peer`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::placement::rank;
 use attic_p2p::progress::RATE_MIN;
 use attic_p2p::record::{PathOrigin, PathRecord};
-use attic_store::{CacheName, Lease, PathInfo, Store, StorePath};
+use attic_store::pusher::{Pusher, Pushers};
+use attic_store::{CacheName, Lease, PathInfo, Store, StorePath, StorePathHash};
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::sync::oneshot;
@@ -37,6 +38,7 @@ use crate::auth::Caller;
 use crate::auth::token::{Issuer, Token};
 use crate::caches::publish::{Arrival, Times};
 use crate::caches::publish_error::PublishError;
+use crate::caches::push::Push;
 use crate::caches::signatures::{check_required, is_signed};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::query::{Query, SignReply, SignRequest};
@@ -52,7 +54,7 @@ pub(crate) enum Publishing {
     /// The local results, in input order.
     Done(Vec<Result<(), PublishError>>),
     /// Another node must sign the paths first.
-    Unsigned(RemoteSigning, Vec<PathInfo>),
+    Unsigned(Box<RemoteSigning>, Vec<PathInfo>),
 }
 
 impl Publishing {
@@ -78,6 +80,22 @@ impl Services {
         infos: Vec<PathInfo>,
         arrival: Arrival,
     ) -> Publishing {
+        self.publish_builds(caller, cache, infos, arrival, BTreeMap::new())
+    }
+
+    /// Like [`publish`](Self::publish), for a client that knows how long some of the builds took.
+    pub(crate) fn publish_builds(
+        self: &Arc<Services>,
+        caller: &Caller,
+        cache: &Arc<Cache>,
+        infos: Vec<PathInfo>,
+        arrival: Arrival,
+        build_seconds: BTreeMap<StorePathHash, u32>,
+    ) -> Publishing {
+        let push = Push {
+            build_seconds,
+            ..self.own_push(caller)
+        };
         // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
         // so that no request has to wait for a signer.
         let noted = self.local.publisher.check_quota(cache, &infos);
@@ -105,11 +123,17 @@ impl Services {
                     },
                     replaces: arrival == Arrival::Pushed,
                     lease,
+                    push,
                     time_max: TIME_MIN + Duration::from_secs(nar_bytes / RATE_MIN),
                 };
-                Publishing::Unsigned(signing, infos)
+                Publishing::Unsigned(Box::new(signing), infos)
             }
-            _ => Publishing::Done(self.local.publisher.publish(cache, infos, arrival)),
+            _ => Publishing::Done(self.local.publisher.publish_for(
+                cache,
+                infos,
+                arrival,
+                Some(&push),
+            )),
         }
     }
 }
@@ -140,6 +164,7 @@ pub(crate) struct RemoteSigning {
     /// `None` if this node asks by its own right.
     token: Option<Box<Token>>,
     replaces: bool,
+    push: Push,
     /// Protects the NARs from collection.
     lease: Lease,
     /// Time limit for all paths together.
@@ -260,7 +285,12 @@ impl RemoteSigning {
         let store = self.cluster.context.local.store.clone();
         let id = self.cache.id;
         let wanted = info.clone();
-        let record = blocking(move || record_of(&store, id, wanted)).await?;
+        let mut record = blocking(move || record_of(&store, id, wanted)).await?;
+        // The signer takes only the build time from this. Without a time, a retry is identical.
+        record.pushers.add_latest(Pusher {
+            at: 0,
+            ..self.push.pusher_of(info.path.hash())
+        });
         let too_long = |_| PublishError::NotSigned(TOO_LONG.to_owned());
         let path = Bytes::from(record.to_message().map_err(too_long)?);
         let token = self.token.as_ref().map(|token| token.text.clone());
@@ -331,6 +361,7 @@ impl RemoteSigning {
         let cluster = Arc::clone(&self.cluster);
         let cache = self.cache.clone();
         let lease = self.lease.clone();
+        let push = self.push.clone();
         let keep = move || -> Result<(), PublishError> {
             // Keep the lease even if the caller is cancelled.
             let _lease = lease;
@@ -341,7 +372,7 @@ impl RemoteSigning {
                 pushed_at,
                 used_at: unix_now(),
             };
-            if publisher.keep(&cache, info, times, |_| true)? {
+            if publisher.keep(&cache, info, (times, Some(&push)), |_| true)? {
                 cluster.owners.announcer.hold(&cache, &nar);
             }
             Ok(())
@@ -446,7 +477,8 @@ fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord
         used_at: UnixTime(0),
         renews: Vec::new(),
         origin: PathOrigin::Unstated,
-        seen_quarantine: None,
+        seen_quarantine: Some(UnixTime(0)),
+        pushers: Pushers::default(),
     })
 }
 

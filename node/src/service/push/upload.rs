@@ -9,6 +9,7 @@ use attic_store::{FileHash, ImportError, Sha256, StorePathHash};
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
+use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::publish_error::PublishError;
@@ -23,6 +24,7 @@ impl Services {
     /// or uploaded paths. Blocks on the disk.
     pub(crate) fn reannounce_references(
         &self,
+        caller: &Caller,
         cache: &Cache,
         path: StorePathHash,
         references: Vec<StorePathHash>,
@@ -45,7 +47,9 @@ impl Services {
             }
         }
         if !due.is_empty() {
-            self.local.publisher.reannounce(cache, &due)?;
+            self.local
+                .publisher
+                .reannounce(cache, &due, &self.own_push(caller))?;
         }
         for hash in due.into_iter().chain([path]) {
             recent().keep((cache.serial, hash), (), 1, now);

@@ -30,6 +30,8 @@ pub(crate) enum Freshness {
     Current,
     /// For a display that asks every few seconds. Providers bill each request to a bucket.
     Recent,
+    /// For an answer that must not wait: nothing is probed.
+    Known,
 }
 
 #[derive(Clone, Copy)]
@@ -48,6 +50,9 @@ impl Probes {
         freshness: Freshness,
     ) -> bool {
         let last = *self.bucket.lock();
+        if freshness == Freshness::Known {
+            return last.is_some_and(|(at, is_silent)| is_silent && at.elapsed() < AGE_SHORT);
+        }
         if freshness == Freshness::Recent
             && let Some((at, is_silent)) = last
         {
@@ -84,6 +89,10 @@ impl Probes {
         let age_max = match freshness {
             Freshness::Current => AGE_SHORT,
             Freshness::Recent => AGE_LONG,
+            Freshness::Known => {
+                let last = (*self.clocks.lock())?;
+                return last.ahead.filter(|_| last.compared_at.elapsed() < AGE_LONG);
+            }
         };
         let last = *self.clocks.lock();
         let connected = context.network.peers().len();

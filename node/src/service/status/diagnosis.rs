@@ -39,12 +39,14 @@ pub(crate) async fn diagnose(
     {
         own_store = StoreOffer::Absent;
     }
-    let served = match row? {
+    let mut served = match row? {
         Some(row) => Some(Served {
             from: "this node's disk".to_owned(),
             is_in_cache: true,
             is_in_own_store: false,
             info: row.info,
+            pushers: Vec::new(),
+            was_pushed_here_first: false,
         }),
         None => {
             let found = services.resolver.path(&cache, hash, own).await;
@@ -53,9 +55,27 @@ pub(crate) async fn diagnose(
                 is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
                 is_in_own_store: path.origin == Origin::Local,
                 info: path.info,
+                pushers: Vec::new(),
+                was_pushed_here_first: false,
             })
         }
     };
+    if let Some(served) = served.as_mut().filter(|served| served.is_in_cache) {
+        let cache = Arc::clone(&cache);
+        let info = served.info.clone();
+        let pushers = services.blocking(move |services| {
+            let pushers = services.pushers_of(&cache, &info)?;
+            Ok::<_, Failure>(
+                pushers
+                    .iter()
+                    .map(|pusher| services.pusher_view(pusher))
+                    .collect(),
+            )
+        });
+        served.pushers = pushers.await?;
+        let first = served.pushers.first().map(|pusher| pusher.node);
+        served.was_pushed_here_first = first == Some(services.local.identity().node_id());
+    }
     let mut diagnosis = Diagnosis {
         served,
         own_store,

@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::Role as MemberRole;
 use attic_p2p::membership::certificate::{Certificate, Issuer};
-use attic_store::StoreError;
 
 use crate::api::bucket::{BucketRequests, BucketView};
 use crate::api::cluster::{
@@ -15,12 +14,10 @@ use crate::api::cluster::{
 };
 use crate::api::failure::Failure;
 use crate::api::sharing::SharingStatus;
-use crate::api::{CacheUsage, Role, Status, UsageReply};
-use crate::caches::Cache;
+use crate::api::{Role, Status};
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
 use crate::durable::backlog::Backlog;
-use crate::local::Local;
 use crate::metrics::rss_bytes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -62,6 +59,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         counted_since: traffic.since,
         nix_store: services.sharing_status(),
         builds: services.builds_status(),
+        savings: Some(services.local.traffic.savings(unix_now())),
         next_collection_at: gc.next_at,
         now: Some(unix_now()),
     };
@@ -369,26 +367,5 @@ fn known(services: &Services) -> Option<BucketView> {
             received_bytes: counters.get.bytes,
             throttled: all.iter().map(|counters| counters.throttled).sum(),
         },
-    })
-}
-
-/// The space that the store and each cache use. Blocks.
-pub(crate) fn usage(local: &Local) -> Result<UsageReply, StoreError> {
-    let snapshot = local.caches.snapshot();
-    let caches = snapshot.values().map(|cache| cache_usage(local, cache));
-    Ok(UsageReply {
-        caches: caches.collect::<Result<_, _>>()?,
-        store: local.usage(),
-    })
-}
-
-fn cache_usage(local: &Local, cache: &Cache) -> Result<CacheUsage, StoreError> {
-    let totals = local.store.totals(&cache.name)?;
-    Ok(CacheUsage {
-        name: cache.name.clone(),
-        paths: totals.paths,
-        nar_bytes: totals.nar_bytes,
-        file_bytes: totals.file_bytes,
-        quota: cache.settings.quota,
     })
 }

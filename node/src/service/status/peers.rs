@@ -150,6 +150,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         not_dialed: state == PeerState::not_dialed(),
         state,
         certificate_expires: end.0,
+        verdict: None,
     }
 }
 

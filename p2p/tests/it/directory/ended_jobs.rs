@@ -53,6 +53,12 @@ fn live_records_outlast_their_job_with_their_times() {
         (path.origin, path.used_at),
         (PathOrigin::Repeat(day(0)), day(0))
     );
+    let pushers = directory.pushers(log, (cache, path_hash(7)), &path.info.nar_hash);
+    let first = pushers
+        .unwrap()
+        .first()
+        .map(|pusher| (pusher.node, pusher.at));
+    assert_eq!(first, Some((*job.node().as_bytes(), day(0).0)));
     assert_eq!(directory.touched_at(cache, path_hash(7)).0, 500_101 * 3600);
     assert_eq!(
         directory.attachments(log, cache, path_hash(7)).unwrap(),

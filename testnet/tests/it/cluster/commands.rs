@@ -343,7 +343,7 @@ fn revoke_revokes_nobody_after_a_typo_or_without_confirmation() {
             .prints(message)
             .prints("hint: see them with: attic-node peers")
     };
-    refuse("des", "no peer is called des");
+    refuse("des", "no member is called des");
     refuse("12D3KooW", "at least 12");
     refuse("desk", "desk could be ")
         .prints(&ids[0])

@@ -83,6 +83,7 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     picture(&browser, "paths");
     browser.press("editor");
     assert!(browser.shows("Stored by: this node").contains("libtext"));
+    assert!(!browser.shows("Pushed by: ").contains("unknown"));
     browser.submit("Name of the pin", "release");
     browser.shows("Unpin");
     assert_eq!(
@@ -158,12 +159,15 @@ fn the_overview_shows_who_builds_what_this_machine_waits_for() {
     browser.open(&format!("http://localhost:{}", node.address().port()));
     browser.press("Sign in");
     browser.submit("Token", &node.token());
-    browser.shows("let one of them build it");
+    assert!(
+        !browser
+            .shows("Saved in the last seven days")
+            .contains("Builds under way")
+    );
     until("the build to be listed", || {
         await_claim(&nodes[1], node, "main");
-        browser
-            .shows("Build time saved")
-            .contains("editor-9.2\tanna")
+        let text = browser.shows("Saved in the last seven days");
+        text.contains("editor-9.2\tanna")
     });
     picture(&browser, "builds");
 }
@@ -276,6 +280,7 @@ fn the_routes_of_the_page_show_a_private_cache_only_to_its_readers() {
         "pushes",
         "caches/hidden/search?q=plan",
         &format!("caches/hidden/paths/{}", hash_part(&path)),
+        &format!("caches/hidden/namesakes/{:032}-hidden-plan", 0),
     ] {
         let request = || Request::get(&format!("/_node/v1/{route}"));
         let answers = [

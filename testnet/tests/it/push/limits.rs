@@ -118,6 +118,7 @@ fn a_chunk_list_that_is_longer_than_a_body_arrives_in_order_even_if_repeated() {
         listed: ids.len() as u32,
         chunks: 0,
         proof: Some(possession.finish()),
+        build_seconds: None,
     };
     let body = commit_body(&CommitRequest { paths: vec![path] }, &ids[..0]).expect("a body");
     let target = format!("/_node/v1/push/{}/commit", session.id);

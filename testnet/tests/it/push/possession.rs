@@ -68,6 +68,7 @@ impl Pusher<'_> {
             info: info(upload),
             chunks,
             proof,
+            build_seconds: None,
         };
         let body = commit_body(&CommitRequest { paths: vec![path] }, ids).expect("a body");
         let response = self.post(&format!("push/{}/commit", grant.id), body);

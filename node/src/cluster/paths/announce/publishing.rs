@@ -3,7 +3,8 @@
 use std::io;
 
 use attic_p2p::ids::CacheId;
-use attic_store::StorePathHash;
+use attic_store::pusher::Pushers;
+use attic_store::{PathInfo, StorePathHash};
 
 use crate::caches::announce::{Announce, Cause};
 use crate::caches::audience::PrivateCache;
@@ -72,6 +73,10 @@ impl Announce for PathAnnouncer {
 
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64 {
         self.view.push_time(id, hash, now()).0
+    }
+
+    fn pushers(&self, id: CacheId, info: &PathInfo) -> Pushers {
+        self.view.pushers((id, *info.path.hash()), &info.nar_hash)
     }
 
     fn note(

@@ -74,6 +74,7 @@ impl Old {
             },
             published_at: 1000,
             pushed_at: 1000,
+            pushers: Default::default(),
         };
         let rows: Vec<_> = (1..3).map(row).collect();
         store.publish(rows.clone()).unwrap();

@@ -163,6 +163,7 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
             renews: Vec::new(),
             origin: Default::default(),
             seen_quarantine: None,
+            pushers: Default::default(),
         };
         signed(&cache, &asked, &record.to_message().unwrap())
     };

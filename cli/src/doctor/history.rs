@@ -1,0 +1,67 @@
+//! Tells what the cache's records say about a path that Nix may have built.
+
+use attic_node_core::api::CacheView;
+use attic_node_core::api::diagnosis::Served;
+use attic_node_core::api::insight::Problem;
+use attic_node_core::api::insight::Severity::Notice;
+use attic_store::StorePath;
+
+use crate::client::Client;
+use crate::show::pushers::by_whom_and_when;
+
+pub(super) fn pushes(served: &Served) -> Vec<String> {
+    if !served.is_in_cache {
+        return Vec::new();
+    }
+    let Some((first, later)) = served.pushers.split_first() else {
+        return vec!["Who pushed it is unknown: its record does not say".to_owned()];
+    };
+    let mut lines = vec![format!("It was pushed {}", by_whom_and_when(first))];
+    for pusher in later {
+        lines.push(format!("It was pushed again {}", by_whom_and_when(pusher)));
+    }
+    lines
+}
+
+pub(super) fn pushed_here_first(path: &StorePath) -> Problem {
+    Notice.of(
+        format!("This machine pushed {} first", path.name()),
+        "",
+        "If Nix has built it here, that is because the cache did not have it yet.",
+    )
+}
+
+/// The paths of the same name that others may take for this one. An older node lists none.
+pub(super) async fn namesakes(
+    viewer: &Client,
+    caches: &[&CacheView],
+    path: &StorePath,
+) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for cache in caches {
+        let namesakes = viewer
+            .namesakes(&cache.name, path)
+            .await
+            .unwrap_or_default();
+        for namesake in namesakes {
+            let title = format!(
+                "\"{}\" has {}, of the same name but with other inputs",
+                cache.name, namesake.path
+            );
+            let pushed = match &namesake.pushed_by {
+                Some(pusher) => format!("pushed {}", by_whom_and_when(pusher)),
+                None => "who pushed it is unknown".to_owned(),
+            };
+            let remedy = match &namesake.deriver {
+                Some(deriver) => format!(
+                    "Compare the checkouts, lock files and systems of the two builds. Its derivation is {deriver}."
+                ),
+                None => {
+                    "Compare the checkouts, lock files and systems of the two builds.".to_owned()
+                }
+            };
+            problems.push(Notice.of(title, pushed, remedy));
+        }
+    }
+    problems
+}

@@ -1,0 +1,74 @@
+//! Tells a post-build-hook how long its build took. Nix does not say, and stores it nowhere.
+//!
+//! **Source**: `openLogFile` of Nix, which creates the log as the build starts. It truncates the log of
+//! an earlier attempt, so only a log that is younger than the Nix process has the right time of birth.
+
+use std::fs;
+use std::time::Duration;
+
+use attic_store::StorePath;
+
+use crate::nix::build_log::BuildLogs;
+
+/// `None` without a log, after an earlier attempt, and on a system without `/proc`.
+pub(crate) fn seconds_of(derivation: &StorePath, logs: &BuildLogs) -> Option<u32> {
+    let took = logs.age(derivation)?;
+    let is_of_this_attempt = took <= age_of_nix()? + CLOCK_TICKS;
+    is_of_this_attempt.then(|| took.as_secs_f64().round() as u32)
+}
+
+/// Scripts may stand between Nix and this process.
+fn age_of_nix() -> Option<Duration> {
+    let mut id = std::os::unix::process::parent_id();
+    for _ in 0..ANCESTORS_MAX {
+        let process = Process::parse(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)?;
+        if process.is_nix {
+            let uptime = fs::read_to_string("/proc/uptime").ok()?;
+            let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?);
+            return uptime.ok()?.checked_sub(process.started);
+        }
+        id = process.parent;
+    }
+    None
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Process {
+    is_nix: bool,
+    parent: u32,
+    /// After the boot.
+    started: Duration,
+}
+
+impl Process {
+    /// **Source**: proc_pid_stat(5). Its times are in hundredths of a second.
+    fn parse(stat: &str) -> Option<Process> {
+        let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
+        let fields: Vec<&str> = fields.split(' ').collect();
+        Some(Process {
+            is_nix: name.contains("nix"),
+            parent: fields.get(1)?.parse().ok()?,
+            started: Duration::from_millis(fields.get(19)?.parse::<u64>().ok()?.checked_mul(10)?),
+        })
+    }
+}
+
+const ANCESTORS_MAX: usize = 8;
+/// The times of files and of processes are both coarse.
+const CLOCK_TICKS: Duration = Duration::from_millis(50);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_process_may_have_spaces_and_parentheses() {
+        let stat = "71 (nix) (a b) S 7 71 71 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 1 0 12345 9 2";
+        let expected = Process {
+            is_nix: true,
+            parent: 7,
+            started: Duration::from_millis(123_450),
+        };
+        assert_eq!(Process::parse(stat), Some(expected));
+    }
+}

@@ -1,0 +1,180 @@
+//! Names the member behind a push, and finds the pushes of a member. Blocking.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use attic_p2p::directory::Involvement;
+use attic_p2p::ids::NodeId;
+use attic_store::pusher::{Pusher, Pushers};
+use attic_store::record::PathRow;
+use attic_store::{PathInfo, StoreError};
+
+use crate::api::failure::Failure;
+use crate::api::pushers::{KnownNode, MemberPushes, PusherView};
+use crate::auth::Caller;
+use crate::caches::push::Push;
+use crate::caches::{Cache, SharedCache};
+use crate::cluster::network::names::{NodeLabel, agent};
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::sys::clock::unix_now;
+
+impl Services {
+    /// A push by a client of this node, now.
+    pub(crate) fn own_push(&self, caller: &Caller) -> Push {
+        self.push_of(self.local.identity().node_id(), caller)
+    }
+
+    /// A push by a client of `node`, now.
+    pub(crate) fn push_of(&self, node: NodeId, caller: &Caller) -> Push {
+        let subject = match caller {
+            Caller::Token(token) => token.subject.clone(),
+            Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
+        };
+        let cluster = self.cluster.get();
+        let by = Pusher {
+            node: *node.as_bytes(),
+            name: self.name_of(node).unwrap_or_default(),
+            is_job: cluster.is_some_and(|cluster| cluster.view.is_temporary(node)),
+            subject: subject.unwrap_or_default(),
+            at: unix_now(),
+            ..Pusher::default()
+        };
+        Push {
+            by,
+            build_seconds: BTreeMap::new(),
+        }
+    }
+
+    /// The members that first pushed a build. The cluster's records decide, so that all members agree.
+    pub(crate) fn pushers_of(&self, cache: &Cache, info: &PathInfo) -> Result<Pushers, StoreError> {
+        let hash = *info.path.hash();
+        let row = self.local.store.path(&cache.name, &hash)?;
+        Ok(match row.filter(|row| row.info.nar_hash == info.nar_hash) {
+            Some(row) => self.pushers_of_row(cache, &row),
+            None => self.recorded_pushers(cache, info),
+        })
+    }
+
+    pub(crate) fn pushers_of_row(&self, cache: &Cache, row: &PathRow) -> Pushers {
+        // Most paths have only the record of their pusher, and reading it would slow a listing down.
+        let is_complete = self.shared(cache).is_none_or(|(shared, cluster)| {
+            let dots = cluster.view.dots(shared.id, row.info.path.hash());
+            let first = row.pushers.first().map(|pusher| pusher.node);
+            matches!(dots[..], [dot] if first == Some(*dot.node.as_bytes()))
+        });
+        if !is_complete {
+            let recorded = self.recorded_pushers(cache, &row.info);
+            if !recorded.is_empty() {
+                return recorded;
+            }
+        }
+        row.pushers.clone()
+    }
+
+    fn recorded_pushers(&self, cache: &Cache, info: &PathInfo) -> Pushers {
+        let Some((shared, cluster)) = self.shared(cache) else {
+            return Pushers::default();
+        };
+        let hash = info.path.hash();
+        let recorded = cluster.view.pushers((shared.id, *hash), &info.nar_hash);
+        // A peer's answer may be ahead of the logs.
+        match cluster.finder.found_by_query(shared.id, hash) {
+            Some(found) if recorded.is_empty() && found.info.nar_hash == info.nar_hash => {
+                found.pushers.clone()
+            }
+            Some(_) | None => recorded,
+        }
+    }
+
+    pub(crate) fn first_pusher(&self, pushers: &Pushers) -> Option<PusherView> {
+        pushers.first().map(|pusher| self.pusher_view(pusher))
+    }
+
+    pub(crate) fn pusher_view(&self, pusher: &Pusher) -> PusherView {
+        let node = NodeId::from_bytes(pusher.node);
+        let unless_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        PusherView {
+            node,
+            name: unless_empty(&pusher.name).or_else(|| self.name_of(node)),
+            ci_job: pusher.is_job,
+            subject: unless_empty(&pusher.subject),
+            at: pusher.at,
+            build_seconds: pusher.build_seconds,
+        }
+    }
+
+    fn name_of(&self, node: NodeId) -> Option<String> {
+        if node == self.local.identity().node_id() {
+            NodeLabel::of(&agent(self.local.config.cluster.name.as_deref())).name
+        } else {
+            self.cluster.get()?.label_of(node).name
+        }
+    }
+}
+
+/// The members, revoked ones too, and all that the records of a cache name. Reads every record.
+pub(crate) fn known_nodes(services: &Services, cache: &Cache) -> Result<Vec<KnownNode>, Failure> {
+    let (shared, cluster) = require_shared(services, cache)?;
+    let mut nodes: BTreeSet<NodeId> = cluster.names.nodes().into_iter().collect();
+    nodes.extend(cluster.view.members().iter().map(|member| member.node));
+    let mut known = BTreeSet::new();
+    for hash in cluster.view.hashes(shared.id) {
+        for dot in cluster.view.dots(shared.id, &hash) {
+            nodes.insert(dot.node);
+            let record = cluster.view.path_of(dot);
+            for pusher in record.iter().flat_map(|record| record.pushers.iter()) {
+                let PusherView { node, name, .. } = services.pusher_view(pusher);
+                known.insert(KnownNode { node, name });
+            }
+        }
+    }
+    for node in nodes {
+        let name = services.name_of(node);
+        known.insert(KnownNode { node, name });
+    }
+    Ok(known.into_iter().collect())
+}
+
+/// Needs only this node's logs, so the member may be off or revoked.
+pub(crate) fn pushes_of(
+    services: &Services,
+    cache: &Cache,
+    member: NodeId,
+    since: u64,
+) -> Result<MemberPushes, Failure> {
+    let (shared, cluster) = require_shared(services, cache)?;
+    let view = &cluster.view;
+    let mut found = MemberPushes::default();
+    for hash in view.hashes(shared.id) {
+        let (involvement, at) = view
+            .involvement((shared.id, hash), member)
+            .map_err(Failure::internal)?;
+        // A path that was fetched from a Nix store has no time of a push.
+        if at != 0 && at < since {
+            continue;
+        }
+        let list = match involvement {
+            Involvement::None => continue,
+            Involvement::Shared => &mut found.also_pushed_by_others,
+            Involvement::Unknown => &mut found.unknown_origin,
+            Involvement::Hearsay => &mut found.attributed_to_others,
+            Involvement::Sole => &mut found.pushed,
+        };
+        let record = view.unverified_path(shared.id, &hash);
+        list.extend(record.map(|record| record.info.path));
+    }
+    Ok(found)
+}
+
+fn require_shared(
+    services: &Services,
+    cache: &Cache,
+) -> Result<(SharedCache, Arc<Cluster>), Failure> {
+    services.shared(cache).ok_or_else(|| {
+        let name = &cache.name;
+        Failure::bad_request(format!(
+            "cache {name} is not shared with a cluster, so no member has pushed to it; --by takes the subject of a token"
+        ))
+    })
+}

@@ -1,0 +1,56 @@
+//! The latest verdicts of the other members.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::NodeId;
+use parking_lot::Mutex;
+
+use crate::api::insight::Verdict;
+
+#[derive(Default)]
+pub(crate) struct Verdicts(Mutex<BTreeMap<NodeId, Entry>>);
+
+#[derive(Default)]
+struct Entry {
+    is_awaited: bool,
+    /// With the time of its arrival.
+    latest: Option<(Instant, Verdict)>,
+}
+
+impl Verdicts {
+    /// Returns false if the member still owes an answer, so that a silent one is waited for only once.
+    pub(crate) fn begin_asking(&self, node: NodeId) -> bool {
+        let mut entries = self.0.lock();
+        !std::mem::replace(&mut entries.entry(node).or_default().is_awaited, true)
+    }
+
+    pub(crate) fn end_asking(&self, node: NodeId, verdict: Option<Verdict>) {
+        let mut entries = self.0.lock();
+        match verdict {
+            Some(verdict) => {
+                let entry = Entry {
+                    is_awaited: false,
+                    latest: Some((Instant::now(), verdict)),
+                };
+                entries.insert(node, entry);
+            }
+            None => drop(entries.remove(&node)),
+        }
+        entries.retain(|_, entry| entry.is_awaited || entry.recent().is_some());
+    }
+
+    pub(crate) fn of(&self, node: &NodeId) -> Option<Verdict> {
+        self.0.lock().get(node)?.recent().cloned()
+    }
+}
+
+impl Entry {
+    fn recent(&self) -> Option<&Verdict> {
+        let (at, verdict) = self.latest.as_ref()?;
+        (at.elapsed() < AGE_MAX).then_some(verdict)
+    }
+}
+
+/// An answer that came too late for one look serves the next.
+const AGE_MAX: Duration = Duration::from_secs(15);

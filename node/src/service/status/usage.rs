@@ -1,0 +1,115 @@
+//! Tells what takes the node's disk. Blocking.
+
+use attic_p2p::record::PathOrigin;
+use attic_store::StoreError;
+use attic_store::record::PathRow;
+
+use crate::api::insight::UsageReasons;
+use crate::api::path_filter::UpstreamKeys;
+use crate::api::{CacheUsage, UsageReply};
+use crate::caches::Cache;
+use crate::service::Services;
+
+/// The reasons take a scan of the paths.
+pub(crate) fn of_node(services: &Services, with_reasons: bool) -> Result<UsageReply, StoreError> {
+    let local = &services.local;
+    let mut caches = Vec::new();
+    for cache in local.caches.snapshot().values() {
+        let totals = local.store.totals(&cache.name)?;
+        let reasons = with_reasons.then(|| reasons(services, cache, totals.paths));
+        caches.push(CacheUsage {
+            name: cache.name.clone(),
+            paths: totals.paths,
+            nar_bytes: totals.nar_bytes,
+            file_bytes: totals.file_bytes,
+            quota: cache.settings.quota,
+            reasons: reasons.transpose()?,
+        });
+    }
+    Ok(UsageReply {
+        caches,
+        store: local.usage(),
+    })
+}
+
+enum Reason {
+    Pushed,
+    Fetched,
+    Copy,
+}
+
+fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageReasons, StoreError> {
+    let store = &services.local.store;
+    let upstream = UpstreamKeys::all_of(&cache.view());
+    let mut reasons = UsageReasons::default();
+    let mut seen = 0;
+    let mut after = None;
+    // The order is that of the hashes, so the first paths are a fair sample.
+    while seen < SAMPLE_LEN {
+        let rows = store.paths(&cache.name, after, PAGE_LEN)?;
+        let Some(last) = rows.last() else {
+            return Ok(reasons);
+        };
+        after = Some(*last.info.path.hash());
+        seen += rows.len() as u64;
+        for row in &rows {
+            let totals = match reason(services, cache, &upstream, row) {
+                Reason::Pushed => &mut reasons.pushed,
+                Reason::Fetched => &mut reasons.fetched,
+                Reason::Copy => &mut reasons.copies,
+            };
+            totals.paths += 1;
+            totals.file_bytes += store
+                .nar(&row.info.nar_hash)?
+                .map_or(0, |nar| nar.file_size);
+        }
+    }
+    reasons.is_estimate = paths > seen;
+    for totals in [
+        &mut reasons.pushed,
+        &mut reasons.fetched,
+        &mut reasons.copies,
+    ] {
+        totals.paths = totals.paths * paths / seen;
+        totals.file_bytes =
+            (u128::from(totals.file_bytes) * u128::from(paths) / u128::from(seen)) as u64;
+    }
+    Ok(reasons)
+}
+
+fn reason(services: &Services, cache: &Cache, upstream: &UpstreamKeys, row: &PathRow) -> Reason {
+    let me = services.local.identity().node_id();
+    if row.pushers.contains(me.as_bytes()) {
+        return Reason::Pushed;
+    }
+    // An older version has stored a path without pushers, or the node has fetched it by itself.
+    let own = || match upstream.signer(&row.info, &cache.settings.store_dir) {
+        Some(_) => Reason::Fetched,
+        None => Reason::Pushed,
+    };
+    let Some((shared, cluster)) = services.shared(cache) else {
+        return if row.pushers.is_empty() {
+            own()
+        } else {
+            Reason::Fetched
+        };
+    };
+    if row.pushers.is_empty()
+        && let Some(record) = cluster.view.announced_here(shared.id, row.info.path.hash())
+    {
+        let is_from_nix_store = matches!(record.origin, PathOrigin::Repeat(at) if at.0 == 0);
+        return if is_from_nix_store {
+            Reason::Fetched
+        } else {
+            own()
+        };
+    }
+    if cluster.owners.promises.is_promised(shared.id, row) {
+        Reason::Copy
+    } else {
+        Reason::Fetched
+    }
+}
+
+const SAMPLE_LEN: u64 = 50 * PAGE_LEN as u64;
+const PAGE_LEN: usize = 1024;

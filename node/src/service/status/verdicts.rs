@@ -1,0 +1,87 @@
+//! Lets an administrator see how each connected member judges itself.
+//!
+//! Members are asked only when somebody looks, so an idle cluster sends nothing for this.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use crate::api::cluster::{PeerState, PeerView};
+use crate::api::insight::{Severity, Verdict};
+use crate::cluster::network::query::Reply;
+use crate::cluster::network::request::ReadVerdict;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::state::probes::Freshness;
+use crate::service::status::overview;
+use crate::sys::task::spawn;
+
+/// Adds the verdicts that arrive in time. Does nothing on a member that is no administrator.
+pub(crate) async fn add_to(services: &Arc<Services>, peers: &mut [PeerView]) {
+    let Some(cluster) = services
+        .cluster
+        .get()
+        .filter(|cluster| cluster.members.issues())
+    else {
+        return;
+    };
+    let mut answers = Vec::new();
+    for peer in peers.iter() {
+        let node = peer.node;
+        if peer.is_self
+            || peer.state != PeerState::Connected
+            || !services.verdicts.begin_asking(node)
+        {
+            continue;
+        }
+        let services = Arc::clone(services);
+        let context = cluster.context.clone();
+        let answer = spawn(async move {
+            let verdict = context.call(node, ReadVerdict).await.ok().flatten();
+            services.verdicts.end_asking(node, verdict);
+        });
+        let round_trip = Duration::from_millis(peer.rtt_ms.unwrap_or(0.0) as u64);
+        answers.push(timeout((WAIT_MIN + 2 * round_trip).min(WAIT_MAX), answer));
+    }
+    join_all(answers).await;
+    for peer in peers {
+        if peer.is_self {
+            peer.verdict = Some(own(services).await);
+        } else if peer.state == PeerState::Connected {
+            peer.verdict = services.verdicts.of(&peer.node);
+        }
+    }
+}
+
+/// `None` for a member that is no administrator.
+pub(crate) async fn answer(
+    services: &Arc<Services>,
+    cluster: &Cluster,
+    from: NodeId,
+) -> Option<Reply> {
+    if !cluster.view.admins().contains(&from) {
+        return None;
+    }
+    let json = serde_json::to_string(&own(services).await).expect("plain data");
+    Some(Reply::Verdict(json))
+}
+
+async fn own(services: &Arc<Services>) -> Verdict {
+    // The details may name paths of local caches, which no other member may read.
+    let status = overview::for_guest(overview::node(services, Freshness::Known).await);
+    let mut problems = status.problems;
+    problems.retain(|problem| problem.severity != Severity::Notice);
+    problems.truncate(PROBLEMS_MAX);
+    Verdict {
+        problems,
+        savings: status.savings.unwrap_or_default(),
+    }
+}
+
+const PROBLEMS_MAX: usize = 8;
+/// A person waits for the list.
+const WAIT_MIN: Duration = Duration::from_millis(300);
+const WAIT_MAX: Duration = Duration::from_millis(1500);

@@ -1,0 +1,129 @@
+//! Tells from the live records of a path which members have pushed it.
+//!
+//! A record names the pushers that its author knew, and so they outlast their own logs. Only the
+//! author's signature is checked, so what it says of others is hearsay.
+
+use attic_store::pusher::{Pusher, Pushers};
+use attic_store::{NarHash, StorePathHash};
+
+use crate::directory::Directory;
+use crate::ids::{CacheId, NodeId};
+use crate::log::{Log, LogError};
+use crate::record::{PathRecord, Record};
+
+/// The part of one member in a path, from the least to the most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Involvement {
+    /// Others have pushed it.
+    None,
+    /// The member has pushed it, and another has pushed the same NAR.
+    Shared,
+    /// No record names a pusher.
+    Unknown,
+    /// Only the member's word says that another has pushed it.
+    Hearsay,
+    /// The member has pushed a NAR that nobody else has.
+    Sole,
+}
+
+impl Directory {
+    /// The members that first pushed one build of a path.
+    pub fn pushers<L: Log>(
+        &self,
+        log: &L,
+        (cache, hash): (CacheId, StorePathHash),
+        nar: &NarHash,
+    ) -> Result<Pushers, LogError> {
+        let mut pushers = Pushers::default();
+        for (author, record) in self.authored_records(log, cache, hash)? {
+            if record.info.nar_hash == *nar {
+                pushers.extend(record.pushers_stated_by(author).iter().cloned());
+            }
+        }
+        Ok(pushers)
+    }
+
+    /// The member's part in a path, and the latest time at which it may have pushed it. Of several
+    /// builds, that in which it had the greatest part counts.
+    pub fn involvement<L: Log>(
+        &self,
+        log: &L,
+        (cache, hash): (CacheId, StorePathHash),
+        member: NodeId,
+    ) -> Result<(Involvement, u64), LogError> {
+        let records = self.authored_records(log, cache, hash)?;
+        let mut greatest = (Involvement::None, 0);
+        for (_, build) in &records {
+            let of_build: Vec<_> = records
+                .iter()
+                .filter(|(_, record)| record.info.nar_hash == build.info.nar_hash)
+                .collect();
+            greatest = greatest.max(involvement(&of_build, member));
+        }
+        Ok(greatest)
+    }
+
+    /// Names all pushers of a build in a record that is to stand for its others.
+    pub(super) fn name_pushers<L: Log>(
+        &self,
+        log: &L,
+        record: &mut PathRecord,
+    ) -> Result<(), LogError> {
+        let hash = *record.info.path.hash();
+        record.pushers = self.pushers(log, (record.cache, hash), &record.info.nar_hash)?;
+        if !record.pushers.is_empty() && record.seen_quarantine.is_none() {
+            record.seen_quarantine = Some(self.seen_quarantine(record.cache, hash));
+        }
+        Ok(())
+    }
+
+    fn authored_records<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Vec<(NodeId, PathRecord)>, LogError> {
+        let mut records = Vec::new();
+        let Some(config) = self.cache(cache) else {
+            return Ok(records);
+        };
+        for dot in self.dots(cache, hash) {
+            if self.records_count(dot.node, &config.genesis.name)
+                && let Some(Record::Path(record)) = self.record(log, dot)?
+                && self.stale_reason(log, dot, &record)?.is_none()
+            {
+                records.push((dot.node, record));
+            }
+        }
+        Ok(records)
+    }
+}
+
+/// `records` are those of one build, with their authors.
+fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (Involvement, u64) {
+    let id = member.as_bytes();
+    let mut stated: Vec<Pusher> = Vec::new();
+    let mut latest = 0;
+    for (author, record) in records {
+        let pushers = record.pushers_stated_by(*author);
+        // A record has the time of the latest push, and a pusher that of its first.
+        if *author == member || pushers.is_empty() || !pushers.iter().all(is_independent_of(id)) {
+            latest = latest.max(record.pushed_at().0);
+        }
+        stated.extend(pushers.iter().cloned());
+    }
+    let has_pushed = stated.iter().any(|pusher| pusher.node == *id);
+    let has_other = stated.iter().any(is_independent_of(id));
+    let involvement = match (has_pushed, has_other) {
+        (true, true) => Involvement::Shared,
+        (false, true) => Involvement::None,
+        (true, false) if stated.iter().all(|pusher| pusher.node == *id) => Involvement::Sole,
+        (_, false) if stated.is_empty() => Involvement::Unknown,
+        (_, false) => Involvement::Hearsay,
+    };
+    (involvement, latest)
+}
+
+fn is_independent_of(member: &[u8; 32]) -> impl Fn(&Pusher) -> bool {
+    move |pusher| pusher.node != *member && !pusher.witnesses.contains(member)
+}

@@ -1,0 +1,69 @@
+//! A member's part in a path follows from the records, also if that member lies in its own.
+
+use attic_p2p::directory::Involvement;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{PathOrigin, PathRecord, Record};
+use attic_store::pusher::Pusher;
+
+use super::{CLUSTER, fold};
+use crate::cluster::path_hash;
+
+const THIEF: u8 = 2;
+const HONEST: u8 = 3;
+const PUSH: PathOrigin = PathOrigin::Push(UnixTime(100));
+const REPEAT: PathOrigin = PathOrigin::Repeat(UnixTime(100));
+
+/// An author, the origin of its record, and the pushers that it names, each with its witnesses.
+type Statement<'a> = (u8, PathOrigin, &'a [(u8, &'a [u8])]);
+
+#[test]
+fn only_the_word_of_others_clears_a_member() {
+    use Involvement::{Hearsay, None, Shared, Sole, Unknown};
+    let cases: [(&[Statement], Involvement); 11] = [
+        (&[(THIEF, PUSH, &[(THIEF, &[])])], Sole),
+        // An older version.
+        (&[(THIEF, PUSH, &[])], Sole),
+        // Another member has signed for it, or repeats its push.
+        (&[(HONEST, PUSH, &[(THIEF, &[])])], Sole),
+        (&[(HONEST, REPEAT, &[(THIEF, &[])])], Sole),
+        (&[(THIEF, PUSH, &[]), (HONEST, PUSH, &[])], Shared),
+        (&[(THIEF, REPEAT, &[]), (HONEST, PUSH, &[])], None),
+        (&[(THIEF, PUSH, &[(HONEST, &[])])], Hearsay),
+        (&[(THIEF, PUSH, &[(THIEF, &[]), (HONEST, &[4])])], Hearsay),
+        // A copy has taken the lie over.
+        (&[(HONEST, REPEAT, &[(4, &[THIEF])])], Hearsay),
+        (&[(HONEST, REPEAT, &[])], Unknown),
+        (&[(THIEF, PathOrigin::Unstated, &[])], Unknown),
+    ];
+    for (statements, expected) in cases {
+        assert_eq!(part_of_thief(statements), expected, "{statements:?}");
+    }
+}
+
+fn part_of_thief(statements: &[Statement]) -> Involvement {
+    let id = |number: u8| *CLUSTER.writer(number).node().as_bytes();
+    let mut founder = CLUSTER.writer(1);
+    founder.append(&[CLUSTER.config(1)]);
+    let mut writers = vec![founder];
+    for (author, origin, named) in statements {
+        let pushers = named.iter().map(|(node, witnesses)| Pusher {
+            node: id(*node),
+            witnesses: witnesses.iter().copied().map(id).collect(),
+            ..Pusher::default()
+        });
+        let mut writer = CLUSTER.writer(*author);
+        writer.append(&[Record::Path(PathRecord {
+            origin: *origin,
+            seen_quarantine: Some(UnixTime(0)),
+            pushers: pushers.collect::<Vec<_>>().into(),
+            ..CLUSTER.path(7)
+        })]);
+        writers.push(writer);
+    }
+    let fold = fold(&Vec::from_iter(&writers));
+    let thief = CLUSTER.writer(THIEF).node();
+    let found = fold
+        .directory
+        .involvement(&fold.log, (CLUSTER.cache(), path_hash(7)), thief);
+    found.unwrap().0
+}

@@ -1,0 +1,143 @@
+//! Every member names the same pusher of a path, and a stolen member's pushes can be taken out.
+
+use serde_json::Value;
+use testnet::cluster::Cluster;
+use testnet::nix::{built_path, random_path};
+use testnet::node::TestNode;
+use testnet::program::{run_on_terminal, soon, until};
+
+use super::all_answer;
+use crate::support::fetch_verified;
+
+/// Node 0 keeps every path, and the others may write.
+fn office(size: usize) -> Cluster {
+    let cluster = Cluster::with_config(size, "[mesh]\ncopies = 'all'");
+    for node in 1..size {
+        cluster.admit(node, &["--write", "main"]);
+        cluster.wait_writable(node, "main");
+    }
+    cluster
+}
+
+/// Waits until the node has a copy.
+#[track_caller]
+fn pushed_by(node: &TestNode, path: &str) -> Value {
+    soon("a copy", || {
+        let listed = node.run(&["ls", "main", path, "--json"]);
+        let row: Value = serde_json::from_str(&listed.stdout).ok()?;
+        Some(row["pushed_by"].clone())
+    })
+}
+
+#[test]
+fn the_first_pusher_outlasts_other_pushes_a_new_key_and_a_restart() {
+    let mut cluster = office(3);
+    let path = random_path("tool", 1000);
+    let token = cluster[1].issue_token("nightly", &["--push", "main"]);
+    let user = cluster[1].user_with(&[("ATTIC_NODE_TOKEN", &token)]);
+    user.push(&[&path]).succeeds();
+    let first = pushed_by(&cluster[1], &path);
+    assert_eq!(first["node"], cluster[1].id());
+    assert_eq!(first["subject"], "nightly");
+
+    pushed_by(&cluster[2], &path);
+    for node in [2, 1] {
+        cluster[node].push(&[&path]).succeeds();
+    }
+    cluster[0].run_ok(&["key", "rotate", "main", "--no-confirm"]);
+    cluster[0].crash_and_restart();
+    for node in 0..3 {
+        assert_eq!(pushed_by(&cluster[node], &path), first, "on node {node}");
+    }
+    let long = ["ls", "main", "-l"];
+    run_on_terminal(&cluster[0].cli().command(&long)).prints("(token nightly)");
+    assert!(!cluster[0].run_ok(&long).stdout.contains("nightly"));
+    until("the second push to show", || {
+        let report = cluster[0].run(&["doctor", &path]).stdout;
+        report.contains("It was pushed by") && report.contains("It was pushed again by")
+    });
+}
+
+/// The steps of "A stolen member" in recovery.md.
+#[test]
+fn the_pushes_of_a_stolen_member_go_and_all_others_stay() {
+    let mut cluster = office(3);
+    let [bad, good, both] = ["bad", "good", "both"].map(|name| random_path(name, 1000));
+    cluster[1].push(&[&bad, &both]).succeeds();
+    cluster[2].push(&[&good, &both]).succeeds();
+    for path in [&bad, &good, &both] {
+        pushed_by(&cluster[0], path);
+        pushed_by(&cluster[1], path);
+    }
+    let thief = cluster[1].id();
+    let stolen_key = cluster[0].public_key("main");
+    cluster[1].kill();
+
+    cluster[0].run_ok(&["revoke", &thief, "--no-confirm"]);
+    let quarantine = |more: &[&str]| {
+        let command = ["quarantine", "main", "--by-member", &thief[..20]];
+        cluster[0].run(&[&command, more].concat())
+    };
+    quarantine(&["--since", "2099-01-01"]).exits_with(2);
+    until("the pushes to be older than a second", || {
+        quarantine(&["--since", "1s", "--dry-run"])
+            .succeeds()
+            .stdout
+            .is_empty()
+    });
+    let planned = quarantine(&["--since", "1h", "--dry-run"]).succeeds();
+    assert_eq!(planned.stdout.trim(), bad.trim_start_matches("/nix/store/"));
+    all_answer(&cluster, &[0], &bad, 200);
+    quarantine(&[])
+        .succeeds()
+        .prints("1 path removed")
+        .prints("another member has pushed the same contents");
+    all_answer(&cluster, &[0, 2], &bad, 404);
+
+    cluster[0].run_ok(&["key", "rotate", "main", "--no-confirm"]);
+    until("the stolen key to end", || {
+        let retire = ["key", "retire", "main", &stolen_key, "--no-confirm"];
+        cluster[0].run(&retire).stderr.contains("✅")
+    });
+    fetch_verified(&cluster.nix(0, "main"), &[&good, &both]);
+    all_answer(&cluster, &[0, 2], &bad, 404);
+}
+
+#[test]
+fn doctor_names_who_pushed_a_path_of_the_same_name() {
+    let cluster = office(2);
+    let salt = random_path("salt", 8);
+    let [theirs, ours] = [1, 2]
+        .map(|input| built_path("app-1.0", &format!("echo {input} {} > $out", &salt[11..20])));
+    cluster[0].push(&[&theirs]).succeeds();
+    cluster[1].push(&[&ours]).succeeds();
+    all_answer(&cluster, &[1], &theirs, 200);
+    until("the other path to be named", || {
+        let report = cluster[1].run(&["doctor", &ours]).stdout;
+        report.contains("This machine pushed app-1.0 first")
+            && report.contains(theirs.trim_start_matches("/nix/store/"))
+            && report.contains(&cluster[0].id()[..12])
+    });
+}
+
+#[test]
+fn du_tells_pushes_from_fetched_paths_and_copies() {
+    let cluster = Cluster::joined_with_config(3, "[mesh]\nreplicas = 2");
+    let path = random_path("tool", 1000);
+    cluster[0].push(&[&path]).succeeds();
+    let reasons = |node: usize| {
+        let usage = cluster[node].cli().json(&["du", "main"]);
+        let reasons = &usage["caches"][0]["reasons"];
+        ["pushed", "fetched", "copies"].map(|reason| reasons[reason]["paths"].as_u64().unwrap())
+    };
+    assert_eq!(reasons(0), [1, 0, 0]);
+    let keeper = soon("a copy", || {
+        [1, 2].into_iter().find(|node| reasons(*node) == [0, 0, 1])
+    });
+    let reader = 3 - keeper;
+    let nix = cluster.nix(reader, "main");
+    nix.realise(&[&path]).succeeds();
+    until("the fetched path", || reasons(reader) == [0, 1, 0]);
+    let piped = cluster[reader].run_ok(&["du"]);
+    assert!(piped.stderr.contains("copies for others") && !piped.stdout.contains("copies"));
+}

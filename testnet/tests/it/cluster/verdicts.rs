@@ -1,0 +1,41 @@
+//! An administrator sees how each member judges itself.
+
+use std::fs;
+
+use serde_json::json;
+use testnet::cluster::Cluster;
+use testnet::nix::random_path;
+use testnet::program::{run_on_terminal, until};
+
+#[test]
+fn only_an_administrator_sees_a_members_trouble_and_the_savings_of_all() {
+    let cluster = Cluster::joined(4);
+    let path = random_path("tool", 100_000);
+    cluster[0].push(&[&path]).succeeds();
+    for node in [1, 2] {
+        super::all_answer(&cluster, &[node], &path, 200);
+        cluster.nix(node, "main").realise(&[&path]).succeeds();
+    }
+    let queue = cluster[1].data_dir().join("queue");
+    let stalled = json!({ "path": "00000000000000000000000000000000-secret", "since": 1, "reason": "refused" });
+    fs::create_dir(&queue).unwrap();
+    fs::write(queue.join("incoming"), format!("{stalled}\n")).unwrap();
+    cluster[3].freeze();
+
+    until("the verdicts", || {
+        let peers = cluster[0].run_ok(&["peers"]);
+        assert!(!peers.stdout.contains("Builds are not pushed"), "{peers}");
+        peers.stderr.contains("Builds are not pushed")
+            && peers.stderr.contains("Saved on 3 machines: 2 builds")
+    });
+    run_on_terminal(&cluster[0].cli().command(&["peers"])).prints("HEALTH");
+    assert!(
+        !cluster[0]
+            .run_ok(&["peers", "--json"])
+            .stdout
+            .contains("secret")
+    );
+    let of_member = cluster[2].run_ok(&["peers", "--json"]);
+    assert!(!of_member.stdout.contains("verdict"), "{of_member}");
+    cluster[3].thaw();
+}
