@@ -31,6 +31,7 @@ pub(crate) mod announce;
 pub(crate) mod audience;
 mod cache;
 pub(crate) mod content_path;
+pub(crate) mod debug_link;
 mod ended_keys;
 mod error;
 pub(crate) mod nar_file;

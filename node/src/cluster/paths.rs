@@ -2,6 +2,7 @@
 
 pub(crate) mod announce;
 pub(crate) mod attachments;
+pub(crate) mod debug_links;
 pub(crate) mod eviction;
 pub(crate) mod flush;
 pub(crate) mod outbox;

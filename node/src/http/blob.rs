@@ -4,12 +4,10 @@
 //! outputs.
 
 use attic_store::StorePath;
-use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_json::{Map, Value};
 
-use crate::caches::nar_file::NarFile;
+use crate::caches::debug_link::DebugLink;
 use crate::http::target::{BlobKey, BlobKind};
 
 /// The reason why an object's contents do not match its name.
@@ -47,7 +45,7 @@ impl BlobKey {
     pub(crate) fn check(&self, text: &[u8]) -> Result<(), Fault> {
         let out_path = match self.kind {
             BlobKind::Log => return Ok(()),
-            BlobKind::DebugInfo => return parse::<DebugInfo>(text)?.check(),
+            BlobKind::DebugInfo => return parse::<DebugLink>(text)?.check().map_err(str::to_owned),
             BlobKind::BuildTrace => match parse(text)? {
                 BuildTrace::Alone(value) | BuildTrace::Keyed { value } => value.out_path,
             },
@@ -61,39 +59,6 @@ impl BlobKey {
         // Nix writes the base name.
         let is_path = out_path.parse::<StorePath>().is_ok();
         require(is_path, "outPath is not a store path")
-    }
-}
-
-/// **Shape**: `{"archive":"../nar/<file>","member":"lib/debug/…"}`.
-#[derive(Deserialize)]
-struct DebugInfo {
-    archive: String,
-    member: String,
-}
-
-/// The NAR to which debug information points.
-pub(crate) fn archive(text: &[u8]) -> Option<NarFile> {
-    serde_json::from_slice::<DebugInfo>(text).ok()?.file()
-}
-
-/// Rewrites debug information to point to `file`; `None` if it cannot be parsed.
-pub(crate) fn with_archive(text: &[u8], file: &NarFile) -> Option<Bytes> {
-    let mut fields: Map<String, Value> = serde_json::from_slice(text).ok()?;
-    fields.insert("archive".to_owned(), format!("../nar/{file}").into());
-    serde_json::to_vec(&fields).ok().map(Bytes::from)
-}
-
-impl DebugInfo {
-    fn file(&self) -> Option<NarFile> {
-        NarFile::parse(self.archive.strip_prefix("../nar/")?)
-    }
-
-    fn check(&self) -> Result<(), Fault> {
-        let is_nar = self.file().is_some();
-        require(is_nar, "archive is not a NAR of this cache, ../nar/…")?;
-        let is_step = |step: &str| !matches!(step, "" | "." | "..") && !step.contains('\0');
-        let is_inside = self.member.split('/').all(is_step);
-        require(is_inside, "member is not a path inside a NAR")
     }
 }
 

@@ -297,8 +297,8 @@ impl NarRequest<'_> {
 }
 
 /// A resolved NAR file name.
-pub(super) struct Entry {
-    pub(super) nar_hash: NarHash,
+struct Entry {
+    nar_hash: NarHash,
     content: Content,
     /// Bytes of the file.
     len: u64,
@@ -318,7 +318,7 @@ enum Content {
 ///
 /// Until a path in the cache references it, an upload is visible to existence checks but cannot be
 /// read.
-pub(super) fn find(
+fn find(
     store: &Store,
     cache: &Cache,
     file: &NarFile,

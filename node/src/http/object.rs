@@ -11,16 +11,16 @@ use hyper::{Method, Response};
 use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::caches::nar_file::{NarFile, NarSuffix};
-use crate::http::blob::{archive, with_archive};
+use crate::caches::debug_link::with_plain_archive;
+use crate::cluster::paths::debug_links;
 use crate::http::body::Body;
 use crate::http::error::not_found;
 use crate::http::headers::{etag, revalidated};
-use crate::http::nar::find;
 use crate::http::state::Server;
 use crate::http::target::{BlobKey, BlobKind};
 use crate::metrics::Origin;
 use crate::service::caches::pinning::published_path;
+use crate::sys::task::blocking;
 
 /// `nix-cache-info`.
 pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
@@ -92,7 +92,6 @@ pub(crate) async fn blob(
     // HEAD stays local: `nix copy` asks it to find out what to upload.
     if matches!(found, Ok(None))
         && head.method == Method::GET
-        && kind != BlobKind::DebugInfo
         && let Some((blob, from)) = remote_blob(server, &cache, &wanted).await
     {
         found = Ok(Some(blob));
@@ -105,26 +104,16 @@ pub(crate) async fn blob(
     found_or_not(server, &cache, (found, origin), content_type, head)
 }
 
-/// Points debug information at the plain NAR: dwarffs cannot read zstd, and nixseparatedebuginfod
-/// reads only the first frame.
-fn with_plain_archive(store: &Store, cache: &Cache, text: Bytes) -> Result<Bytes, StoreError> {
-    let Some(archive) = archive(&text) else {
-        return Ok(text);
-    };
-    let upload = || store.upload_name(&cache.name, &archive.to_string());
-    let hash = match find(store, cache, &archive, true)? {
-        Some(entry) => *entry.nar_hash.as_bytes(),
-        // A canonical name contains the NAR hash, even if only peers have the NAR.
-        None if archive.suffix == NarSuffix::Zstd && upload()?.is_none() => archive.hash,
-        None => return Ok(text),
-    };
-    let suffix = NarSuffix::Plain;
-    Ok(with_archive(&text, &NarFile { hash, suffix }).unwrap_or(text))
-}
-
-/// A build log or a realisation from a member, or else from an upstream. It is not stored.
+/// An object from the cluster, or else a build log or a realisation from an upstream. It is not stored.
 async fn remote_blob(server: &Server, cache: &Cache, key: &BlobKey) -> Option<(Bytes, Origin)> {
-    if let Some((id, cluster)) = server.services.shared_once_started(cache).await
+    let shared = server.services.shared_once_started(cache).await;
+    if key.kind == BlobKind::DebugInfo {
+        let (id, cluster) = shared?;
+        let key = key.stored();
+        let link = blocking(move || debug_links::find(&cluster.view, id, &key)).await?;
+        return Some((link, Origin::Peer));
+    }
+    if let Some((id, cluster)) = shared
         && let Some(blob) = cluster.context.find_blob(id, key.text.clone()).await
     {
         return Some((blob, Origin::Peer));

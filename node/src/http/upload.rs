@@ -29,6 +29,7 @@ use crate::http::ingest::{LimitedBody, announced_len, content_encoding};
 use crate::http::refused::WAIT_MAX;
 use crate::http::request::caller;
 use crate::http::state::{Server, acquire};
+use crate::http::target::BlobKind;
 use crate::http::target::{BlobKey, Object, Target};
 use crate::local::Local;
 use crate::resolve::NarQuery;
@@ -253,6 +254,9 @@ fn put_blob(local: &Local, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Resul
         .lifecycle
         .while_alive(put)
         .ok_or_else(no_such_cache)??;
+    if key.kind == BlobKind::DebugInfo {
+        local.unattached.link_added(cache.serial, key.stored());
+    }
     local.unattached.request_search();
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Ties uploaded build logs and realisations to their paths, so that they share their fate.
+//! Ties uploaded build logs and realisations to their paths, so that they share their fate, and
+//! announces links to debug information.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +10,11 @@ use attic_store::{PathInfo, StoreError, StorePathHash};
 use tokio::time::{Instant, sleep_until};
 
 use crate::caches::Cache;
+use crate::caches::debug_link::DEBUG_LINKS;
 use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::paths::debug_links;
+use crate::cluster::replica::share_error::log_failure;
+use crate::cluster::replica::writer::{Commit, Writes};
 use crate::jobs::state::Jobs;
 use crate::local::Local;
 use crate::local::attachments::{LOGS, REALISATIONS, realised_path};
@@ -52,7 +57,9 @@ pub(crate) async fn attach_uploads(jobs: &Arc<Jobs>) -> Result<(), StoreError> {
             return Ok(());
         }
         for cache in jobs.local.caches.snapshot().values() {
-            attach(&jobs, cache, &mut orphans).inspect_err(|_| unattached.request_search())?;
+            attach(&jobs, cache, &mut orphans)
+                .and_then(|()| announce_debug_links(&jobs, cache, &mut orphans))
+                .inspect_err(|_| unattached.request_search())?;
         }
         Ok(())
     });
@@ -113,6 +120,39 @@ fn attach(
         for (hash, _) in ties {
             cluster.owners.attachments.attached((id, hash));
         }
+    }
+    Ok(())
+}
+
+/// Adds the announced links to `done`.
+fn announce_debug_links(
+    jobs: &Jobs,
+    cache: &Cache,
+    done: &mut BTreeSet<(u32, String)>,
+) -> Result<(), StoreError> {
+    let local = &jobs.local;
+    let shared = cache
+        .settings
+        .shared_as
+        .and_then(|id| local.caches.find_shared(&id));
+    let (Some(shared), Some(cluster)) = (shared, jobs.cluster.get()) else {
+        return Ok(());
+    };
+    let writer = cluster.owners.attachments.writer();
+    let mut commit = Commit::default();
+    let mut announced = Vec::new();
+    for key in local.store.unattached(&cache.name, DEBUG_LINKS)? {
+        let entry = (cache.serial, key);
+        if !done.contains(&entry)
+            && let Some(appended) =
+                debug_links::announce(&cluster.context, writer, &shared, &entry.1)?
+        {
+            commit.add(appended);
+            announced.push(entry);
+        }
+    }
+    if log_failure(commit.wait()).is_some() {
+        done.extend(announced);
     }
     Ok(())
 }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use attic_store::{StorePath, StorePathHash};
 use parking_lot::Mutex;
@@ -14,7 +15,9 @@ use tokio::sync::Notify;
 pub(crate) struct Unattached {
     is_due: AtomicBool,
     pub(crate) added: Notify,
-    /// The logs for which a scan has found no path, by [`Cache::serial`](crate::caches::Cache::serial).
+    /// Clients upload a debug link before its path.
+    last_link_at: Mutex<Option<Instant>>,
+    /// The logs for which a scan has found no path, and the debug links that are announced, by [`Cache::serial`](crate::caches::Cache::serial).
     /// Locked during the search.
     pub(crate) orphans: Mutex<BTreeSet<(u32, String)>>,
 }
@@ -25,6 +28,7 @@ impl Unattached {
         Unattached {
             is_due: AtomicBool::new(true),
             added: Notify::new(),
+            last_link_at: Mutex::default(),
             orphans: Mutex::default(),
         }
     }
@@ -32,6 +36,23 @@ impl Unattached {
     pub(crate) fn request_search(&self) {
         self.is_due.store(true, Ordering::Release);
         self.added.notify_one();
+    }
+
+    /// A debug link was uploaded, perhaps for another path than before. Blocks during a search.
+    pub(crate) fn link_added(&self, cache: u32, key: String) {
+        self.orphans.lock().remove(&(cache, key));
+        *self.last_link_at.lock() = Some(Instant::now());
+    }
+
+    /// A path was published, for which a debug link may wait.
+    pub(crate) fn path_added(&self) {
+        if self
+            .last_link_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < LINK_WAIT_MAX)
+        {
+            self.request_search();
+        }
     }
 
     pub(crate) fn take_request(&self) -> bool {
@@ -55,3 +76,5 @@ pub(crate) fn is_attachment(key: &str) -> bool {
 pub(crate) const LOGS: &str = "log/";
 /// How the keys of realisations begin.
 pub(crate) const REALISATIONS: [&str; 2] = ["realisations/", "build-trace-v2/"];
+/// A link whose path takes longer is announced after the next upload or start.
+const LINK_WAIT_MAX: Duration = Duration::from_secs(6 * 60 * 60);

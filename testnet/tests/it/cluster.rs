@@ -7,6 +7,7 @@ pub(crate) mod claims;
 mod clones;
 mod commands;
 mod damage;
+mod debug_links;
 mod declared;
 mod join;
 mod keys;

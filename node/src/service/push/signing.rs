@@ -25,7 +25,7 @@ use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::placement::rank;
 use attic_p2p::progress::RATE_MIN;
-use attic_p2p::record::{PathOrigin, PathRecord};
+use attic_p2p::record::{CopyPolicy, PathOrigin, PathRecord};
 use attic_store::pusher::{Pusher, Pushers};
 use attic_store::{CacheName, Lease, PathInfo, Store, StorePath, StorePathHash};
 use bytes::Bytes;
@@ -128,12 +128,12 @@ impl Services {
                 };
                 Publishing::Unsigned(Box::new(signing), infos)
             }
-            _ => Publishing::Done(self.local.publisher.publish_for(
-                cache,
-                infos,
-                arrival,
-                Some(&push),
-            )),
+            _ => {
+                let publisher = &self.local.publisher;
+                let results = publisher.publish_for(cache, infos, arrival, Some(&push));
+                self.local.unattached.path_added();
+                Publishing::Done(results)
+            }
         }
     }
 }
@@ -335,7 +335,20 @@ impl RemoteSigning {
             shown.into_iter().partition(|node| connected.contains(node));
         // CI jobs may still wait for the key themselves. A signer downloads the NAR.
         let view = &self.cluster.view;
-        signers.sort_by_cached_key(|node| (view.is_temporary(*node), view.is_paused(*node)));
+        let takes_no_copies = |node: NodeId| {
+            let policy = view
+                .directory()
+                .presence(node)
+                .map(|presence| presence.policy);
+            policy == Some(CopyPolicy::Own)
+        };
+        signers.sort_by_cached_key(|&node| {
+            (
+                view.is_temporary(node),
+                takes_no_copies(node),
+                view.is_paused(node),
+            )
+        });
         signers.truncate(SIGNERS_MAX);
         Ok((signers, !away.is_empty()))
     }
@@ -375,6 +388,7 @@ impl RemoteSigning {
             if publisher.keep(&cache, info, (times, Some(&push)), |_| true)? {
                 cluster.owners.announcer.hold(&cache, &nar);
             }
+            cluster.context.local.unattached.path_added();
             Ok(())
         };
         blocking(keep).await

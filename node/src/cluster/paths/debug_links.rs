@@ -1,0 +1,70 @@
+//! Lets every member answer a debugger. Blocking.
+//!
+//! A link follows from its build id and its path, so its record is all that travels, and ends with
+//! the path. Older members ignore such records.
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::{Attachment, Record};
+use attic_store::StoreError;
+use bytes::Bytes;
+
+use crate::caches::SharedCache;
+use crate::caches::debug_link::DebugLink;
+use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::replica::share_error::log_failure;
+use crate::cluster::replica::writer::{Commit, LogWriter};
+
+/// The link with this key, if a live path has it.
+pub(crate) fn find(view: &DirectoryView, cache: CacheId, key: &str) -> Option<Bytes> {
+    let path = records(view, cache, key)
+        .iter()
+        .find_map(|record| view.path(cache, &record.path))?;
+    Some(DebugLink::usual(key, &path.info.nar_hash)?.to_bytes())
+}
+
+/// Announces an uploaded link, unless the cluster has it. `None` if that has to wait for its path or
+/// for the right to write.
+pub(crate) fn announce(
+    context: &ClusterContext,
+    writer: &LogWriter,
+    cache: &SharedCache,
+    key: &str,
+) -> Result<Option<Commit>, StoreError> {
+    let ClusterContext { local, view, .. } = context;
+    let text = local.store.blob(&cache.name, key)?.unwrap_or_default();
+    let Some(link) = DebugLink::parse(&text) else {
+        return Ok(Some(Commit::default()));
+    };
+    let Some(nar) = link.nar(&local.store, cache)? else {
+        return Ok(None);
+    };
+    let Some(row) = local.store.path_with_nar(&cache.name, &nar)? else {
+        return Ok(None);
+    };
+    let path = *row.info.path.hash();
+    if records(view, cache.id, key)
+        .iter()
+        .any(|record| record.path == path)
+    {
+        return Ok(Some(Commit::default()));
+    }
+    if !writer.is_accepted(cache.id) || !writer.can_append_for(cache) {
+        return Ok(None);
+    }
+    let record = Attachment {
+        cache: cache.id,
+        path,
+        key: key.to_owned(),
+        len: text.len() as u64,
+        digest: *blake3::hash(&text).as_bytes(),
+    };
+    Ok(Some(
+        writer.append_for(cache, vec![Record::Attachment(record)]),
+    ))
+}
+
+fn records(view: &DirectoryView, cache: CacheId, key: &str) -> Vec<Attachment> {
+    let records = view.read(|directory, log| directory.attachments_by_key(log, cache, key));
+    log_failure(records).unwrap_or_default()
+}
