@@ -48,7 +48,7 @@ pub enum Subject {
     /// Real Nix has a closure and fetches its security update from a member 30 ms away, against nginx
     /// on the same link of 20 Mbit/s (`ATTIC_NODE_BENCH_MBIT`); not among `all`
     Update,
-    /// Real Nix fetches a closure from a member over seven slow lines, once each, against nginx: five
+    /// Real Nix fetches a closure from a member over nine slow lines, once each, against nginx: five
     /// minutes; not among `all`. Variables choose other cases: `ATTIC_NODE_BENCH_MBIT`,
     /// `ATTIC_NODE_BENCH_RTT_MS`, `ATTIC_NODE_BENCH_LOSS_PERCENT`, `ATTIC_NODE_BENCH_ROUTES` (some of
     /// cache,store) and `ATTIC_NODE_BENCH_NIX`
