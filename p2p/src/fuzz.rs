@@ -19,7 +19,10 @@ pub fn mdns(bytes: &[u8]) {
                 sighting.ttl,
             )
             .and_then(|bytes| Packet::decode(&bytes, source));
-            assert_eq!(again, Some(Packet::Answer(vec![sighting])));
+            // A packet that may come from a reflector yields its source as well.
+            let has_survived =
+                matches!(&again, Some(Packet::Answer(all)) if all.contains(&sighting));
+            assert!(has_survived, "{sighting:?} became {again:?}");
         }
     }
 }

@@ -64,6 +64,9 @@ export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))}
 # A test without an access key must not ask the cloud that it runs in for one.
 export AWS_EC2_METADATA_DISABLED=true
 
+# Every run tries the same cases. Another seed searches further.
+export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+
 # With this set, the program takes root for that user, and refuses to use root's own files.
 unset SUDO_USER
 
