@@ -87,7 +87,8 @@ pub(crate) enum Verb {
     Install(InstallArgs),
     /// Undo `install` (run with sudo)
     ///
-    /// Takes the lines out of the system's nix.conf, leaves the cluster and stops the service.
+    /// Takes the lines out of the system's nix.conf, leaves the cluster and stops the service. Removes
+    /// /usr/local/bin/attic-node too.
     Uninstall(UninstallArgs),
     /// Find out why Nix does not use the cache, and how to fix it
     ///

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::path_filter::FilterArgs;
 use crate::signals::interruptible;
-use crate::unattended::job::{Access, of_job, of_job_unless_token};
+use crate::unattended::job::{Access, of_job};
 
 mod admin;
 mod build_once;
@@ -70,7 +70,10 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Follow(args) => follow::run(&context, &args).await,
         Verb::Demo(args) => demo::run(&context.ui, args).await,
         Verb::Up(args) => up::run(context, args).await,
-        Verb::Push(args) => interruptible(push::run(&context, args)).await,
+        Verb::Push(args) => {
+            let context = of_job(context, Access::Changes).await;
+            interruptible(push::run(&context, args)).await
+        }
         Verb::Exec(args) => exec::run(&context, &args).await,
         Verb::Ci(verb) => ci::run(&context, verb).await,
         Verb::WatchStore(args) => watch_store::run(&context, &args).await,
@@ -88,7 +91,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Du(args) => du::run(&context, &args).await,
         Verb::Rm(args) => rm::run(&context, &args).await,
         Verb::Quarantine(args) => rm::quarantine(&context, &args).await,
-        Verb::Pin(verb) => pin::run(&of_job_unless_token(context).await, verb).await,
+        Verb::Pin(verb) => pin::run(&of_job(context, Access::Changes).await, verb).await,
         Verb::Gc(args) => gc::run(&context, &args).await,
         Verb::Verify(args) => verify::run(&context, &args).await,
         Verb::Status(args) => status::run(&of_job(context, Access::Status).await, args).await,

@@ -48,7 +48,7 @@ use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
 use crate::push::meter::Meter;
 use crate::push::objects::Source;
-use crate::push::plan::{Planned, Secrecy, Verdict, decide};
+use crate::push::plan::{HoldCause, Planned, Verdict, decide};
 use crate::push::private::PrivatePaths;
 use crate::push::session::{Session, Sessions, request_session};
 use crate::push::state::PushState;
@@ -301,14 +301,26 @@ impl Plan {
         if policy == PrivatePaths::Report {
             self.disclosed = found.private;
         } else {
-            private::hold_back(&mut self.paths, &found.private, Secrecy::Private);
+            private::hold_back(&mut self.paths, &found.private, HoldCause::Private);
         }
         Ok(())
     }
 
     /// Holds back the [unknown](Plan::unknown) paths and their referrers.
     pub(crate) fn hold_back_unknown(&mut self) {
-        private::hold_back(&mut self.paths, &self.unknown, Secrecy::Unknown);
+        private::hold_back(&mut self.paths, &self.unknown, HoldCause::Unknown);
+    }
+
+    /// Holds back the quarantined paths and their referrers, unless `is_new_build`.
+    pub(crate) fn hold_back_quarantined(&mut self, is_new_build: impl Fn(&StorePath) -> bool) {
+        let quarantined: BTreeSet<_> = self.reply.quarantined.iter().collect();
+        let held = self
+            .to_send()
+            .map(|path| &path.info.path)
+            .filter(|path| quarantined.contains(path.hash()) && !is_new_build(path))
+            .cloned()
+            .collect();
+        private::hold_back(&mut self.paths, &held, HoldCause::Quarantined);
     }
 
     /// Whether the node looks for private paths, and lets none be sent that its cluster lacks. For

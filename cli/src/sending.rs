@@ -19,7 +19,7 @@ use crate::nix::build_log::BuildLogs;
 use crate::nix::built::Mark;
 use crate::nix::{Closure, Extent, LocalStore};
 use crate::path_filter::FilterArgs;
-use crate::push::plan::{Planned, Secrecy, Verdict};
+use crate::push::plan::{HoldCause, Planned, Verdict};
 use crate::push::private::PrivatePaths;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::queue::Queue;
@@ -375,6 +375,12 @@ impl<'a> BatchPusher<'a> {
             plan.unknown.retain(|path| !own.contains(path));
         }
         plan.hold_back_unknown();
+        // A reference that was held back is queued too.
+        plan.hold_back_quarantined(|path| {
+            batch
+                .get(path)
+                .is_some_and(|entry| HoldCause::of(entry) != Some(HoldCause::Quarantined))
+        });
         if let Some(left_out) = left_out(plan.paths())
             && !self.hinted_left_out
         {
@@ -454,7 +460,7 @@ impl<'a> BatchPusher<'a> {
     /// Takes the paths out of `batch` that another run has held back as private, and returns them,
     /// unless this pusher would hold them back too. Its credentials may see fewer private caches.
     pub(crate) async fn take_held_back(&self, batch: &mut Batch) -> Batch {
-        if batch.values().all(|entry| Secrecy::of(entry).is_none()) {
+        if batch.values().all(|entry| HoldCause::of(entry).is_none()) {
             return Batch::new();
         }
         if matches!(self.finds_private(batch).await, Ok(true)) {
@@ -467,7 +473,7 @@ impl<'a> BatchPusher<'a> {
 
     /// Whether the node tells this pusher of the private paths that are queued with their referrers.
     async fn finds_private(&self, batch: &Batch) -> Result<bool> {
-        let own = format!("it {}", Secrecy::Private.words());
+        let own = format!("it {}", HoldCause::Private.words());
         let private: BTreeSet<StorePath> = batch
             .iter()
             .filter(|(_, entry)| {
@@ -487,29 +493,34 @@ impl<'a> BatchPusher<'a> {
         Ok(finds_all)
     }
 
-    /// Reports and returns the paths that are held back as private, with reasons.
+    /// Reports and returns the paths that are held back, with reasons.
     fn report_held_back(&self, plan: &Plan) -> Vec<(StorePath, String)> {
         let cache = self.cache;
         let mut failed = Vec::new();
         for Planned { path, verdict } in plan.paths() {
-            let Verdict::HeldBack { private, secrecy } = verdict else {
+            let Verdict::HeldBack { needed, cause } = verdict else {
                 continue;
             };
             let path = &path.info.path;
-            let subject = if path == private {
+            let subject = if path == needed {
                 "it".to_owned()
             } else {
-                format!("it needs {private}, which")
+                format!("it needs {needed}, which")
             };
-            let remedy = match secrecy {
-                Secrecy::Private => format!(
+            let remedy = match cause {
+                HoldCause::Private => format!(
                     "\"{cache}\" is public; push to a private cache instead, or publish it with \
                      `attic-node push {cache} {}`",
                     path.full(&self.store.store_dir)
                 ),
-                Secrecy::Unknown => NOBODY_CAN_TELL.to_owned(),
+                HoldCause::Quarantined => format!(
+                    "is still in this machine's store; delete it there and build it again, or if you trust it, \
+                     publish it with `attic-node push {cache} {}`",
+                    needed.full(&self.store.store_dir)
+                ),
+                HoldCause::Unknown => NOBODY_CAN_TELL.to_owned(),
             };
-            let reason = format!("{subject} {}, and {remedy}", secrecy.words());
+            let reason = format!("{subject} {}, and {remedy}", cause.words());
             self.observer.event(&Event::Failed(path, &reason));
             failed.push((path.clone(), reason));
         }
@@ -545,7 +556,7 @@ impl<'a> BatchPusher<'a> {
 fn split_held_back(batch: Batch) -> (Batch, Batch) {
     batch
         .into_iter()
-        .partition(|(_, entry)| Secrecy::of(entry).is_some())
+        .partition(|(_, entry)| HoldCause::of(entry).is_some())
 }
 
 /// Whether the node is unavailable, regardless of the request.

@@ -779,6 +779,10 @@ pub struct PushSession {
     /// Missing paths that were once removed or quarantined. An import leaves them out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<StorePathHash>,
+    /// Those of the `removed` paths that were quarantined. An unattended push sends them only if Nix has
+    /// just built them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quarantined: Vec<StorePathHash>,
     /// Missing paths that another member or the bucket has. Only in a dry run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub in_cluster: Vec<StorePathHash>,

@@ -110,5 +110,12 @@ pub(crate) struct DoctorArgs {
 
 /// The size as it was typed, for the configuration file.
 fn size_cap_text(text: &str) -> Result<String, String> {
-    size_cap(text).map(|_| text.trim().to_owned())
+    let wanted = |_| {
+        String::from(
+            "wanted a size of 1MiB or more, such as 50GiB; for no limit, delete size-cap in /etc/attic-node/config.toml, and run `install` again",
+        )
+    };
+    size_cap(text)
+        .map(|_| text.trim().to_owned())
+        .map_err(wanted)
 }

@@ -102,7 +102,7 @@ fn show(ui: &Ui, name: &str, reply: &RightsReply) {
         ui.note("It gains the new rights when it next connects to an administrator");
     }
     warn_of_unknown(ui, &reply.unknown_caches);
-    advise_rotation(ui, &reply.keys_to_rotate);
+    advise_rotation(ui, "NODE", &reply.keys_to_rotate);
 }
 
 async fn members(client: &Client) -> Result<Vec<PeerView>> {

@@ -20,6 +20,11 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     let store_dir = client.cache(&args.cache).await?.store_dir;
     let store_dir: StoreDir = store_dir.parse().unwrap_or_default();
     let print = |view: &PathView| print(&context.ui, args, &store_dir, view);
+    if args.long && !args.json && context.ui.data_screen().is_some() {
+        context
+            .ui
+            .data(row(["PLAIN", "COMPRESSED", "PUSHED", "BY", "PATH"]))?;
+    }
     if args.paths.is_empty() {
         let mut next = Some(String::new());
         while let Some(query) = next {
@@ -73,14 +78,17 @@ fn print(ui: &Ui, args: &LsArgs, store_dir: &StoreDir, view: &PathView) -> Resul
             Some(pusher) => (date(pusher.at), pushers::name(pusher)),
             None => (String::new(), "unknown".to_owned()),
         };
-        return ui.data(format_args!(
-            "{nar_size:>11} {file_size:>11}  {pushed:20}  {pusher:16}  {path}"
-        ));
+        return ui.data(row([&nar_size, &file_size, &pushed, &pusher, &path]));
     }
     let published = date(view.published_at);
     ui.data(format_args!(
         "{nar_size:>11} {file_size:>11}  {published}  {path}"
     ))
+}
+
+/// A line of `ls -l` on a terminal. The lines are printed as they come, so the widths are fixed.
+fn row([nar_size, file_size, pushed, pusher, path]: [&str; 5]) -> String {
+    format!("{nar_size:>11} {file_size:>11}  {pushed:20}  {pusher:16}  {path}")
 }
 
 const REQUESTS_MAX: usize = 8;

@@ -5,7 +5,7 @@ use attic_node_core::api::PinPut;
 use crate::args::PinVerb;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::format::date;
+use crate::format::{count, date};
 
 pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
     let ui = &context.ui;
@@ -35,6 +35,13 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
                 ui.warn(
                     "the pin is no longer published: to publish it, repeat this with --publish",
                 );
+            }
+            if let Some(previous) = previous.filter(|previous| previous.keep > keep) {
+                ui.warn(format_args!(
+                    "the pin now keeps {}, and kept {} before: give --keep each time",
+                    count(keep.into(), "revision"),
+                    previous.keep
+                ));
             }
             if json.json {
                 return ui.json(&pin);

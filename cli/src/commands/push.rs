@@ -251,7 +251,7 @@ fn describe(verdict: &Verdict, cache: &CacheName) -> (&'static str, String) {
         Verdict::Upstream { key } => ("skip", format!("in upstream, signed by {key}")),
         Verdict::TooLarge { nar_size_max } => exceeds(*nar_size_max, "that the node takes"),
         Verdict::NoRoom { room, .. } => exceeds(*room, "that fit below the size cap of the node"),
-        Verdict::HeldBack { private, .. } => ("fail", format!("{private} is private")),
+        Verdict::HeldBack { needed, cause } => ("fail", format!("{needed} {}", cause.words())),
     }
 }
 

@@ -66,6 +66,6 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
             ui.command("cluster refound")
         ));
     }
-    advise_rotation(ui, &reply.keys_to_rotate);
+    advise_rotation(ui, node, &reply.keys_to_rotate);
     Ok(())
 }

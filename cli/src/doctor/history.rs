@@ -3,7 +3,7 @@
 use attic_node_core::api::CacheView;
 use attic_node_core::api::diagnosis::Served;
 use attic_node_core::api::insight::Problem;
-use attic_node_core::api::insight::Severity::Notice;
+use attic_node_core::api::insight::Severity::{Error, Notice};
 use attic_store::StorePath;
 
 use crate::client::Client;
@@ -28,6 +28,14 @@ pub(super) fn pushed_here_first(path: &StorePath) -> Problem {
         format!("This machine pushed {} first", path.name()),
         "",
         "If Nix has built it here, that is because the cache did not have it yet.",
+    )
+}
+
+pub(super) fn quarantined(path: &StorePath) -> Problem {
+    Error.of(
+        format!("{} was removed from the cache by a quarantine", path.name()),
+        "",
+        "If this machine has it, delete it with `nix-store --delete`. Then build it from its sources, and push that.",
     )
 }
 

@@ -69,6 +69,10 @@ impl Search<'_> {
         let mut derivation = derivation_of(subject);
         let (cache, served) = match self.find(path).await? {
             Ok(found) => found,
+            // Any advice on how to get it offered would undo the quarantine.
+            Err(diagnoses) if diagnoses.iter().any(|diagnosis| diagnosis.quarantined) => {
+                return Ok((Vec::new(), vec![history::quarantined(path)]));
+            }
             Err(diagnoses) => {
                 let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
                 if let Some(cache) = self.offering_cache(&diagnoses) {

@@ -36,20 +36,19 @@ pub(crate) enum Verdict {
     TooLarge { nar_size_max: u64 },
     /// A NAR of this size does not fit below the size cap of the node.
     NoRoom { room: u64, because: Option<String> },
-    /// The cache is public, and the path is or needs this one, which is private or may be.
-    HeldBack {
-        private: StorePath,
-        secrecy: Secrecy,
-    },
+    /// The path is or needs this one, which an unattended push must not publish.
+    HeldBack { needed: StorePath, cause: HoldCause },
 }
 
 /// Why an unattended push holds a path back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Secrecy {
+pub(crate) enum HoldCause {
     /// It comes from a private cache.
     Private,
     /// No member that is on can tell whether it does.
     Unknown,
+    /// It was quarantined, and is still in this machine's store.
+    Quarantined,
 }
 
 impl Planned {

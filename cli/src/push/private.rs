@@ -1,4 +1,4 @@
-//! Finds the paths of a push that come from a private cache, and holds them back.
+//! Finds the paths of a push that come from a private cache, and holds paths back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -8,7 +8,7 @@ use attic_node_core::sys::push_queue::Entry;
 use attic_store::{CacheName, PathInfo, StorePath, StorePathHash};
 
 use crate::client::{Client, ClientError};
-use crate::push::plan::{Planned, Secrecy, Verdict};
+use crate::push::plan::{HoldCause, Planned, Verdict};
 
 /// What a push to a public cache does with the paths of private caches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,21 +22,26 @@ pub(crate) enum PrivatePaths {
     HoldBack,
 }
 
-impl Secrecy {
+impl HoldCause {
     /// The words for it in the reason of a failure. Queues keep that reason, so they must stay.
     pub(crate) fn words(self) -> &'static str {
         match self {
-            Secrecy::Private => "comes from a private cache",
-            Secrecy::Unknown => "may come from a private cache",
+            HoldCause::Private => "comes from a private cache",
+            HoldCause::Unknown => "may come from a private cache",
+            HoldCause::Quarantined => "is quarantined",
         }
     }
 
     /// Why a queued path was held back at its last attempt, if it was.
-    pub(crate) fn of(entry: &Entry) -> Option<Secrecy> {
+    pub(crate) fn of(entry: &Entry) -> Option<HoldCause> {
         let reason = entry.reason.as_ref()?;
-        [Secrecy::Private, Secrecy::Unknown]
-            .into_iter()
-            .find(|secrecy| reason.contains(secrecy.words()))
+        [
+            HoldCause::Private,
+            HoldCause::Unknown,
+            HoldCause::Quarantined,
+        ]
+        .into_iter()
+        .find(|cause| reason.contains(cause.words()))
     }
 }
 
@@ -105,15 +110,15 @@ fn parts(paths: &[&PathInfo]) -> Vec<Vec<PathInfo>> {
     parts
 }
 
-/// Takes the `private` paths out of a plan. Their referrers go too, before any build log is sent.
-pub(super) fn hold_back(plan: &mut [Planned], private: &BTreeSet<StorePath>, secrecy: Secrecy) {
-    if private.is_empty() {
+/// Takes the `held` paths out of a plan. Their referrers go too, before any build log is sent.
+pub(super) fn hold_back(plan: &mut [Planned], held: &BTreeSet<StorePath>, cause: HoldCause) {
+    if held.is_empty() {
         return;
     }
     let mut referrers = BTreeMap::<StorePath, Vec<usize>>::new();
     let mut todo = Vec::new();
     for (at, Planned { path, .. }) in plan.iter().enumerate() {
-        if private.contains(&path.info.path) {
+        if held.contains(&path.info.path) {
             todo.push((at, path.info.path.clone()));
             continue;
         }
@@ -121,14 +126,14 @@ pub(super) fn hold_back(plan: &mut [Planned], private: &BTreeSet<StorePath>, sec
             referrers.entry(reference.clone()).or_default().push(at);
         }
     }
-    while let Some((at, private)) = todo.pop() {
+    while let Some((at, needed)) = todo.pop() {
         let planned = &mut plan[at];
         if matches!(planned.verdict, Verdict::Send { .. }) {
             let next = referrers
                 .remove(&planned.path.info.path)
                 .unwrap_or_default();
-            todo.extend(next.into_iter().map(|at| (at, private.clone())));
-            planned.verdict = Verdict::HeldBack { private, secrecy };
+            todo.extend(next.into_iter().map(|at| (at, needed.clone())));
+            planned.verdict = Verdict::HeldBack { needed, cause };
         }
     }
 }

@@ -156,6 +156,7 @@ pub(super) async fn request_session(
         reply.session = more.session.or(reply.session);
         reply.missing.extend(more.missing);
         reply.removed.extend(more.removed);
+        reply.quarantined.extend(more.quarantined);
         reply.untold.extend(more.untold);
         reply.room = reply.room.into_iter().chain(more.room).min();
         reply.full_because = more.full_because.or(reply.full_because);

@@ -28,9 +28,15 @@ impl Backlog {
         &self.entries
     }
 
-    /// Adds a path. An existing entry is left unchanged.
+    /// Adds a path. An existing entry is left unchanged, unless it was only a reference and the path
+    /// is now built.
     pub(crate) fn add(&mut self, path: StorePath, entry: Entry) {
-        self.entries.entry(path).or_insert(entry);
+        let is_new = self.entries.get(&path).is_none_or(|old| {
+            old.failures > 0 && old.derivation.is_none() && entry.derivation.is_some()
+        });
+        if is_new {
+            self.entries.insert(path, entry);
+        }
     }
 
     /// Removes and returns at most `len_max` due paths, earliest due first.

@@ -100,10 +100,10 @@ pub(crate) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {
 }
 
 /// For the caches that a node may no longer write. With `--keep-old`, the node could go on signing.
-pub(crate) fn advise_rotation(ui: &Ui, caches: &[impl Display]) {
+pub(crate) fn advise_rotation(ui: &Ui, node: impl Display, caches: &[impl Display]) {
     for cache in caches {
         ui.hint(format_args!(
-            "it may know the signing key of \"{cache}\": remove what it may have pushed with `attic-node quarantine {cache} PATH…`, then run \
+            "it may know the signing key of \"{cache}\": remove what it may have pushed with `attic-node quarantine {cache} --by-member {node}`, then run \
              `attic-node key rotate {cache}`, and `attic-node key retire {cache} KEY` for each old key"
         ));
     }

@@ -21,7 +21,7 @@ pub(crate) fn line(savings: &Savings) -> String {
     }
     if savings.bytes > 0 {
         parts.push(format!(
-            "{} of downloads from the internet",
+            "{} that did not come from the internet",
             bytes(savings.bytes)
         ));
     }

@@ -290,10 +290,12 @@ impl Job {
 }
 
 /// What a command wants to see of a node. Without the admin token, these need different addresses.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Status,
     Caches,
+    /// To change a cache. The machine's own node comes first, and a given token is never replaced.
+    Changes,
 }
 
 /// The context of the job's node for a step of a job, and for anybody if no other node runs.
@@ -302,11 +304,14 @@ pub(crate) async fn of_job(given: Context, access: Access) -> Context {
     if args.endpoint.is_some() || args.data_dir.is_some() || args.config.is_some() {
         return given;
     }
+    if access == Access::Changes && given.has_named_token() {
+        return given;
+    }
     let Some(job) = JobDir::all().iter().find_map(|dir| dir.job().ok()?) else {
         return given;
     };
     let is_step = !job.identity.job.is_empty() && job.identity.job == Identity::find().job;
-    if !is_step
+    if (!is_step || access == Access::Changes)
         && let Ok(client) = given.client()
         && client.with_retries(RetryPolicy::NONE).about().await.is_ok()
     {
@@ -321,18 +326,12 @@ pub(crate) async fn of_job(given: Context, access: Access) -> Context {
         args.data_dir = Some(job.file("no-data"));
         args.endpoint = match access {
             Access::Status => Some(format!("unix:{}", job.file(GUEST_SOCKET).display())),
-            Access::Caches => job.url.as_deref().map(|url| node_url(url).to_owned()),
+            Access::Caches | Access::Changes => {
+                job.url.as_deref().map(|url| node_url(url).to_owned())
+            }
         };
     }
     Context::new(&args, given.ui).ignoring_token_variable()
-}
-
-/// Like `of_job`, for a command that changes a cache. A token that was given is never replaced.
-pub(crate) async fn of_job_unless_token(given: Context) -> Context {
-    if given.has_named_token() {
-        return given;
-    }
-    of_job(given, Access::Caches).await
 }
 
 fn is_readable(file: &Path) -> bool {

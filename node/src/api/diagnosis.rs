@@ -25,6 +25,9 @@ pub struct Diagnosis {
     pub silent_holders: Vec<String>,
     /// Whether it was removed from the cache.
     pub removed: bool,
+    /// Whether that was a quarantine.
+    #[serde(default)]
+    pub quarantined: bool,
     /// Whether this machine's Nix store offers the path.
     pub own_store: StoreOffer,
     /// The same for each connected member, by its name.

@@ -158,7 +158,7 @@ fn a_build_machine_joins_builds_pushes_and_leaves() {
         .env("PATH", format!("{programs}:{path}"))
         .env("TICKET", cluster.invite(0, &invite));
     let job = program::run(&mut shell).succeeds();
-    assert!(!job.stderr.contains("on no other node"), "{job}");
+    assert!(!job.stderr.contains("on no other member"), "{job}");
 
     let result = fs::read_link(flake.path().join("result")).expect("it was built");
     let result = result.display().to_string();

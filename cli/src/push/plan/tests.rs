@@ -28,6 +28,7 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
         session: None,
         missing: missing.iter().map(|n| *fixtures::path(*n).hash()).collect(),
         removed: Vec::new(),
+        quarantined: Vec::new(),
         in_cluster: Vec::new(),
         untold: Vec::new(),
         skip_signed_by: keys.iter().map(|key| key.public().to_string()).collect(),

@@ -78,11 +78,15 @@ pub(crate) fn plan(
         in_cluster = hashes(&paths.absent);
         in_cluster.retain(|hash| is_in_cluster(services, cache, hash));
     }
+    let removed = removed(services, cache, &paths.absent)?;
+    let mut quarantined = removed.clone();
+    quarantined.retain(|hash| services.is_quarantined(cache, hash));
     let view = cache.view();
     Ok(PushSession {
         session: granted,
         missing: hashes(&paths.absent),
-        removed: removed(services, cache, &paths.absent)?,
+        removed,
+        quarantined,
         in_cluster,
         untold: unannounced,
         skip_signed_by: view.skip_signed_by,

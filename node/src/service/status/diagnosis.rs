@@ -85,6 +85,9 @@ pub(crate) async fn diagnose(
         && let Some((shared, cluster)) = services.shared(&cache)
     {
         ask_members(&cluster, shared.id, hash, &mut diagnosis).await;
+        diagnosis.quarantined = services
+            .blocking(move |services| services.is_quarantined(&cache, &hash))
+            .await;
     }
     Ok(diagnosis)
 }

@@ -3,7 +3,7 @@
 use attic_node_core::api::{PeerState, PeerView};
 use serde_json::json;
 use testnet::node::{ISOLATED, TestNode};
-use testnet::program::{run_on_terminal, until};
+use testnet::program::{run_on_terminal, soon, until};
 use testnet::proxy::FaultProxy;
 use testnet::sys::unix_time;
 
@@ -279,7 +279,13 @@ fn on_a_terminal_peers_fits_and_shows_ids_only_where_names_fail() {
     let founder = office();
     let peers = || run_on_terminal(&founder.cli().command(&["peers"])).succeeds();
     let _desk = member(&founder, "desk");
-    let shown = peers().prints("desk  connected  direct  member");
+    let shown = soon("a verdict", || {
+        Some(peers()).filter(|shown| {
+            shown
+                .stdout
+                .contains("desk  connected  healthy  direct  member")
+        })
+    });
     assert!(!shown.stdout.contains("12D3"), "{shown}");
 
     let long = member(&founder, "the-workstation-by-the-window-on-floor-2");

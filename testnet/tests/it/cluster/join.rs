@@ -212,7 +212,7 @@ fn the_cluster_key_holder_needs_a_flag_to_leave() {
     cluster[1].run_ok(&["leave", "--no-confirm"]);
     cluster[0].push(&[&alone]).succeeds();
     let left = founder.run(&["leave", "--no-confirm", "--delete-cluster-key"]);
-    left.succeeds().prints("1 NAR on no other node");
+    left.succeeds().prints("1 NAR on no other member");
     realise(&cluster, 0, &[&alone]);
 }
 

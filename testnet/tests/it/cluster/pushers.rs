@@ -4,7 +4,7 @@ use serde_json::Value;
 use testnet::cluster::Cluster;
 use testnet::nix::{built_path, random_path};
 use testnet::node::TestNode;
-use testnet::program::{run_on_terminal, soon, until};
+use testnet::program::{run, run_on_terminal, soon, until};
 
 use super::all_answer;
 use crate::support::fetch_verified;
@@ -101,6 +101,38 @@ fn the_pushes_of_a_stolen_member_go_and_all_others_stay() {
     });
     fetch_verified(&cluster.nix(0, "main"), &[&good, &both]);
     all_answer(&cluster, &[0, 2], &bad, 404);
+}
+
+#[test]
+fn an_unattended_push_brings_a_quarantined_path_back_only_as_a_new_build() {
+    let cluster = office(2);
+    let node = &cluster[1];
+    let bad = random_path("planted", 100);
+    let referrer = built_path(
+        "needs-planted",
+        &format!("echo ${{builtins.storePath \"{bad}\"}} > $out"),
+    );
+    cluster[0].push(&[&bad]).succeeds();
+    pushed_by(node, &bad);
+    cluster[0].run_ok(&["quarantine", "main", &bad]);
+    all_answer(&cluster, &[1], &bad, 404);
+    let built = |path: &str| {
+        let mut hook = node.cli().command(&["hook"]);
+        let derivation = "/nix/store/00000000000000000000000000000000-x.drv";
+        run(hook.env("OUT_PATHS", path).env("DRV_PATH", derivation)).succeeds();
+    };
+
+    built(&referrer);
+    for _ in 0..2 {
+        let flushed = node.run(&["queue", "flush", "main"]);
+        flushed.exits_with(1).prints("is quarantined");
+    }
+    all_answer(&cluster, &[0, 1], &bad, 404);
+    node.run(&["doctor", &bad]).prints("by a quarantine");
+
+    built(&bad);
+    node.run_ok(&["queue", "flush", "main"]);
+    all_answer(&cluster, &[0, 1], &referrer, 200);
 }
 
 #[test]

@@ -78,8 +78,11 @@ fn assert_usage(node: &TestNode, uploads: &[Upload]) {
     let file_bytes: u64 = uploads.iter().map(|up| node.file_size(&up.hash)).sum();
     let nar_bytes: usize = uploads.iter().map(|upload| upload.nar.len()).sum();
     let usage = cli.json(&["du"]);
+    let none = json!({ "paths": 0, "file_bytes": 0 });
+    let all = json!({ "paths": uploads.len(), "file_bytes": file_bytes });
     let wanted = json!([{
         "name": "main", "paths": uploads.len(), "nar_bytes": nar_bytes, "file_bytes": file_bytes,
+        "reasons": { "pushed": all, "fetched": none, "copies": none, "is_estimate": false },
     }]);
     assert_eq!(usage["caches"], wanted);
     assert_eq!(usage["store"]["disk_bytes"], node.usage().store.disk_bytes);
@@ -90,7 +93,9 @@ fn assert_usage(node: &TestNode, uploads: &[Upload]) {
     );
 
     cli.run_ok(&["cache", "create", "empty"]);
-    let empty = json!({ "name": "empty", "paths": 0, "nar_bytes": 0, "file_bytes": 0 });
+    let empty = json!({ "name": "empty", "paths": 0, "nar_bytes": 0, "file_bytes": 0,
+        "reasons": { "pushed": none, "fetched": none, "copies": none, "is_estimate": false },
+    });
     assert_eq!(cli.json(&["du"])["caches"], json!([empty, wanted[0]]));
     assert_eq!(cli.json(&["du", "empty"])["caches"], json!([empty]));
     let row = format!("main       {}", uploads.len());
