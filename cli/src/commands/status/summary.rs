@@ -142,20 +142,29 @@ fn sharing_facts(ui: &Ui, snapshot: &Snapshot) -> Vec<Fact> {
             .map(|is_on| if is_on { "on; " } else { "off; " }),
     );
     let awaited = count(builds.fetched, "build");
-    let since = date(snapshot.status.counted_since);
+    let since = |figure: u64| {
+        suffix((figure > 0).then(|| format!(" since {}", date(snapshot.status.counted_since))))
+    };
     let under_way = builds.under_way.len();
     let mut facts = vec![
-        ("Nix store", format!("{state}; {served} sent since {since}")),
+        (
+            "Nix store",
+            format!("{state}; {served} sent{}", since(nix_store.served_bytes)),
+        ),
         (
             "Other stores",
             format!(
-                "{} shared by members; {taken} from them since {since}",
-                nix_store.sources
+                "{} shared by members; {taken} from them{}",
+                nix_store.sources,
+                since(nix_store.taken_bytes)
             ),
         ),
         (
             "Build once",
-            format!("{switch}{under_way} under way; waited for {awaited} since {since}"),
+            format!(
+                "{switch}{under_way} under way; waited for {awaited}{}",
+                since(builds.fetched)
+            ),
         ),
     ];
     for build in &builds.under_way {

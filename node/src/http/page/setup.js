@@ -85,6 +85,6 @@ export function setup(about) {
     card("Push your builds",
       prose("Ask the person who runs this node for a token. Then:"),
       snippet(`ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${location.origin}' push ${caches[0].name} ./result`)),
-    !about.in_cluster && office(),
+    !about.service && !about.in_cluster && office(),
   ];
 }

@@ -13,10 +13,10 @@ export function bytes(size) {
 }
 
 /** @param {number} seconds */
-export function span(seconds) {
+export function span(seconds, round = Math.round) {
   const units = Object.entries({ day: 86400, hour: 3600, minute: 60 });
   const [noun, length] = units.find(([, length]) => seconds >= 2 * length) ?? ["second", 1];
-  return count(Math.round(seconds / length), noun);
+  return count(round(seconds / length), noun);
 }
 
 /** @param {number} unixSeconds */
