@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PathView;
 use attic_store::store_path::{StoreDir, StorePathHash};
+use serde::Serialize;
 use tokio::task::JoinSet;
 
 use crate::args::LsArgs;
@@ -63,11 +64,23 @@ async fn look_up(client: &Client, args: &LsArgs) -> Result<BTreeMap<StorePathHas
     }
 }
 
+/// A line of `ls --json`.
+#[derive(Serialize)]
+struct Listed<'a> {
+    /// In full, as Nix's commands take it.
+    store_path: String,
+    #[serde(flatten)]
+    view: &'a PathView,
+}
+
 fn print(ui: &Ui, args: &LsArgs, store_dir: &StoreDir, view: &PathView) -> Result<()> {
-    if args.json {
-        return ui.json(view);
-    }
     let path = view.info.path.full(store_dir);
+    if args.json {
+        return ui.json(&Listed {
+            store_path: path,
+            view,
+        });
+    }
     if !args.long {
         return ui.data(path);
     }

@@ -25,6 +25,7 @@ fn pushed_by(node: &TestNode, path: &str) -> Value {
     soon("a copy", || {
         let listed = node.run(&["ls", "main", path, "--json"]);
         let row: Value = serde_json::from_str(&listed.stdout).ok()?;
+        assert_eq!(row["store_path"], path);
         Some(row["pushed_by"].clone())
     })
 }
