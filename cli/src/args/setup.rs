@@ -112,7 +112,7 @@ pub(crate) struct DoctorArgs {
 fn size_cap_text(text: &str) -> Result<String, String> {
     let wanted = |_| {
         String::from(
-            "wanted a size of 1MiB or more, such as 50GiB; for no limit, delete size-cap in /etc/attic-node/config.toml, and run `install` again",
+            "wanted 1 MiB or more, such as 50GiB; for no limit, delete size-cap in /etc/attic-node/config.toml, and run `install` again",
         )
     };
     size_cap(text)
