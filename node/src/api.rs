@@ -67,6 +67,7 @@ mod defaults;
 pub mod diagnosis;
 mod error_kind;
 pub(crate) mod failure;
+pub mod health;
 pub mod insight;
 pub mod name_pattern;
 pub mod path_filter;
@@ -146,7 +147,7 @@ pub struct Status {
     pub now: Option<u64>,
     /// The work that this node has spared its clients lately; `None` from an older node.
     #[serde(default)]
-    pub savings: Option<insight::Savings>,
+    pub savings: Option<health::Savings>,
 }
 
 /// Health of an upstream as seen by this node. Counts are since startup.

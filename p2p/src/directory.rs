@@ -49,12 +49,11 @@ pub use crate::directory::author::LogTip;
 pub(crate) use crate::directory::author::{NODES_MAX, needs};
 pub use crate::directory::changes::{Change, Folded};
 pub use crate::directory::checkpoint::{Live, LiveRecord};
-pub use crate::directory::pushers::Involvement;
 pub use crate::directory::refused::Refused;
 pub use crate::directory::repeats::Repeats;
 
 pub use crate::directory::views::{
-    CacheView, Liveness, PathUse, PinView, StaleRenewal, Standing, fallback_names,
+    CacheView, Involvement, Liveness, PathUse, PinView, StaleRenewal, Standing, fallback_names,
 };
 
 mod attachments;

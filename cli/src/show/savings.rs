@@ -1,6 +1,6 @@
 //! Says what work the cache has saved.
 
-use attic_node_core::api::insight::Savings;
+use attic_node_core::api::health::Savings;
 
 use crate::format::{bytes, count, date, elapsed};
 

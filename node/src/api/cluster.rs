@@ -37,7 +37,7 @@ use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
-use crate::api::insight::Verdict;
+use crate::api::health::Verdict;
 use crate::api::text;
 
 pub use attic_p2p::ids::{ClusterId, NodeId};

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::CacheView;
 use crate::api::defaults::is_default;
+pub use crate::api::health::{Problem, Severity};
 use crate::api::pushers::PusherView;
 use crate::api::rights::Rights;
 
@@ -60,48 +61,6 @@ pub struct ReadableCache {
     pub rights: Rights,
 }
 
-/// Something that is wrong now.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Problem {
-    /// How bad it is.
-    pub severity: Severity,
-    /// A sentence without its full stop. The node puts nothing private into it.
-    pub title: String,
-    /// Names and causes; may be empty.
-    pub detail: String,
-    /// The next step, with commands in backticks.
-    pub remedy: String,
-}
-
-/// How bad a problem is, worst first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Severity {
-    /// Something fails until a person acts.
-    Error,
-    /// The cache works with less than it should have.
-    Warning,
-    /// Part of everyday life, like a closed laptop.
-    Notice,
-}
-
-impl Severity {
-    /// A problem of this severity.
-    pub fn of(
-        self,
-        title: impl Into<String>,
-        detail: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Problem {
-        Problem {
-            severity: self,
-            title: title.into(),
-            detail: detail.into(),
-            remedy: remedy.into(),
-        }
-    }
-}
-
 /// Bytes sent to clients, by their origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -116,43 +75,6 @@ pub struct SentBytes {
     pub bucket: u64,
     /// Other binary caches.
     pub upstreams: u64,
-}
-
-/// The work that a node has spared Nix. Each fetch of a whole path counts once.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Savings {
-    /// When counting began: midnight UTC six days ago, or later on a new node.
-    pub since: u64,
-    /// Derivations whose outputs Nix fetched, and that no upstream has signed.
-    pub builds: u64,
-    /// The time that these builds took, as far as it is known.
-    pub build_seconds: u64,
-    /// The builds among them whose time is not known.
-    pub untimed_builds: u64,
-    /// Bytes of NARs that came from this machine or a member, and not from an upstream or the bucket.
-    pub bytes: u64,
-}
-
-impl Savings {
-    /// Adds the figures of another node or day. The sum counts from the earlier beginning.
-    pub fn add(&mut self, more: &Savings) {
-        self.since = self.since.min(more.since);
-        self.builds = self.builds.saturating_add(more.builds);
-        self.build_seconds = self.build_seconds.saturating_add(more.build_seconds);
-        self.untimed_builds = self.untimed_builds.saturating_add(more.untimed_builds);
-        self.bytes = self.bytes.saturating_add(more.bytes);
-    }
-}
-
-/// A member's own report to an administrator.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Verdict {
-    /// Its errors and warnings, without their details. Empty if it is healthy.
-    pub problems: Vec<Problem>,
-    /// The work that it has saved.
-    pub savings: Savings,
 }
 
 /// The paths of a cache on this node, by the reason why they are here.

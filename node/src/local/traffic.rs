@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::api::insight::{Savings, SentBytes, SentInHour};
+use crate::api::health::Savings;
+use crate::api::insight::{SentBytes, SentInHour};
 use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
 use crate::sys::data_dir::{FileError, Secrecy, read_file, replace_file};

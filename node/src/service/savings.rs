@@ -6,7 +6,7 @@ use std::time::Instant;
 use attic_p2p::ids::BuildId;
 use attic_store::{PathInfo, StoreError};
 
-use crate::api::insight::Savings;
+use crate::api::health::Savings;
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::{Cache, samples};
 use crate::metrics::Origin;

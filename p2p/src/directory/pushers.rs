@@ -7,24 +7,10 @@ use attic_store::pusher::{Pusher, Pushers};
 use attic_store::{NarHash, StorePathHash};
 
 use crate::directory::Directory;
+use crate::directory::views::Involvement;
 use crate::ids::{CacheId, NodeId};
 use crate::log::{Log, LogError};
 use crate::record::{PathRecord, Record};
-
-/// The part of one member in a path, from the least to the most.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Involvement {
-    /// Others have pushed it.
-    None,
-    /// The member has pushed it, and another has pushed the same NAR.
-    Shared,
-    /// No record names a pusher.
-    Unknown,
-    /// Only the member's word says that another has pushed it.
-    Hearsay,
-    /// The member has pushed a NAR that nobody else has.
-    Sole,
-}
 
 impl Directory {
     /// The members that first pushed one build of a path.

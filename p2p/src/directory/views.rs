@@ -6,6 +6,21 @@ use crate::ids::{CacheId, Dot};
 use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, DelReason, PathRecord, Pin};
 
+/// The part of one member in a path, from the least to the most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Involvement {
+    /// Others have pushed it.
+    None,
+    /// The member has pushed it, and another has pushed the same NAR.
+    Shared,
+    /// No record names a pusher.
+    Unknown,
+    /// Only the member's word says that another has pushed it.
+    Hearsay,
+    /// The member has pushed a NAR that nobody else has.
+    Sole,
+}
+
 /// The liveness of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {

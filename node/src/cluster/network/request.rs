@@ -11,7 +11,7 @@ use attic_p2p::request_queue::Slot;
 use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 
-use crate::api::insight::Verdict;
+use crate::api::health::Verdict;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::query::{
     AttachmentRequest, KeepRequest, PeerAddresses, PrivateFacts, Pull, Pulled, PushedBy, Query,

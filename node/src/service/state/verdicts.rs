@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::NodeId;
 use parking_lot::Mutex;
 
-use crate::api::insight::Verdict;
+use crate::api::health::Verdict;
 
 #[derive(Default)]
 pub(crate) struct Verdicts(Mutex<BTreeMap<NodeId, Entry>>);

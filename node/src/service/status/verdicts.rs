@@ -10,7 +10,8 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::api::cluster::{PeerState, PeerView};
-use crate::api::insight::{Severity, Verdict};
+use crate::api::health::Verdict;
+use crate::api::insight::Severity;
 use crate::cluster::network::query::Reply;
 use crate::cluster::network::request::ReadVerdict;
 use crate::service::Services;
