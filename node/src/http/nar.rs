@@ -122,13 +122,17 @@ impl NarRequest<'_> {
     fn fetch_of(&self, range: &Range<u64>, len: u64, info: Option<PathInfo>) -> Option<Fetch> {
         let services = &self.server.services;
         let client = NixRequest::of(self.head)?.ip();
-        let key = (client, NarHash::from_bytes(self.file.hash), self.path);
-        let completes =
-            range.end == len && services.fetches.begin(key, range.start, Instant::now());
+        let nar = NarHash::from_bytes(self.file.hash);
+        let completes = range.end == len
+            && services
+                .fetches
+                .begin(client, nar, range.start, Instant::now());
         completes.then(|| Fetch {
             services: Arc::clone(services),
             cache: Arc::clone(self.cache),
-            key,
+            client,
+            nar,
+            named: self.path,
             info,
             len,
             outside: None,

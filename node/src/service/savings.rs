@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::ids::BuildId;
-use attic_store::{PathInfo, StoreError};
+use attic_store::{NarHash, PathInfo, StoreError, StorePathHash};
 
 use crate::api::health::Savings;
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::{Cache, samples};
 use crate::metrics::Origin;
 use crate::service::Services;
-use crate::service::state::fetches::FetchKey;
+use crate::service::state::fetches::ClientIp;
 use crate::sys::clock::unix_now;
 use crate::sys::task::spawn;
 
@@ -19,8 +19,11 @@ use crate::sys::task::spawn;
 pub(crate) struct Fetch {
     pub(crate) services: Arc<Services>,
     pub(crate) cache: Arc<Cache>,
-    pub(crate) key: FetchKey,
-    /// `None` for a path that is stored here.
+    pub(crate) client: ClientIp,
+    pub(crate) nar: NarHash,
+    /// The path that the URL names, if any.
+    pub(crate) named: Option<StorePathHash>,
+    /// A path that has the NAR at its source. `None` if the NAR is stored here.
     pub(crate) info: Option<PathInfo>,
     /// Of the whole file.
     pub(crate) len: u64,
@@ -38,9 +41,7 @@ impl Fetch {
     /// Call this when the last byte is sent.
     pub(crate) fn complete(self) {
         // Nix could have asked the upstream itself.
-        if self.outside == Some(Origin::Upstream)
-            || !self.services.fetches.complete(self.key, Instant::now())
-        {
+        if self.outside == Some(Origin::Upstream) {
             return;
         }
         spawn(async move {
@@ -52,20 +53,23 @@ impl Fetch {
     }
 
     /// Blocks.
-    fn savings(mut self) -> Result<Option<Savings>, StoreError> {
-        let (client, nar, _) = self.key;
-        let info = match self.info.take() {
-            Some(info) => Some(info),
-            None => {
-                let row = self
-                    .services
-                    .local
-                    .store
-                    .path_with_nar(&self.cache.name, &nar)?;
-                row.map(|row| row.info)
-            }
+    fn savings(self) -> Result<Option<Savings>, StoreError> {
+        let is_new = |hash: &StorePathHash| {
+            self.services
+                .fetches
+                .count(self.client, *hash, Instant::now())
         };
-        let Some(info) = info.filter(|info| info.path.name() != samples::NAME) else {
+        let candidates = self.candidates()?;
+        let Some(hash) = candidates.iter().find(|hash| is_new(hash)) else {
+            return Ok(None);
+        };
+        let info = match &self.info {
+            Some(info) if info.path.hash() == hash => Some(info.clone()),
+            Some(_) | None => self.services.info(&self.cache, hash)?,
+        };
+        let Some(info) =
+            info.filter(|info| info.nar_hash == self.nar && info.path.name() != samples::NAME)
+        else {
             return Ok(None);
         };
         let mut savings = Savings::default();
@@ -77,18 +81,29 @@ impl Fetch {
             && upstream
                 .signer(&info, &self.cache.settings.store_dir)
                 .is_none()
-            && self
-                .services
-                .fetches
-                .add_build(client, *deriver.hash(), Instant::now())
+            && is_new(deriver.hash())
         {
             savings.builds = 1;
-            match self.build_seconds(&info)? {
+            match self.build_seconds(&info)?.filter(|_| candidates.len() == 1) {
                 Some(seconds) => savings.build_seconds = seconds,
                 None => savings.untimed_builds = 1,
             }
         }
         Ok(Some(savings))
+    }
+
+    /// The paths that the client may have fetched. All checks with an empty output have the same NAR:
+    /// each fetch of it counts for another of them, and the time of its build is unknown.
+    fn candidates(&self) -> Result<Vec<StorePathHash>, StoreError> {
+        let at_source = self.info.as_ref().map(|info| *info.path.hash());
+        match self.named.or(at_source) {
+            Some(hash) => Ok(vec![hash]),
+            None => self.services.local.store.paths_with_nar(
+                &self.cache.name,
+                &self.nar,
+                CANDIDATES_MAX,
+            ),
+        }
     }
 
     fn build_seconds(&self, info: &PathInfo) -> Result<Option<u64>, StoreError> {
@@ -106,3 +121,5 @@ impl Fetch {
         Ok(pushed.map(u64::from).or_else(claimed))
     }
 }
+
+const CANDIDATES_MAX: usize = 256;

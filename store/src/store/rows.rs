@@ -414,13 +414,18 @@ impl Store {
         Ok(())
     }
 
-    /// One of the paths of a cache that have this NAR.
-    pub fn path_with_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<Option<PathRow>> {
-        let first = self.inner.index()?.paths_with_nar(cache, nar).next();
-        match first.transpose()? {
-            Some(hash) => self.path(cache, &hash),
-            None => Ok(None),
-        }
+    /// Up to `limit` of the paths of a cache that have this NAR.
+    pub fn paths_with_nar(
+        &self,
+        cache: &CacheName,
+        nar: &NarHash,
+        limit: usize,
+    ) -> Result<Vec<StorePathHash>> {
+        self.inner
+            .index()?
+            .paths_with_nar(cache, nar)
+            .take(limit)
+            .collect()
     }
 
     /// Notes that a path was served. Cheap; written out by [`Store::maintain`].

@@ -13,7 +13,7 @@ use std::time::Duration;
 use rustix::process::{Signal, kill_process};
 use testnet::cluster::Cluster;
 use testnet::http::Request;
-use testnet::nix::NixClient;
+use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
 use testnet::program::{self, attic_node, eventually, until};
 use testnet::sys::{NOBODY, base_name, dir_of_nobody, temp_dir, unix_time};
@@ -75,6 +75,20 @@ fn a_fetch_saves_the_time_of_its_build_once() {
     assert_eq!((last.builds, last.build_seconds), (2, first.build_seconds));
     assert_eq!(last.bytes, node.file_size(&slow) + node.file_size(&untimed));
     node.run_ok(&["status"]).prints("Saved: 2 builds (at least");
+}
+
+#[test]
+fn builds_with_the_same_output_each_count_as_saved() {
+    let node = TestNode::start();
+    let checks = ["check-a", "check-b"].map(|name| built_path(name, "touch $out"));
+    node.push(&checks).succeeds();
+    let nix = NixClient::fresh(&node, "main");
+    nix.realise(&[&checks[0], &checks[1]]).succeeds();
+    until("both builds", || {
+        node.status()
+            .savings
+            .is_some_and(|savings| savings.builds == 2)
+    });
 }
 
 #[test]

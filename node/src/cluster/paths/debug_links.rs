@@ -39,10 +39,9 @@ pub(crate) fn announce(
     let Some(nar) = link.nar(&local.store, cache)? else {
         return Ok(None);
     };
-    let Some(row) = local.store.path_with_nar(&cache.name, &nar)? else {
+    let Some(path) = local.store.paths_with_nar(&cache.name, &nar, 1)?.pop() else {
         return Ok(None);
     };
-    let path = *row.info.path.hash();
     if records(view, cache.id, key)
         .iter()
         .any(|record| record.path == path)

@@ -11,51 +11,38 @@ use crate::sys::recent::{Recent, recent};
 /// `None` for a unix socket.
 pub(crate) type ClientIp = Option<IpAddr>;
 
-/// Several paths may have one NAR. The URL names the path only if it may come from a Nix store or an upstream.
-pub(crate) type FetchKey = (ClientIp, NarHash, Option<StorePathHash>);
-
 pub(crate) struct Fetches {
-    /// With whether the last byte was sent.
-    nars: Mutex<Recent<FetchKey, bool>>,
-    /// The derivations that were counted. Each may have several outputs.
-    builds: Mutex<Recent<(ClientIp, StorePathHash), ()>>,
+    /// The NARs whose first byte a client has asked for.
+    begun: Mutex<Recent<(ClientIp, NarHash), ()>>,
+    /// The paths and derivations that were counted. A derivation may have several outputs.
+    counted: Mutex<Recent<(ClientIp, StorePathHash), ()>>,
 }
 
 impl Fetches {
     pub(crate) fn new() -> Fetches {
         Fetches {
-            nars: Mutex::new(recent(REMEMBERED_FOR, LEN_MAX)),
-            builds: Mutex::new(recent(REMEMBERED_FOR, LEN_MAX)),
+            begun: Mutex::new(recent(REMEMBERED_FOR, LEN_MAX)),
+            counted: Mutex::new(recent(REMEMBERED_FOR, LEN_MAX)),
         }
     }
 
-    /// Notes a request for a NAR from `offset` to its end. Returns whether it can complete a fetch.
-    pub(crate) fn begin(&self, key: FetchKey, offset: u64, now: Instant) -> bool {
-        let mut nars = self.nars.lock();
-        let can_complete = match nars.find(&key, now) {
-            Some(is_complete) => !is_complete,
-            None => offset == 0,
-        };
-        if can_complete {
-            nars.keep(key, false, 1, now);
+    /// Notes a request for a NAR from `offset` to its end. Returns whether the client will then have
+    /// all of it.
+    pub(crate) fn begin(&self, client: ClientIp, nar: NarHash, offset: u64, now: Instant) -> bool {
+        let mut begun = self.begun.lock();
+        let is_whole = offset == 0 || begun.find(&(client, nar), now).is_some();
+        if is_whole {
+            begun.keep((client, nar), (), 1, now);
         }
-        can_complete
+        is_whole
     }
 
-    /// Returns false if another request has completed it.
-    pub(crate) fn complete(&self, key: FetchKey, now: Instant) -> bool {
-        let mut nars = self.nars.lock();
-        let is_new = nars.find(&key, now) != Some(&true);
-        nars.keep(key, true, 1, now);
-        is_new
-    }
-
-    /// Returns false if the client has just fetched another output of the derivation.
-    pub(crate) fn add_build(&self, client: ClientIp, deriver: StorePathHash, now: Instant) -> bool {
-        let mut builds = self.builds.lock();
-        let is_new = builds.find(&(client, deriver), now).is_none();
+    /// Returns false if this path or derivation was counted for the client a moment ago.
+    pub(crate) fn count(&self, client: ClientIp, hash: StorePathHash, now: Instant) -> bool {
+        let mut counted = self.counted.lock();
+        let is_new = counted.find(&(client, hash), now).is_none();
         if is_new {
-            builds.keep((client, deriver), (), 1, now);
+            counted.keep((client, hash), (), 1, now);
         }
         is_new
     }
@@ -72,16 +59,17 @@ mod tests {
     #[test]
     fn a_fetch_counts_once_and_only_if_it_began_at_the_first_byte() {
         let fetches = Fetches::new();
-        let key = (None, NarHash::of(b"nar"), None);
+        let nar = NarHash::of(b"nar");
         let now = Instant::now();
-        assert!(!fetches.begin(key, 100, now), "a range by itself");
-        assert!(fetches.begin(key, 0, now));
-        assert!(fetches.begin(key, 100, now), "the rest of a broken one");
-        assert!(fetches.complete(key, now));
+        assert!(!fetches.begin(None, nar, 100, now), "a range by itself");
+        assert!(fetches.begin(None, nar, 0, now));
         assert!(
-            !fetches.complete(key, now) && !fetches.begin(key, 0, now),
-            "a retry"
+            fetches.begin(None, nar, 100, now),
+            "the rest of a broken one"
         );
-        assert!(fetches.begin(key, 0, now + REMEMBERED_FOR));
+        let path = StorePathHash::from_bytes([1; 20]);
+        assert!(fetches.count(None, path, now));
+        assert!(!fetches.count(None, path, now), "a retry");
+        assert!(fetches.count(None, path, now + REMEMBERED_FOR));
     }
 }
