@@ -123,6 +123,11 @@ impl Worker for BucketWriter {
             writer.blocking(WriteBehind::fill).await;
             self.scan_at = Instant::now() + SCAN_EVERY;
         }
+        if backlog.queue.until_due() == Some(Duration::ZERO)
+            && backlog.queue.len() < BATCH_PATHS_MAX
+        {
+            sleep(LINGER).await;
+        }
         let due = backlog.take_due(BATCH_PATHS_MAX);
         if !due.is_empty() {
             writer.write_due(journal, due, &mut self.missing).await;
@@ -562,6 +567,8 @@ async fn present(
 
 /// Paths that are made durable together.
 const BATCH_PATHS_MAX: usize = 1000;
+/// The paths of one push arrive one by one, and should share a pack.
+const LINGER: Duration = Duration::from_millis(100);
 /// How long an empty batch waits for NARs that are being fetched.
 const GATHER_MAX: Duration = Duration::from_secs(2);
 const CONDEMNATIONS_LEN_MAX: u64 = 64 << 20;
