@@ -38,7 +38,10 @@ pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
 
 /// Why the paths of a cache are on this disk.
 fn reasons(cache: &CacheUsage) -> Vec<String> {
-    let Some(reasons) = cache.reasons.filter(|_| cache.paths > 0) else {
+    if cache.paths == 0 {
+        return Vec::new();
+    }
+    let Some(reasons) = cache.reasons else {
         return Vec::new();
     };
     let about = suffix(reasons.is_estimate.then_some(", estimated from a sample"));

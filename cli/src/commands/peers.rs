@@ -10,7 +10,7 @@ use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{bytes, count, date};
-use crate::input::members::short_id;
+use crate::input::members::{require_cluster, short_id};
 use crate::show::savings;
 use crate::ui::screen::{Screen, shorten, width};
 use crate::ui::table::{self, Column};
@@ -18,11 +18,7 @@ use crate::ui::table::{self, Column};
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let all = client.members_with_verdicts().await?;
-    if all.is_empty() {
-        // This fails outside a cluster.
-        client.cluster().await?;
-    }
+    let all = require_cluster(&client, client.members_with_verdicts().await?).await?;
     let peers: Vec<PeerView> = all.iter().filter(|peer| !peer.is_self).cloned().collect();
     if args.json {
         return ui.json(&peers);
@@ -54,7 +50,7 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     ui.extra_lines(team)
 }
 
-/// What the members say of themselves, and their savings together. Only an administrator learns that.
+/// The members' own problems, and the sum of their savings. Only an administrator gets these.
 fn team_lines(all: &[PeerView]) -> Vec<String> {
     let mut verdicts = all.iter().filter_map(|peer| peer.verdict.as_ref());
     let Some(mut total) = verdicts.next().map(|verdict| verdict.savings) else {

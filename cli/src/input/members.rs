@@ -9,7 +9,14 @@ use crate::client::Client;
 use crate::exit::{CliError, Result};
 
 pub(crate) async fn peers_in_cluster(client: &Client) -> Result<Vec<PeerView>> {
-    let peers = client.peers().await?;
+    require_cluster(client, client.peers().await?).await
+}
+
+/// Passes a node's list of members on, unless that node is in no cluster.
+pub(crate) async fn require_cluster(
+    client: &Client,
+    peers: Vec<PeerView>,
+) -> Result<Vec<PeerView>> {
     if peers.is_empty() {
         // The list is also empty without a cluster; this call fails in that case.
         client.cluster().await?;
@@ -20,17 +27,13 @@ pub(crate) async fn peers_in_cluster(client: &Client) -> Result<Vec<PeerView>> {
 /// Resolves a full id, which need not be a known peer, or a peer's name or id prefix.
 pub(crate) fn find(peers: &[PeerView], text: &str) -> Result<NodeId> {
     // Each job on a runner leaves a node with the runner's name.
-    let is_hidden = |peer: &&PeerView| {
-        let has_left = |peer: &PeerView| matches!(peer.state, PeerState::Left { .. });
-        let is_meant = |peer: &PeerView| means(text, peer.node, peer.name.as_deref());
-        has_left(peer)
-            && peers
-                .iter()
-                .any(|other| is_meant(other) && !has_left(other))
-    };
+    let has_left = |peer: &PeerView| matches!(peer.state, PeerState::Left { .. });
+    let means_a_member = peers
+        .iter()
+        .any(|peer| !has_left(peer) && means(text, peer.node, peer.name.as_deref()));
     let known = peers
         .iter()
-        .filter(|peer| !is_hidden(peer))
+        .filter(|peer| !(means_a_member && has_left(peer)))
         .map(|peer| KnownNode {
             node: peer.node,
             name: peer.name.clone(),

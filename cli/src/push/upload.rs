@@ -451,9 +451,13 @@ impl Upload {
                 self.client.list(id, path, listed, self.body_max).await?;
             }
             ids.extend_from_slice(inline);
-            let build_seconds = self.build_seconds.get(&info.path).copied();
+            let build_seconds = if session.takes_build_times {
+                self.build_seconds.get(&info.path).copied()
+            } else {
+                None
+            };
             paths.push(CommitPath {
-                build_seconds: build_seconds.filter(|_| session.takes_build_times),
+                build_seconds,
                 info,
                 listed: listed.len() as u32,
                 chunks: inline.len() as u32,
