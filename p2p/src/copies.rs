@@ -1,5 +1,7 @@
 //! Decides who keeps a path, and who may let go of it. The node and the simulator both run this.
 //!
+//! Start with [`plan()`], which says what happens to a path.
+//!
 //! A copy counts only while a member promises it in its log. Announcements of held NARs are hints
 //! for downloads, and for whom to ask first.
 //!
@@ -10,19 +12,23 @@
 //!   ([`Request::step`]).
 //! - It withdraws a promise only after another member has confirmed its own
 //!   ([`handover`](crate::handover)).
-//! - It deletes a promised path only for a reason that is on record ([`Fate`]).
+//! - It deletes a promised path only for a reason that is on record.
 //! - The promises of a member that has given no sign of life for [`LAPSE_AFTER`] do not count.
 
-pub use crate::copies::fate::{Fate, Knowledge, Rival, StoredPath};
+pub use crate::copies::plan::{Action, asks_for_copies, plan};
 pub use crate::copies::request::{Holding, Request, Step};
 pub use crate::copies::room::Room;
 pub use crate::copies::roster::{Copies, LAPSE_AFTER, PRESENCE_EVERY, Roster, Viewpoint};
 pub use crate::copies::search::{Answer, Goal, Search};
 pub use crate::copies::shortfall::Shortfall;
+pub use crate::copies::state::{
+    Depth, Difference, Knowledge, PathState, Rejoined, Rival, StoredPath, Trigger,
+};
 
-mod fate;
+mod plan;
 mod request;
 mod room;
 mod roster;
 mod search;
 mod shortfall;
+mod state;

@@ -154,6 +154,13 @@ impl Store {
         self.inner.evictable(bytes, may)
     }
 
+    /// Evicts those of these paths that the eviction guard lets go. Their attachments stay.
+    pub fn evict_paths(&self, cache: &CacheName, mut hashes: Vec<StorePathHash>) -> Result<()> {
+        let _alone = self.inner.publishing.write();
+        hashes.retain(|hash| !self.inner.must_keep(cache, hash));
+        self.inner.remove_evicted(cache, hashes)
+    }
+
     /// Runs `work` with eviction and expiry blocked.
     pub fn while_nothing_is_evicted<T>(&self, work: impl FnOnce() -> T) -> T {
         let _shared = self.inner.publishing.read();
@@ -342,13 +349,18 @@ impl Inner {
         self.evicted.save(&self.dir);
         let mut count = 0;
         for (cache, hashes) in gone {
-            let len = hashes.len() as u64;
-            let remove = |hash| Change::RemovePath(cache.clone(), hash);
-            self.commit(hashes.into_iter().map(remove).collect())?;
-            self.size.evicted_paths.fetch_add(len, Ordering::Release);
-            count += len;
+            count += hashes.len() as u64;
+            self.remove_evicted(&cache, hashes)?;
         }
         Ok(count)
+    }
+
+    fn remove_evicted(&self, cache: &CacheName, hashes: Vec<StorePathHash>) -> Result<()> {
+        let len = hashes.len() as u64;
+        let remove = |hash| Change::RemovePath(cache.clone(), hash);
+        self.commit(hashes.into_iter().map(remove).collect())?;
+        self.size.evicted_paths.fetch_add(len, Ordering::Release);
+        Ok(())
     }
 
     /// The least recently used unprotected paths whose files add up to `excess` bytes.

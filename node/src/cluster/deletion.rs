@@ -1,24 +1,14 @@
 //! Decides whether this node knows enough to delete something now.
 //!
-//! Call [`may_delete`] before a job deletes for a reason that the logs or the clock give. Evictions
-//! and local collections do not ask: promises protect their paths, and a node that is alone must still
-//! free its disk.
+//! Call [`may_delete`] before a job deletes something for all members because of its age. This node's
+//! own copy of a path follows [`attic_p2p::copies::plan()`]. Evictions and local collections do not
+//! ask: promises protect their paths, and a node that is alone must still free its disk.
 
 use std::time::Duration;
 
-use attic_p2p::copies::Knowledge;
 use thiserror::Error;
 
 use crate::cluster::network::context::ClusterContext;
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Deletion {
-    /// Of this node's own copy, because the directory has no record of it.
-    Unrecorded,
-    /// For all members and for good, because of its age. `ahead` is how far this machine's clock is
-    /// ahead of the others, if any has answered. The only member has to distrust its clock instead.
-    ByAge { ahead: Option<Duration> },
-}
 
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(crate) enum HeldBack {
@@ -32,14 +22,13 @@ pub(crate) enum HeldBack {
     ClockAhead,
 }
 
-/// Blocks.
-pub(crate) fn may_delete(context: &ClusterContext, deletion: Deletion) -> Result<(), HeldBack> {
-    let view = &context.view;
-    match deletion {
-        Deletion::Unrecorded if view.knowledge() == Knowledge::CaughtUp => Ok(()),
-        Deletion::Unrecorded => Err(HeldBack::NotCompared),
-        Deletion::ByAge { ahead } => by_age(Company::of(context), ahead),
-    }
+/// `ahead` is how far this machine's clock is ahead of the others, if any has answered. The only
+/// member has to distrust its clock instead. Blocks.
+pub(crate) fn may_delete(
+    context: &ClusterContext,
+    ahead: Option<Duration>,
+) -> Result<(), HeldBack> {
+    by_age(Company::of(context), ahead)
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -33,6 +33,7 @@ use crate::cluster::network::peer_exchange::PeerExchange;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::outbox::Outbox;
+use crate::cluster::paths::planner::Planner;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::retention::Retention;
 use crate::cluster::replica::member_records::MemberRecords;
@@ -71,6 +72,7 @@ pub(crate) struct Owners {
     pub(crate) announcer: Arc<PathAnnouncer>,
     pub(crate) attachments: Arc<Attachments>,
     pub(crate) retention: Arc<Retention>,
+    pub(crate) planner: Arc<Planner>,
     pub(crate) configs: Arc<CacheConfigs>,
     pub(crate) applier: Arc<Applier>,
 }
@@ -112,14 +114,21 @@ impl Owners {
             retention.clone(),
         );
         let configs = Arc::new(configs);
+        let attachments = Arc::new(Attachments::new(promises.clone()));
+        let planner = Arc::new(Planner::new(
+            announcer.clone(),
+            attachments.clone(),
+            retention.clone(),
+        ));
         Owners {
-            attachments: Arc::new(Attachments::new(promises.clone())),
-            applier: Arc::new(Applier::new(configs.clone(), promises.clone())),
+            applier: Arc::new(Applier::new(configs.clone(), planner.clone())),
             member_records: Arc::new(member_records),
             writer,
             promises,
             announcer,
+            attachments,
             retention,
+            planner,
             configs,
         }
     }

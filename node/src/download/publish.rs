@@ -11,7 +11,7 @@ use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
-use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::planner::Planner;
 use crate::cluster::replica::writer::Writes;
 use crate::cluster::requests::finder::Finder;
 use crate::sys::log::chain;
@@ -31,7 +31,7 @@ pub(crate) enum PublicationKind {
         record: Arc<PathRecord>,
         /// The last use of the path, which a copy in the background is not.
         used_at: u64,
-        announcer: Arc<PathAnnouncer>,
+        planner: Arc<Planner>,
         finder: Arc<Finder>,
     },
 }
@@ -50,13 +50,13 @@ impl Publication {
             PublicationKind::Replica {
                 record,
                 used_at,
-                announcer,
+                planner,
                 finder,
             } => {
-                let add = move |announcer: &PathAnnouncer| {
-                    add_replica(announcer, &finder, &cache, &record, info, used_at)
+                let add = move |planner: &Planner| {
+                    add_replica(planner, &finder, &cache, &record, info, used_at)
                 };
-                announcer.blocking(add).await
+                planner.blocking(add).await
             }
         };
         let Err(error) = published else { return };
@@ -72,7 +72,7 @@ impl Publication {
 
 /// Does nothing if the path was removed meanwhile, or the node has left. Blocks on the disk.
 fn add_replica(
-    announcer: &PathAnnouncer,
+    planner: &Planner,
     finder: &Finder,
     cache: &Arc<Cache>,
     record: &PathRecord,
@@ -89,8 +89,16 @@ fn add_replica(
     let is_announced = view
         .build(id, hash, NarTag::of(nar))
         .is_some_and(|current| current.info.nar_hash == *nar);
-    if !(is_announced || finder.was_found_by_query(record)) || announcer.writer.has_stopped() {
+    if !(is_announced || finder.was_found_by_query(record)) || planner.writer().has_stopped() {
         return Ok(());
+    }
+    if !is_announced {
+        // In this order, so that a removal ends the expectation whenever it arrives.
+        planner.expected.add((id, *hash));
+        let standing = view.standing((id, *hash), nar, record.pushed_at());
+        if !matches!(standing, Standing::Unrecorded | Standing::Expired) {
+            planner.expected.remove((id, *hash));
+        }
     }
     let times = Times {
         pushed_at: record.pushed_at().0,
@@ -99,38 +107,20 @@ fn add_replica(
     let mut replaced = None;
     let is_new = local.publisher.keep(cache, info, (times, None), |other| {
         replaced = Some(other.clone());
-        !announcer.is_noted(id, hash)
+        !planner.announcer.is_noted(id, hash)
             && view
                 .path(id, hash)
                 .is_some_and(|winner| winner.info.nar_hash == *nar)
     })?;
     if is_new {
-        announcer.hold(cache, nar);
+        planner.announcer.hold(cache, nar);
         if let Some(replaced) = replaced {
-            announcer
+            planner
                 .promises
                 .pass_on(cache, replaced, Build::of(&record.info))?;
         }
     }
     // A removal or new signatures that arrived meanwhile found no row to change.
-    let Some(row) = local.store.path(&cache.name, hash)? else {
-        return Ok(());
-    };
-    if view
-        .plain_record(id, hash)
-        .is_some_and(|current| current.info == record.info)
-    {
-        return Ok(());
-    }
-    match announcer.standing(id, &row) {
-        Standing::Alive(newest) if newest.info.signatures != record.info.signatures => {
-            local.publisher.follow(cache, &newest.info)?;
-        }
-        Standing::Removed => {
-            announcer.delete_row(cache, &row, &Standing::Removed)?;
-        }
-        Standing::Replaced(..) => announcer.unsettled.add((id, *hash)),
-        _ => {}
-    }
+    planner.follow(id, &[*hash]);
     Ok(())
 }

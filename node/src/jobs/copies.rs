@@ -1,36 +1,39 @@
 //! Gives each path enough copies, and hands them over when this node is full or leaves.
+//!
+//! [`attic_p2p::copies::plan()`] decides what happens to a path. `follow` runs it on the queue of
+//! changed paths, and `sweep` finds all others. `promiser` answers the requests of members.
 
 use std::sync::Arc;
 
-use crate::cluster::start::Owners;
+use crate::cluster::paths::planner::Planner;
 use crate::cluster::tasks::ClusterTasks;
-use crate::jobs::copies::attachments::{AttachmentCopier, AttachmentFollower, AttachmentReviewer};
-use crate::jobs::copies::handover::{HandoverJob, PromiseReviewer};
+use crate::jobs::copies::attachments::AttachmentCopier;
+use crate::jobs::copies::follow::PathFollower;
+use crate::jobs::copies::handover::HandoverJob;
 use crate::jobs::copies::promiser::Promiser;
-use crate::jobs::copies::replicate::ReplicationJob;
-use crate::jobs::copies::settle::Settler;
+use crate::jobs::copies::repair::Repair;
+use crate::jobs::copies::sweep::Sweeper;
 
 mod ask;
 pub(crate) mod attachments;
+mod follow;
 pub(crate) mod handover;
 pub(crate) mod leave;
 pub(crate) mod promiser;
-pub(crate) mod replicate;
-mod settle;
+pub(crate) mod repair;
+mod schedule;
 pub(crate) mod shortfalls;
+mod sweep;
 
 pub(crate) fn start(
     tasks: &ClusterTasks,
     promiser: &Arc<Promiser>,
     copier: &Arc<AttachmentCopier>,
-    owners: &Owners,
+    planner: &Arc<Planner>,
 ) {
-    tasks.start(Settler::new(promiser, owners));
-    tasks.start(AttachmentFollower::new(copier));
-    tasks.start(AttachmentReviewer(Arc::clone(&copier.attachments)));
-    tasks.start(ReplicationJob::new(promiser));
+    tasks.start(PathFollower::new(planner, promiser, copier));
+    tasks.start(Sweeper::new(Repair::new(planner, promiser), tasks));
     if promiser.context.local.store.usage().size_cap.is_some() {
         tasks.start(HandoverJob::new(promiser));
     }
-    tasks.start(PromiseReviewer::new(owners));
 }

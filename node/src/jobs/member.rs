@@ -7,7 +7,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::Names;
 use crate::cluster::start::Owners;
 use crate::cluster::tasks::ClusterTasks;
-use crate::jobs::member::announce::{BacklogAnnouncer, Pruner, ReadAnnouncer};
+use crate::jobs::member::announce::{BacklogAnnouncer, ReadAnnouncer};
 use crate::jobs::member::cluster_key::RightsFollower;
 use crate::jobs::member::contact::ContactAnnouncer;
 use crate::jobs::member::pauses::{PauseAnnouncer, PauseFollower};
@@ -36,7 +36,6 @@ pub(crate) fn start(
     tasks.start(ContactAnnouncer::new(&owners.writer, context));
     tasks.start(PauseAnnouncer::new(records, context));
     tasks.start(PauseFollower::new(context));
-    tasks.start(Pruner::new(owners, context));
     tasks.start(Renewer::new(records, context));
     tasks.start(RightsFollower::new(records, context));
 }

@@ -3,19 +3,8 @@
 use attic_store::StoreError;
 use attic_store::record::PathRow;
 
-use crate::caches::{Cache, SharedCache};
+use crate::caches::Cache;
 use crate::local::Local;
-
-/// Runs `work` for every row of every shared cache.
-pub(crate) fn each_shared(
-    local: &Local,
-    mut work: impl FnMut(&SharedCache, &PathRow) -> Result<(), StoreError>,
-) -> Result<(), StoreError> {
-    for cache in local.caches.shared() {
-        each_row(local, &cache, |row| work(&cache, row))?;
-    }
-    Ok(())
-}
 
 /// Runs `work` for every row of a cache.
 pub(crate) fn each_row(

@@ -41,7 +41,7 @@ use crate::jobs::copies;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::leave::hand_over_attachments;
 use crate::jobs::copies::promiser::Promiser;
-use crate::jobs::copies::replicate::Replicator;
+use crate::jobs::copies::repair::Repair;
 use crate::jobs::member;
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::Local;
@@ -229,7 +229,7 @@ impl Cluster {
             &self.addresses,
             &self.names,
         );
-        copies::start(tasks, &self.promiser, &self.copier, &self.owners);
+        copies::start(tasks, &self.promiser, &self.copier, &self.owners.planner);
         tasks.start(OfferAnnouncer::new(&self.providers.nix_store));
         tasks.start(MemberStoreWatcher(Arc::clone(&self.sources.nix_stores)));
         tasks.start(ClaimSender::new(&self.builds.exchange));
@@ -297,14 +297,14 @@ impl Cluster {
         Delegates::new(
             context,
             pulls,
-            self.owners.announcer.clone(),
+            self.owners.planner.clone(),
             self.finder.clone(),
         )
     }
 
     /// Before a stop: hands new paths over to the peers and to the bucket's journal.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<Jobs>) {
-        let replicator = Replicator::new(Arc::clone(&self.promiser));
+        let repair = Repair::new(&self.owners.planner, &self.promiser);
         let _ = timeout(STOP_MAX, async {
             log_failure(
                 self.owners
@@ -312,7 +312,7 @@ impl Cluster {
                     .blocking(Retention::announce_unstored_uses)
                     .await,
             );
-            replicator.hand_over_pushes().await;
+            repair.hand_over_pushes().await;
             if self.context.local.config.cluster.replicas > 1
                 && !self.context.connected().is_empty()
             {
@@ -325,7 +325,7 @@ impl Cluster {
         if let Some(keeper) = self.keeper() {
             keeper.writer.backlog.finish().await;
         }
-        replicator.warn_of_sole_pushes(&self.owners.announcer).await;
+        repair.warn_of_sole_pushes().await;
     }
 
     /// Stops all tasks and waits for them.
@@ -387,7 +387,7 @@ fn sources(
     let (chunks, progress) = ChunkFetcher::new(exchange.clone(), bucket.clone(), holders);
     let paths = Arc::new(ClusterPaths {
         downloads: Arc::clone(&resolver.downloads),
-        announcer: Arc::clone(&owners.announcer),
+        planner: Arc::clone(&owners.planner),
         finder: Arc::clone(finder),
         context: context.clone(),
         copies: Arc::new(Semaphore::new(COPIES_MAX)),

@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use crate::caches::Cache;
 use crate::cluster::directory::provenance::Provenance;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::planner::Planner;
 use crate::cluster::requests::countersign::with_newest_signature;
 use crate::cluster::requests::finder::Finder;
 use crate::download::Downloads;
@@ -27,7 +27,7 @@ use crate::sys::clock::unix_now;
 pub(crate) struct ClusterPaths {
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) chunks: Arc<ChunkFetcher>,
-    pub(crate) announcer: Arc<PathAnnouncer>,
+    pub(crate) planner: Arc<Planner>,
     pub(crate) finder: Arc<Finder>,
     pub(crate) provenance: Arc<Provenance>,
     pub(crate) context: ClusterContext,
@@ -134,7 +134,7 @@ impl RemoteNar for ClusterNar {
                 kind: PublicationKind::Replica {
                     record: Arc::clone(record),
                     used_at: self.used_at,
-                    announcer: Arc::clone(&paths.announcer),
+                    planner: Arc::clone(&paths.planner),
                     finder: Arc::clone(&paths.finder),
                 },
             })

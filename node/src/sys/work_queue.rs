@@ -21,6 +21,8 @@ struct QueueState<K> {
     by_key: BTreeMap<K, Waiting>,
     by_turn: BTreeMap<Turn, K>,
     next_number: u64,
+    /// The number of keys with failures.
+    failed: usize,
     needs_scan: bool,
 }
 
@@ -39,6 +41,7 @@ impl<K: Copy + Ord> WorkQueue<K> {
             by_key: BTreeMap::new(),
             by_turn: BTreeMap::new(),
             next_number: 0,
+            failed: 0,
             needs_scan: false,
         };
         WorkQueue {
@@ -96,12 +99,10 @@ impl<K: Copy + Ord> WorkQueue<K> {
             && first.key().0 <= now
         {
             let key = first.remove();
-            due.extend(
-                state
-                    .by_key
-                    .remove(&key)
-                    .map(|waiting| (key, waiting.failures)),
-            );
+            if let Some(Waiting { failures, .. }) = state.by_key.remove(&key) {
+                state.failed -= usize::from(failures > 0);
+                due.push((key, failures));
+            }
         }
         due
     }
@@ -115,6 +116,12 @@ impl<K: Copy + Ord> WorkQueue<K> {
 
     pub(crate) fn len(&self) -> usize {
         self.state.lock().by_key.len()
+    }
+
+    /// The number of keys that wait for their first attempt.
+    pub(crate) fn untried(&self) -> usize {
+        let state = self.state.lock();
+        state.by_key.len() - state.failed
     }
 
     pub(crate) fn request_scan(&self) {
@@ -160,7 +167,9 @@ impl<K: Copy + Ord> QueueState<K> {
             .or_insert(Waiting { turn, failures: 0 });
         self.by_turn.remove(&waiting.turn);
         waiting.turn = waiting.turn.min(turn);
+        self.failed -= usize::from(waiting.failures > 0);
         waiting.failures = failures.unwrap_or(waiting.failures);
+        self.failed += usize::from(waiting.failures > 0);
         self.by_turn.insert(waiting.turn, key);
     }
 }

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use attic_p2p::copies::Depth;
 use attic_p2p::ids::{CacheId, Dot};
 use attic_p2p::record::{Del, DelReason, Record};
 use attic_store::record::PathRow;
@@ -173,20 +174,20 @@ async fn a_push_survives_a_removal_before_its_announcement() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         let announcer = pair.one.cluster().owners.announcer.clone();
-        let applier = pair.one.cluster().owners.applier.clone();
+        let planner = pair.one.cluster().owners.planner.clone();
         let id = pair.id;
         let hash = pair.hash;
         let note = move || {
             assert_eq!(announcer.note(id, &[hash], Cause::Pushed).unwrap(), [hash]);
             // The earlier record must not count as the noted push.
-            applier.path_changed(id, &hash);
+            planner.records_changed(id, &[hash]);
         };
         spawn_blocking(note).await.unwrap();
         pair.remove_first_at_two().await;
         let announcer = pair.one.cluster().owners.announcer.clone();
-        let applier = pair.one.cluster().owners.applier.clone();
+        let planner = pair.one.cluster().owners.planner.clone();
         let look = move || {
-            applier.path_changed(id, &hash);
+            planner.records_changed(id, &[hash]);
             announcer.announce_noted(&announcer.backlog()).unwrap();
         };
         spawn_blocking(look).await.unwrap();
@@ -331,10 +332,10 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         let announcer = pair.one.cluster().owners.announcer.clone();
         assert!(announcer.is_unannounceable(pair.id, &hash));
 
-        let applier = pair.one.cluster().owners.applier.clone();
+        let planner = pair.one.cluster().owners.planner.clone();
         let look = move || {
             announcer.announce_noted(&announcer.backlog()).unwrap();
-            applier.prune_all().unwrap();
+            planner.sweep(Depth::Records).unwrap();
             (announcer.unannounceable_paths(), announcer.noted())
         };
         until("the other path is announced", || {

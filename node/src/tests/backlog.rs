@@ -4,7 +4,7 @@ use attic_store::StorePathHash;
 use serde_json::json;
 
 use crate::api::CopiesLack;
-use crate::jobs::copies::shortfalls::count_shortfalls;
+use crate::jobs::copies::shortfalls::find_shortfalls;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
@@ -32,7 +32,7 @@ async fn until_copied(from: &Member, to: &Member) {
     until("all copies", || (0..PATHS).all(is_copied)).await;
     let promises = from.cluster().owners.promises.clone();
     until("all copies to be known", || {
-        count_shortfalls(&promises).lacking == 0
+        find_shortfalls(&promises).lacking == 0
     })
     .await;
 }

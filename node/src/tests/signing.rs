@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::record::CacheConfig;
+use attic_p2p::record::{CacheConfig, CopyPolicy};
 use attic_store::{CacheName, SecretKey, StorePathHash};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -32,7 +32,10 @@ async fn cluster() -> (Member, Member, Caller) {
 }
 
 async fn cluster_with(reader: Member) -> (Member, Member, Caller) {
-    let signer = Member::start().await;
+    cluster_of(Member::start().await, reader).await
+}
+
+async fn cluster_of(signer: Member, reader: Member) -> (Member, Member, Caller) {
     signer.admit(&reader, "*", &[]).await;
     let rights = json!({"main": {"r": 1, "w": 1}});
     let create = json!({"subject": "ci", "validity_seconds": 600, "caches": rights});
@@ -90,6 +93,57 @@ async fn a_push_ends_although_its_nars_queue_behind_the_upload_limit() {
     }
     let sent = reader.cluster().exchange.traffic().all().sent;
     assert!(sent < 4 * 350_000, "{sent} bytes: replies were sent twice");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it() {
+    let laptop = Member::with(&[("mesh.copies", "own")]).await;
+    let (laptop, reader, caller) = cluster_of(laptop, Member::start().await).await;
+    let (own, _) = laptop.publish("main", 2, noise("own", 100)).await;
+    let (signed, publication) = push(&reader, &caller).await;
+    publication.results().await.remove(0).unwrap();
+    let laptop = laptop.restart().await;
+    until("both are promised", || {
+        laptop.cluster().owners.promises.count() == 2
+    })
+    .await;
+
+    let server = Member::start().await;
+    laptop.admit(&server, "*", &["main"]).await;
+    until("the handover", || laptop.row("main", &signed).is_none()).await;
+    let row = server.row("main", &signed).unwrap();
+    assert!(
+        server
+            .cluster()
+            .owners
+            .promises
+            .is_promised(server.cache_id("main"), &row)
+    );
+    assert!(laptop.row("main", &own).is_some());
+    assert_eq!(laptop.cluster().owners.promises.count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_takes_no_copies_is_the_last_choice_as_a_signer() {
+    let (server, reader, caller) = cluster().await;
+    let id = server.cache_id("main");
+    let mut laptops = Vec::new();
+    for _ in 0..3 {
+        let laptop = Member::with(&[("mesh.copies", "own")]).await;
+        server.admit(&laptop, "*", &["main"]).await;
+        laptop.until_signer(id).await;
+        let context = &reader.cluster().context;
+        until("the reader knows the laptop", || {
+            context.is_connected(&laptop.id())
+                && context.view.copy_policy(laptop.id()) == CopyPolicy::Own
+        })
+        .await;
+        laptops.push(laptop);
+    }
+    let (hash, publication) = push(&reader, &caller).await;
+    publication.results().await.remove(0).unwrap();
+    reader.until_known(id, &hash).await;
+    assert_eq!(reader.cluster().view.dots(id, &hash)[0].node, server.id());
 }
 
 #[tokio::test(flavor = "multi_thread")]

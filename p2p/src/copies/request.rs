@@ -4,6 +4,7 @@ use crate::copies::roster::{Copies, Roster};
 use crate::copies::search::Answer;
 use crate::directory::Directory;
 use crate::ids::NodeId;
+use crate::log::Log;
 use crate::record::{BuildTag, CopyPolicy, Frontier};
 
 /// A request to keep one build, weighed against the directory.
@@ -75,17 +76,19 @@ impl Roster {
     pub fn request(
         &self,
         directory: &Directory,
+        log: &impl Log,
         copies: &Copies,
         asker: NodeId,
         handover: Option<&[Frontier]>,
         stored: Option<BuildTag>,
     ) -> Request {
         let is_promised = copies.promised_by.contains(&self.me);
+        let has_own_record = directory
+            .dots(self.cache, copies.hash)
+            .iter()
+            .any(|dot| dot.node == self.me);
         let is_own = is_promised
-            || directory
-                .dots(self.cache, copies.hash)
-                .iter()
-                .any(|dot| dot.node == self.me)
+            || (has_own_record && !self.is_against_policy(directory, log, copies.hash))
             || stored.is_some_and(|build| {
                 directory
                     .promisers(self.cache, build)

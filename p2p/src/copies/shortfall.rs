@@ -1,4 +1,4 @@
-//! Which builds need another copy, and whether this node sees to that.
+//! Which builds need another copy.
 
 use attic_store::StorePathHash;
 
@@ -10,20 +10,16 @@ use crate::record::{CopyPolicy, NarTag};
 /// Why a build needs another copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortfall {
+    /// The build.
+    pub nar: NarTag,
     /// It has fewer copies than it should.
     pub lacks_copies: bool,
     /// This node keeps all paths, and has not promised this one.
     pub is_missed_here: bool,
     /// Only older members have it, and they repair nothing but their own pushes.
-    is_unattended: bool,
-    is_in_reach: bool,
-}
-
-impl Shortfall {
-    /// Whether this node begins a search, given whether it stores the build.
-    pub fn calls_for_search(&self, is_stored: bool) -> bool {
-        is_stored || (self.is_in_reach && (self.is_missed_here || self.is_unattended))
-    }
+    pub is_unattended: bool,
+    /// This node has it, or can fetch it now.
+    pub is_in_reach: bool,
 }
 
 impl Roster {
@@ -46,6 +42,7 @@ impl Roster {
             return None;
         }
         Some(Shortfall {
+            nar,
             lacks_copies,
             is_missed_here,
             is_unattended: copies.promised_by.iter().all(|node| self.is_older(*node))

@@ -1,20 +1,30 @@
 //! When a member takes a copy, and when it lets go of one.
 
-use attic_p2p::copies::{Answer, Fate, Holding, Knowledge, Request, Rival, Step, StoredPath};
+use attic_p2p::copies::{
+    Action, Answer, Difference, Holding, Knowledge, PathState, Rejoined, Request, Rival, Shortfall,
+    Step, StoredPath, Trigger, plan,
+};
 use attic_p2p::directory::Standing;
+use attic_p2p::record::{Attachment, NarTag};
+use attic_store::NarHash;
 
 use crate::cluster::Cluster;
 
 #[test]
 fn a_path_with_a_live_record_stays() {
-    let alive = Standing::Alive(Box::new(Cluster::new().path(1)));
-    for standing in [alive, Standing::Unverified] {
-        check_fates(
-            &standing,
+    let record = Cluster::new().path(1);
+    let take = Action::TakeSignatures(Box::new(record.info.clone()));
+    for (standing, actions) in [
+        (None, &[][..]),
+        (Some(&Standing::Unverified), &[]),
+        (Some(&Standing::Alive(Box::new(record))), &[&take]),
+    ] {
+        check(
+            standing,
             &[
-                (&[], Fate::Keep),
-                (&[Fact::Fetched, Fact::Unused, Fact::Full], Fate::Keep),
-                (&[Fact::CatchingUp], Fate::Keep),
+                (&[], actions),
+                (&[Fact::Fetched, Fact::Unused, Fact::Full], actions),
+                (&[Fact::CatchingUp], actions),
             ],
         );
     }
@@ -22,46 +32,54 @@ fn a_path_with_a_live_record_stays() {
 
 #[test]
 fn a_removed_path_goes_once_the_member_has_caught_up() {
-    check_fates(
-        &Standing::Removed,
+    let delete = Action::Delete(Standing::Removed);
+    check(
+        Some(&Standing::Removed),
         &[
-            (&[], Fate::Delete),
-            (&[Fact::Pinned], Fate::Delete),
-            (&[Fact::Unconfirmed], Fate::Delete),
-            (&[Fact::CatchingUp], Fate::Wait),
-            (&[Fact::CatchingUp, Fact::Fetched], Fate::Delete),
+            (&[], &[&delete]),
+            (&[Fact::Pinned], &[&delete]),
+            (&[Fact::AwaitsRecord], &[]),
+            (&[Fact::HasLog], &[&delete]),
+            (&[Fact::Unconfirmed], &[&delete]),
+            (&[Fact::CatchingUp], &[&Action::Wait]),
+            (&[Fact::CatchingUp, Fact::Fetched], &[&delete]),
         ],
     );
 }
 
 #[test]
 fn an_expired_path_goes_unless_a_writer_knows_of_a_use() {
-    check_fates(
-        &Standing::Expired,
+    let delete = Action::Delete(Standing::Expired);
+    check(
+        Some(&Standing::Expired),
         &[
-            (&[], Fate::Announce),
-            (&[Fact::Reader], Fate::Delete),
-            (&[Fact::Unused], Fate::Delete),
-            (&[Fact::Unused, Fact::CatchingUp], Fate::Wait),
+            (&[], &[&Action::Announce]),
+            (&[Fact::Reader], &[&delete]),
+            (&[Fact::Unused, Fact::Pinned], &[&Action::Announce]),
+            (&[Fact::Unused], &[&delete]),
+            (&[Fact::Unused, Fact::CatchingUp], &[&Action::Wait]),
         ],
     );
 }
 
 #[test]
 fn a_missing_record_alone_deletes_no_promised_path() {
-    check_fates(
-        &Standing::Unrecorded,
+    let delete = Action::Delete(Standing::Unrecorded);
+    check(
+        Some(&Standing::Unrecorded),
         &[
-            (&[], Fate::Announce),
-            (&[Fact::Reader], Fate::Report),
-            (&[Fact::CatchingUp], Fate::Wait),
-            (&[Fact::Unconfirmed], Fate::Wait),
-            (&[Fact::Unconfirmed, Fact::Unused], Fate::Wait),
-            (&[Fact::Unused], Fate::Delete),
-            (&[Fact::Unused, Fact::Pinned], Fate::Announce),
-            (&[Fact::Doubtful], Fate::Delete),
-            (&[Fact::Fetched], Fate::Delete),
-            (&[Fact::Fetched, Fact::Pinned], Fate::Announce),
+            (&[], &[&Action::Announce]),
+            (&[Fact::Reader], &[&Action::Report, &Action::Wait]),
+            (&[Fact::CatchingUp], &[&Action::Wait]),
+            (&[Fact::Unconfirmed], &[&Action::Wait]),
+            (&[Fact::Unconfirmed, Fact::Unused], &[&Action::Wait]),
+            (&[Fact::Unused], &[&delete]),
+            (&[Fact::Unused, Fact::Pinned], &[&Action::Announce]),
+            (&[Fact::Doubtful], &[&delete]),
+            (&[Fact::Fetched, Fact::AwaitsRecord], &[]),
+            (&[Fact::Fetched, Fact::UnknownCache], &[&Action::Wait]),
+            (&[Fact::Fetched], &[&delete]),
+            (&[Fact::Fetched, Fact::Pinned], &[&Action::Announce]),
         ],
     );
 }
@@ -69,24 +87,107 @@ fn a_missing_record_alone_deletes_no_promised_path() {
 #[test]
 fn a_losing_build_goes_only_if_the_winner_has_its_copies() {
     let cluster = Cluster::new();
-    let replaced = Standing::Replaced(cluster.writer(1).next_dot(), Box::new(cluster.path(1)));
-    check_fates(
-        &replaced,
+    let dot = cluster.writer(1).next_dot();
+    let replaced = Standing::Replaced(dot, Box::new(cluster.path(1)));
+    let delete = Action::Delete(replaced.clone());
+    let fetch = Action::FetchRival(NarTag::of(&cluster.path(1).info.nar_hash));
+    check(
+        Some(&replaced),
         &[
-            (&[], Fate::Swap),
-            (&[Fact::Full], Fate::Swap),
-            (&[Fact::Fetched], Fate::Swap),
-            (&[Fact::CatchingUp], Fate::Wait),
-            (&[Fact::RivalCopied], Fate::Swap),
-            (&[Fact::RivalCopied, Fact::Full], Fate::Delete),
-            (&[Fact::RivalCopied, Fact::Fetched], Fate::Delete),
-            (&[Fact::RivalOff], Fate::Wait),
-            (&[Fact::RivalOff, Fact::RivalCopied, Fact::Full], Fate::Wait),
-            (&[Fact::RivalLost], Fate::RemoveRival),
-            (&[Fact::RivalLost, Fact::Unannounced], Fate::Announce),
-            (&[Fact::RivalLost, Fact::Reader], Fate::Wait),
-            (&[Fact::RivalLost, Fact::Fetched], Fate::Wait),
-            (&[Fact::RivalLost, Fact::Unconfirmed], Fate::Wait),
+            (&[], &[&fetch]),
+            (&[Fact::Full], &[&fetch]),
+            (&[Fact::Fetched], &[&fetch]),
+            (&[Fact::CatchingUp], &[&Action::Wait]),
+            (&[Fact::RivalCopied], &[&fetch]),
+            (&[Fact::RivalCopied, Fact::Full], &[&delete]),
+            (&[Fact::RivalCopied, Fact::Fetched], &[&delete]),
+            (&[Fact::RivalOff], &[&Action::Wait]),
+            (
+                &[Fact::RivalOff, Fact::RivalCopied, Fact::Full],
+                &[&Action::Wait],
+            ),
+            (&[Fact::RivalLost], &[&Action::RemoveRival(dot)]),
+            (&[Fact::RivalLost, Fact::Unannounced], &[&Action::Announce]),
+            (
+                &[Fact::RivalLost, Fact::Unannounced, Fact::Unsigned],
+                &[&Action::Wait],
+            ),
+            (&[Fact::RivalLost, Fact::Reader], &[&Action::Wait]),
+            (&[Fact::RivalLost, Fact::Fetched], &[&Action::Wait]),
+            (&[Fact::RivalLost, Fact::Unconfirmed], &[&Action::Wait]),
+        ],
+    );
+}
+
+#[test]
+fn a_member_that_rejoins_loses_no_push() {
+    let old = Fact::Rejoined(Rejoined::StoredBefore);
+    let new = Fact::Rejoined(Rejoined::PushedWhileAway);
+    let keep = [&Action::Promise, &Action::Wait];
+    check(
+        Some(&Standing::Unrecorded),
+        &[
+            (&[old, Fact::Fetched, Fact::Unused], &[&Action::Announce]),
+            (&[old, Fact::Reader], &keep),
+            (&[new, Fact::Reader, Fact::Fetched], &keep),
+            (&[new, Fact::Unsigned, Fact::Fetched], &keep),
+            (&[old, Fact::Reader, Fact::Fetched], &[]),
+        ],
+    );
+}
+
+#[test]
+fn the_pusher_asks_for_copies_at_once_and_other_holders_after_a_sweep() {
+    let ask = Action::AskForCopies(own_nar());
+    check(
+        None,
+        &[
+            (&[Fact::Pusher], &[]),
+            (&[Fact::LacksCopies, Fact::Pusher], &[&ask]),
+            (&[Fact::LacksCopies], &[]),
+            (&[Fact::LacksCopies, Fact::Swept, Fact::Fetched], &[&ask]),
+            (&[Fact::LacksCopies, Fact::Swept, Fact::Damaged], &[]),
+            (&[Fact::LacksCopies, Fact::Swept, Fact::NotStored], &[]),
+            (&[Fact::KeepsAll, Fact::NotStored], &[&ask]),
+            (&[Fact::KeepsAll, Fact::NotStored, Fact::HoldersOff], &[]),
+        ],
+    );
+}
+
+#[test]
+fn a_promise_against_the_policy_is_handed_over() {
+    check(
+        None,
+        &[
+            (&[Fact::AgainstPolicy], &[&Action::HandOver(own_nar())]),
+            (&[Fact::AgainstPolicy, Fact::Fetched], &[]),
+        ],
+    );
+}
+
+#[test]
+fn attachments_go_where_their_path_is_promised() {
+    let announce = Action::AnnounceAttachments;
+    let orphan = [Fact::HasLog, Fact::NotStored, Fact::Unannounced];
+    check(
+        None,
+        &[
+            (&[Fact::HasLog], &[&announce]),
+            (&[Fact::HasLog, Fact::Reader], &[]),
+            (
+                &[Fact::LacksLog],
+                &[&Action::FetchAttachments(vec![build_log()])],
+            ),
+            (&[Fact::LacksLog, Fact::Fetched], &[]),
+            (
+                &[Fact::HasLog, Fact::NotStored],
+                &[&announce, &Action::HandOverAttachments],
+            ),
+            (&orphan, &[&Action::DeleteAttachments]),
+            (
+                &[&orphan[..], &[Fact::Unconfirmed]].concat(),
+                &[&Action::Wait],
+            ),
         ],
     );
 }
@@ -144,8 +245,8 @@ fn a_member_promises_only_what_it_has_checked_and_has_room_for() {
     }
 }
 
-/// How a case differs from [`PROMISED`].
-#[derive(Debug)]
+/// How a case differs from a promised path on a writer that has caught up.
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Fact {
     Fetched,
     Reader,
@@ -159,44 +260,105 @@ enum Fact {
     RivalCopied,
     RivalOff,
     RivalLost,
+    Unsigned,
+    AwaitsRecord,
+    UnknownCache,
+    Rejoined(Rejoined),
+    Pusher,
+    Damaged,
+    NotStored,
+    Swept,
+    LacksCopies,
+    KeepsAll,
+    HoldersOff,
+    AgainstPolicy,
+    HasLog,
+    LacksLog,
 }
 
+/// Without a `standing`, the stored path agrees with the directory.
 #[track_caller]
-fn check_fates(standing: &Standing, rows: &[(&[Fact], Fate)]) {
+fn check(standing: Option<&Standing>, rows: &[(&[Fact], &[&Action])]) {
     for (facts, expected) in rows {
-        let mut path = PROMISED;
-        for fact in *facts {
-            match fact {
-                Fact::Fetched => path.is_bound = false,
-                Fact::Reader => path.may_write = false,
-                Fact::CatchingUp => path.knowledge = Knowledge::CatchingUp,
-                Fact::Unconfirmed => path.knowledge = Knowledge::Unconfirmed,
-                Fact::Unused => path.is_used = false,
-                Fact::Pinned => path.is_pinned = true,
-                Fact::Doubtful => path.is_doubtful = true,
-                Fact::Unannounced => path.is_announced = false,
-                Fact::Full => path.is_full = true,
-                Fact::RivalCopied => path.rival.has_copies = true,
-                Fact::RivalOff => path.rival.is_in_reach = false,
-                Fact::RivalLost => path.rival = Rival::default(),
-            }
-        }
-        assert_eq!(path.fate(standing), *expected, "{facts:?}");
+        let actions = plan(&state(standing, facts));
+        assert_eq!(actions.iter().collect::<Vec<_>>(), *expected, "{facts:?}");
     }
 }
 
-const PROMISED: StoredPath = StoredPath {
-    is_bound: true,
-    may_write: true,
-    knowledge: Knowledge::CaughtUp,
-    is_used: true,
-    is_pinned: false,
-    is_announced: true,
-    is_doubtful: false,
-    rival: Rival {
-        is_kept: true,
-        is_in_reach: true,
-        has_copies: false,
-    },
-    is_full: false,
-};
+fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
+    let is = |fact| facts.contains(&fact);
+    let mut path = PathState {
+        knows_cache: !is(Fact::UnknownCache),
+        may_write: !is(Fact::Reader),
+        knowledge: Knowledge::CaughtUp,
+        trigger: Trigger::Change,
+        is_announced: !is(Fact::Unannounced),
+        has_own_record: is(Fact::Pusher),
+        stored: Some(StoredPath {
+            nar: own_nar(),
+            is_whole: !is(Fact::Damaged),
+            is_promised: !is(Fact::Fetched),
+            is_against_policy: is(Fact::AgainstPolicy),
+            difference: standing.map(|standing| difference(standing, facts)),
+        }),
+        shortfalls: Vec::new(),
+        has_attachments: is(Fact::HasLog),
+        missing_attachments: Vec::new(),
+    };
+    for fact in facts {
+        match fact {
+            Fact::CatchingUp => path.knowledge = Knowledge::CatchingUp,
+            Fact::Unconfirmed => path.knowledge = Knowledge::Unconfirmed,
+            Fact::Full => path.trigger = Trigger::NoRoom,
+            Fact::Swept => path.trigger = Trigger::Sweep,
+            Fact::NotStored => path.stored = None,
+            Fact::LacksLog => path.missing_attachments.push(build_log()),
+            Fact::LacksCopies | Fact::KeepsAll => path.shortfalls.push(Shortfall {
+                nar: own_nar(),
+                lacks_copies: is(Fact::LacksCopies),
+                is_missed_here: is(Fact::KeepsAll),
+                is_unattended: false,
+                is_in_reach: !is(Fact::HoldersOff),
+            }),
+            _ => {}
+        }
+    }
+    path
+}
+
+fn difference(standing: &Standing, facts: &[Fact]) -> Difference {
+    let is = |fact| facts.contains(&fact);
+    Difference {
+        standing: standing.clone(),
+        awaits_record: is(Fact::AwaitsRecord),
+        is_build_announced: !is(Fact::Unannounced),
+        is_signed: !is(Fact::Unsigned),
+        is_used: !is(Fact::Unused),
+        is_pinned: is(Fact::Pinned),
+        is_doubtful: is(Fact::Doubtful),
+        rejoined: facts.iter().find_map(|fact| match fact {
+            Fact::Rejoined(rejoined) => Some(*rejoined),
+            _ => None,
+        }),
+        rival: Rival {
+            is_kept: !is(Fact::RivalLost),
+            is_in_reach: !is(Fact::RivalLost) && !is(Fact::RivalOff),
+            has_copies: is(Fact::RivalCopied),
+        },
+    }
+}
+
+fn own_nar() -> NarTag {
+    NarTag::of(&NarHash::of(b"stored"))
+}
+
+fn build_log() -> Attachment {
+    let record = Cluster::new().path(1);
+    Attachment {
+        cache: record.cache,
+        path: *record.info.path.hash(),
+        key: "log/hello.drv".to_owned(),
+        len: 0,
+        digest: [0; 32],
+    }
+}

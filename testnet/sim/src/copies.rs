@@ -1,8 +1,8 @@
 //! Members that keep, hand over and remove paths while their views of the cluster are stale.
 //!
 //! Logs, checkpoints, the directory and the decisions of [`attic_p2p::copies`] are the node's real
-//! code. The store and the order of steps are modelled on the node's jobs. Clocks agree, nothing
-//! expires, and there is no bucket.
+//! code. The store and the order of steps are modelled on the node's jobs. Clocks agree, and
+//! there is no bucket.
 //!
 //! An older version cannot keep the invariants with a stale view. So logs are exchanged before a
 //! handover from or to the older member, and with the owner before and after a removal by it.
@@ -11,7 +11,8 @@
 //! - `schedule` chooses what happens, and runs the quiet times;
 //! - `absences` has members stop, leave, fail and come back;
 //! - `member` has a member's store, `clients` its pushes and removals, `keys` its signatures;
-//! - `keeping` asks for promises and evicts, `promising` answers, and `pruning` follows the logs;
+//! - `following` exchanges logs, `planning` runs the plan, and `retention` pins and expires paths;
+//! - `keeping` asks for promises and evicts, and `promising` answers;
 //! - `history` has what was acknowledged, and `oracle` the checks.
 
 use std::fmt;
@@ -32,14 +33,16 @@ use crate::seed::Seed;
 
 mod absences;
 mod clients;
+mod following;
 mod history;
 mod keeping;
 mod keys;
 mod member;
 mod oracle;
 mod path;
+mod planning;
 mod promising;
-mod pruning;
+mod retention;
 mod schedule;
 
 /// A deliberate bug, which some seed must expose.
@@ -87,6 +90,14 @@ pub enum Mutant {
     DropsCertificates,
     /// Any later push lifts a quarantine.
     PushLiftsUnseen,
+    /// A member that keeps its own pushes also keeps those that it signs for CI jobs.
+    KeepsWhatItSigns,
+    /// An expired path is deleted although it was just read.
+    IgnoresReads,
+    /// An expired path is deleted although it is pinned.
+    IgnoresPins,
+    /// Every expired path is announced again.
+    UndoesExpiry,
 }
 
 /// What must hold.
@@ -102,8 +113,8 @@ pub enum Invariant {
     TrafficStops,
     /// No member serves a build after it has seen a quarantine that no push of it had seen.
     QuarantineWins,
-    /// A promised path is deleted only for a removal, or by a member with a size cap for a build that
-    /// another keeps. It is never deleted while its keeper catches up.
+    /// A promised path is deleted only for a removal, for its age, or by a member with a size cap for a
+    /// build that another keeps. It is never deleted while its keeper catches up.
     PromisesAreKept,
     /// With room, all members have the same build of a path after a quiet time.
     BuildsSettle,
@@ -113,6 +124,10 @@ pub enum Invariant {
     ClosuresStayWhole,
     /// With room, a member that keeps all has every path. One that keeps its own promises no other.
     PoliciesAreFollowed,
+    /// A writer does not delete a promised path for an expiry if it has pinned or just served it.
+    UsesOutliveExpiry,
+    /// Nobody keeps a path that has expired, unless it is pinned.
+    UnusedPathsGo,
 }
 
 /// A broken invariant.
@@ -151,6 +166,8 @@ struct World {
     keys: Keys,
     now: UnixTime,
     caches: Vec<CacheId>,
+    /// The cache with a retention period.
+    expiring: Option<CacheId>,
     /// Each path in each cache.
     paths: Vec<Path>,
     members: Vec<Member>,
@@ -182,7 +199,7 @@ struct Keys(Vec<SecretKey>);
 type Checked = Result<(), (Invariant, String)>;
 
 impl World {
-    /// One of three clusters has an older member.
+    /// One of three clusters has an older member. In another, the paths of one cache expire.
     fn new(seed: u64, mutant: Option<Mutant>) -> World {
         let credentials = Credentials::new(seed);
         let keys = Keys::new();
@@ -203,6 +220,7 @@ impl World {
             random: Seed::new(seed),
             now: UnixTime(EPOCH),
             members: Vec::new(),
+            expiring: seed.is_multiple_of(3).then_some(caches[1]),
             identities: 0,
             errands: Vec::new(),
             moves: 0,

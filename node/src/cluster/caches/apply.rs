@@ -1,6 +1,5 @@
-//! Applies the directory to this node: its caches, their keys and their paths.
+//! Applies the directory to this node: its caches and their keys.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -10,11 +9,9 @@ use attic_store::SecretKey;
 use parking_lot::Mutex;
 
 use crate::cluster::caches::configs::CacheConfigs;
-use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::Members;
-use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::retention::Retention;
+use crate::cluster::paths::planner::Planner;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::local::{Local, period};
@@ -22,7 +19,6 @@ use crate::local::{Local, period};
 mod adopt;
 mod keys;
 mod private;
-pub(crate) mod prune;
 mod rejoin;
 
 /// Its methods block.
@@ -31,9 +27,7 @@ pub(crate) struct Applier {
     view: DirectoryView,
     members: Arc<Members>,
     writer: Arc<LogWriter>,
-    announcer: Arc<PathAnnouncer>,
-    promises: Arc<Promises>,
-    retention: Arc<Retention>,
+    planner: Arc<Planner>,
     configs: Arc<CacheConfigs>,
     /// Serializes updates of local caches from the directory, so that a stale update cannot undo a
     /// newer one.
@@ -41,28 +35,19 @@ pub(crate) struct Applier {
     /// Whether the cluster's caches are adopted. Their names here are permanent, so a newcomer must
     /// first know all of them, and free the names that its own caches have.
     is_settled: AtomicBool,
-    /// Caches in which a path changed before the log had their configuration. This happens to a
-    /// node's own caches after a crash.
-    unpruned: Mutex<BTreeSet<CacheId>>,
-    /// The paths that this node keeps without a record, since it may not announce them.
-    unrecorded: Mutex<BTreeSet<PathKey>>,
 }
 
 impl Applier {
-    pub(crate) fn new(configs: Arc<CacheConfigs>, promises: Arc<Promises>) -> Applier {
+    pub(crate) fn new(configs: Arc<CacheConfigs>, planner: Arc<Planner>) -> Applier {
         Applier {
             local: Arc::clone(&configs.local),
             view: configs.view.clone(),
             members: Arc::clone(&configs.members),
             writer: Arc::clone(&configs.writer),
-            announcer: Arc::clone(&configs.announcer),
-            retention: Arc::clone(&configs.retention),
-            promises,
+            planner,
             configs,
             adopting: Mutex::new(()),
             is_settled: AtomicBool::new(false),
-            unpruned: Mutex::default(),
-            unrecorded: Mutex::default(),
         }
     }
 

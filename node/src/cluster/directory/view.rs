@@ -16,7 +16,8 @@ use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::{Pattern, Scopes};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    Abilities, CacheConfig, DelReason, NarTag, PathRecord, Pin, Record, Right, Tombstones,
+    Abilities, CacheConfig, CopyPolicy, DelReason, NarTag, PathRecord, Pin, Record, Right,
+    Tombstones,
 };
 use attic_p2p::replica::{Lag, Replica};
 use attic_p2p::wire::Object;
@@ -146,21 +147,6 @@ impl DirectoryView {
             .min()?;
         drop(directory);
         self.path_of(dot)
-    }
-
-    /// Like `unverified_path`, if no note or tombstone has to be applied to the record.
-    pub(crate) fn plain_record(&self, cache: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
-        if self.directory().is_annotated(cache, *hash) {
-            return None;
-        }
-        self.unverified_path(cache, hash)
-    }
-
-    /// Whether the only live record of a path is this node's, with no note or tombstone.
-    pub(crate) fn is_plain_own_push(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let directory = self.directory();
-        matches!(directory.dots(cache, *hash)[..], [dot] if dot.node == self.me)
-            && !directory.is_annotated(cache, *hash)
     }
 
     /// See [`Directory::standing`]. In doubt the path is unverified, and so stays.
@@ -622,6 +608,12 @@ impl DirectoryView {
     /// Whether a member's program has an ability.
     pub(crate) fn has_ability(&self, node: NodeId, ability: Abilities) -> bool {
         self.directory().has_ability(node, ability)
+    }
+
+    /// Which copies a member takes.
+    pub(crate) fn copy_policy(&self, node: NodeId) -> CopyPolicy {
+        let presence = self.directory().presence(node);
+        presence.map(|presence| presence.policy).unwrap_or_default()
     }
 
     /// Whether a member has asked to be used only if no other can help.

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
+use attic_p2p::copies::Depth;
 use attic_p2p::directory::Standing;
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::membership::time::UnixTime;
@@ -33,12 +34,10 @@ use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::{Members, now};
 use crate::cluster::paths::outbox::{Entries, Outbox};
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::rounds::path_queue;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::local::Local;
 use crate::sys::log::chain;
-use crate::sys::work_queue::WorkQueue;
 
 mod holdings;
 mod publishing;
@@ -61,9 +60,6 @@ pub(crate) struct PathAnnouncer {
     /// Wake the jobs in [`jobs::announce`](crate::jobs::member::announce).
     pub(crate) pages_due: Notify,
     pub(crate) retry_due: Notify,
-    pub(crate) prune_due: Notify,
-    /// The stored paths that differ from the directory, and could not follow it at once.
-    pub(crate) unsettled: WorkQueue<PathKey>,
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
@@ -86,8 +82,6 @@ impl PathAnnouncer {
             paging: Mutex::new(()),
             pages_due: Notify::new(),
             retry_due: Notify::new(),
-            prune_due: Notify::new(),
-            unsettled: path_queue(),
             oversized: Mutex::default(),
         }
     }
@@ -159,9 +153,7 @@ impl PathAnnouncer {
             let mut paths = Vec::new();
             for hash in group {
                 let cause = self
-                    .pending
-                    .read()
-                    .cause(cache.id, hash)
+                    .noted_cause(cache.id, hash)
                     .map_or(cause, |noted| noted.max(cause));
                 match self.record_to_announce(cache, hash, cause) {
                     Ok(record) => paths.extend(record),
@@ -170,7 +162,7 @@ impl PathAnnouncer {
                     }
                 }
             }
-            self.append_paths(cache, paths, cause);
+            self.append_paths(cache, paths);
         }
     }
 
@@ -205,19 +197,19 @@ impl PathAnnouncer {
                 record.used_at = record.used_at.max(rival.used_at);
                 return Ok(Some(record));
             }
-            // The entry has kept the path from being pruned.
-            Standing::Removed | Standing::Replaced(..) => self.prune_due.notify_one(),
+            Standing::Removed | Standing::Replaced(..) => {}
         }
         let outbox = self.outbox.lock();
         if outbox.read().cause(cache.id, hash) == Some(Cause::Repeated) {
             self.clear_locked(outbox, cache.id, &[*hash]);
+            // The plan has waited for this entry's record.
+            self.promises.queue.paths.add((cache.id, *hash));
         }
         Ok(None)
     }
 
     /// Appends the records of paths, after this node's promise to keep them.
-    fn append_paths(&self, cache: &SharedCache, paths: Vec<PathRecord>, cause: Cause) {
-        let mut hashes = Vec::new();
+    fn append_paths(&self, cache: &SharedCache, paths: Vec<PathRecord>) {
         let mut nars = Vec::new();
         let mut builds = Vec::new();
         let mut records = Vec::new();
@@ -239,14 +231,13 @@ impl PathAnnouncer {
                 .any(|other| *other != nar)
             {
                 // The push may have replaced a build that this node has promised.
-                self.promises.request_review();
+                self.promises.queue.request_sweep(Depth::Store);
             }
-            hashes.push(hash);
             nars.push(nar);
             builds.push(BuildTag::of(&hash, nar));
             records.push(parts);
         }
-        if hashes.is_empty() {
+        if records.is_empty() {
             return;
         }
         let mut batch = vec![Record::Hold(nars)];
@@ -262,7 +253,6 @@ impl PathAnnouncer {
             }
         }
         self.writer.append_for(cache, batch).detach();
-        self.promises.shortage.add(cache.id, &hashes, cause);
     }
 
     /// A record that repeats the push of a stored path. `None` if the path is not stored.
@@ -340,6 +330,11 @@ impl PathAnnouncer {
         self.pending.read().contains(cache, hash)
     }
 
+    /// Why a path has its entry in the outbox.
+    pub(crate) fn noted_cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
+        self.pending.read().cause(cache, hash)
+    }
+
     /// The paths in the outbox. Returns after pushes under way have committed and announced theirs.
     pub(crate) fn backlog(&self) -> Vec<PathKey> {
         let noted = self.noted_paths();
@@ -366,8 +361,7 @@ impl PathAnnouncer {
                 continue;
             }
             self.clear_if_logged(id, &hash);
-            let cause = self.pending.read().cause(id, &hash);
-            if let Some(cause) = cause {
+            if let Some(cause) = self.noted_cause(id, &hash) {
                 self.announce(&cache, &[hash], cause);
             }
         }

@@ -10,38 +10,22 @@ use std::time::{Duration, Instant};
 use attic_p2p::record::{Attachment, Record};
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 use crate::caches::SharedCache;
-use crate::cluster::deletion::{Deletion, may_delete};
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::rounds::path_queue;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
 use crate::local::attachments::is_attachment;
-use crate::sys::work_queue::WorkQueue;
 
 /// Its methods block.
 pub(crate) struct Attachments {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
-    /// The paths whose attachments may have to be announced, fetched or deleted.
-    pub(crate) due: WorkQueue<PathKey>,
-    /// Notified when that may hold for any path.
-    pub(crate) review_due: Notify,
     /// The paths of the last uploads, the oldest first.
     fresh: Mutex<VecDeque<(PathKey, Instant)>>,
-}
-
-/// What is left to do about the attachments of a path.
-pub(crate) enum Chore {
-    Fetch(Vec<Attachment>),
-    /// The path is not stored here.
-    HandOver,
-    Wait,
 }
 
 impl Attachments {
@@ -49,8 +33,6 @@ impl Attachments {
         Attachments {
             context: promises.context.clone(),
             promises,
-            due: path_queue(),
-            review_due: Notify::new(),
             fresh: Mutex::default(),
         }
     }
@@ -62,7 +44,7 @@ impl Attachments {
             fresh.pop_front();
         }
         fresh.push_back((path, Instant::now()));
-        self.due.add(path);
+        self.promises.queue.paths.add(path);
     }
 
     /// The paths with uploads that other members may not have fetched yet.
@@ -73,24 +55,6 @@ impl Attachments {
             .filter(|(_, at)| at.elapsed() < FRESH_FOR)
             .map(|(path, _)| *path)
             .collect()
-    }
-
-    /// The path was announced, promised or removed.
-    pub(crate) fn path_changed(&self, path: PathKey) {
-        let (id, hash) = path;
-        let local = &self.context.local;
-        let Some(cache) = local.caches.find_shared(&id) else {
-            return;
-        };
-        let is_announced = self.context.view.directory().has_attachments(id, hash);
-        if is_announced
-            || !local
-                .store
-                .attachments(&cache.name, &hash)
-                .is_ok_and(|stored| stored.is_empty())
-        {
-            self.due.add(path);
-        }
     }
 
     /// All paths that have attachments on this node.
@@ -104,7 +68,7 @@ impl Attachments {
         Ok(paths)
     }
 
-    /// Finds the paths whose attachments differ from the directory. Reads none of their bytes.
+    /// Queues the paths whose attachments differ from the directory. Reads none of their bytes.
     pub(crate) fn review(&self) -> Result<(), ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         for cache in local.caches.shared() {
@@ -112,7 +76,8 @@ impl Attachments {
             hashes.extend(view.directory().paths_with_attachments(cache.id));
             for hash in hashes {
                 let stored = local.store.attachments(&cache.name, &hash)?;
-                let is_due = if self.keeps(&cache, &hash)? {
+                let is_listed = local.store.listed_path(&cache.name, &hash)?.is_some();
+                let is_due = if self.keeps(&cache, &hash)? || (is_listed && !stored.is_empty()) {
                     let announced = self.announced(&cache, &hash)?;
                     announced.len() != stored.len()
                         || !stored
@@ -122,42 +87,11 @@ impl Attachments {
                     !stored.is_empty()
                 };
                 if is_due {
-                    self.due.add((cache.id, hash));
+                    self.promises.queue.paths.add((cache.id, hash));
                 }
             }
         }
         Ok(())
-    }
-
-    /// Announces or deletes the attachments of a path, and returns the work that needs another member.
-    pub(crate) fn follow(
-        &self,
-        cache: &SharedCache,
-        hash: &StorePathHash,
-    ) -> Result<Option<Chore>, ShareError> {
-        let ClusterContext { local, view, .. } = &self.context;
-        if cache.settings.left.is_some() || view.cache(cache.id).is_none() {
-            return Ok(Some(Chore::Wait));
-        }
-        self.announce(cache, hash)?.detach();
-        let stored = local.store.attachments(&cache.name, hash)?;
-        if self.keeps(cache, hash)? {
-            let mut missing = self.announced(cache, hash)?;
-
-            missing.retain(|record| stored.iter().all(|blob| blob.key != record.key));
-            return Ok((!missing.is_empty()).then_some(Chore::Fetch(missing)));
-        }
-        if stored.is_empty() || local.store.listed_path(&cache.name, hash)?.is_some() {
-            return Ok(None);
-        }
-        if view.is_announced(cache.id, hash) {
-            return Ok(Some(Chore::HandOver));
-        }
-        if may_delete(&self.context, Deletion::Unrecorded).is_err() {
-            return Ok(Some(Chore::Wait));
-        }
-        local.store.detach(&cache.name, &[*hash])?;
-        Ok(None)
     }
 
     /// Announces the stored attachments of a live path that no record vouches for.

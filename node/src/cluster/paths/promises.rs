@@ -6,10 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use attic_p2p::copies::{Copies, Rival, Roster, Viewpoint};
+use attic_p2p::copies::{Copies, Depth, Rival, Roster, Viewpoint};
 use attic_p2p::directory::Directory;
 use attic_p2p::handover::Handover;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -28,6 +27,7 @@ use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::promises::older::{CONFIRMED_FOR, OlderCopies, RECONFIRM_AFTER};
 use crate::cluster::paths::promises::shortage::Shortage;
 use crate::cluster::paths::promises::space::Space;
+use crate::cluster::paths::queue::PathQueue;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::{Commit, LogWriter, Unlogged, Writes};
 use crate::local::rows::each_row;
@@ -42,12 +42,12 @@ pub(crate) struct Promises {
     pub(crate) context: ClusterContext,
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) older: OlderCopies,
+    pub(crate) queue: PathQueue,
     pub(crate) shortage: Shortage,
     pub(crate) space: Space,
     /// Locked for writing while this node leaves the cluster.
     pub(crate) leaving: RwLock<()>,
     is_temporary: bool,
-    is_review_due: AtomicBool,
     unlogged: Arc<Mutex<InFlight>>,
 }
 
@@ -99,7 +99,7 @@ impl Promises {
             older: OlderCopies::default(),
             shortage: Shortage::default(),
             leaving: RwLock::default(),
-            is_review_due: AtomicBool::new(true),
+            queue: PathQueue::default(),
             unlogged: Arc::default(),
             context,
             writer,
@@ -259,18 +259,21 @@ impl Promises {
             drop(self.promise(cache, &[build])?);
         }
         // The hint for the replaced NAR has to go too.
-        self.request_review();
+        self.queue.request_sweep(Depth::Store);
         self.withdraw_deleted(cache, &[replaced])
     }
 
     /// Marks paths as being handed over, so that this node confirms none of them to another.
-    pub(crate) fn begin_handover(&self, cache: CacheId, builds: &[Build]) {
+    /// Returns those that had no mark: the end of one handover must not clear that of another.
+    pub(crate) fn begin_handover(&self, cache: CacheId, mut builds: Vec<Build>) -> Vec<Build> {
         let mut unlogged = self.unlogged.lock();
-        for build in builds {
+        builds.retain(|build| !unlogged.handovers.contains_key(&(cache, build.hash)));
+        for build in &builds {
             let mut handover = Handover::restored(true);
             handover.request();
             unlogged.handovers.insert((cache, build.hash), handover);
         }
+        builds
     }
 
     /// Cancels the handover of paths that are being pushed here.
@@ -325,18 +328,10 @@ impl Promises {
         }
         if tags.len() < rows.len() {
             // A promise may be on its way into the log.
-            self.request_review();
+            self.queue.request_sweep(Depth::Store);
         }
         drop(self.withdraw(cache, tags));
         Ok(())
-    }
-
-    pub(crate) fn request_review(&self) {
-        self.is_review_due.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn take_review_request(&self) -> bool {
-        self.is_review_due.swap(false, Ordering::Relaxed)
     }
 
     /// Withdraws all promises whose path is evicted, damaged or replaced. Scans all paths.

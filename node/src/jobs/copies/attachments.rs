@@ -1,18 +1,15 @@
 //! Fetches the build logs and realisations of promised paths, and hands them over.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::copies::{Answer, Goal, Roster};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{Attachment, CopyPolicy};
-use attic_store::{Backoff, StorePathHash};
-use futures::future::join_all;
+use attic_store::StorePathHash;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
 
 use crate::caches::SharedCache;
 use crate::cluster::directory::view::PathKey;
@@ -20,95 +17,24 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::AttachmentRequest;
 use crate::cluster::network::request::FetchBlob;
-use crate::cluster::paths::attachments::{Attachments, Chore};
-use crate::cluster::paths::rounds::{Round, Rounds};
+use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::replica::share_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::ask::{begin_searches, run_searches};
 use crate::sys::recent::{Recent, recent};
-use crate::sys::worker::{Pace, UNTIL_WOKEN, Worker};
 
 pub(crate) struct AttachmentCopier {
     context: ClusterContext,
     pub(crate) attachments: Arc<Attachments>,
     tasks: ClusterTasks,
     fetches: Semaphore,
-    /// The attachments that are being fetched on request.
+    /// Slows the queue of paths when many fetches wait for their turn.
+    started: Arc<Semaphore>,
+    /// The attachments that are being fetched.
     working: Mutex<BTreeSet<(PathKey, String)>>,
     /// Declined for a while, so that the next member is asked.
     failed: Mutex<Recent<(PathKey, String), ()>>,
-}
-
-/// Looks through all paths for attachments that need work: at the start, and on request.
-pub(super) struct AttachmentReviewer(pub(super) Arc<Attachments>);
-
-impl Worker for AttachmentReviewer {
-    type Error = ShareError;
-
-    fn name(&self) -> &'static str {
-        "reviewer of attachments"
-    }
-
-    async fn step(&mut self) -> Result<Duration, ShareError> {
-        self.0.writer().written().await;
-        let begun = Instant::now();
-        self.0.blocking(Attachments::review).await?;
-        sleep(Pace::Unhurried.rest(begun.elapsed())).await;
-        Ok(UNTIL_WOKEN)
-    }
-
-    async fn woken(&mut self) {
-        self.0.review_due.notified().await;
-    }
-}
-
-/// Fetches, hands over or deletes the attachments of the paths that are due.
-pub(super) struct AttachmentFollower {
-    copier: Arc<AttachmentCopier>,
-    rounds: Rounds,
-}
-
-impl AttachmentFollower {
-    pub(super) fn new(copier: &Arc<AttachmentCopier>) -> AttachmentFollower {
-        AttachmentFollower {
-            rounds: Rounds::new(&copier.context.events, RETRY),
-            copier: Arc::clone(copier),
-        }
-    }
-}
-
-impl Worker for AttachmentFollower {
-    type Error = Infallible;
-
-    fn name(&self) -> &'static str {
-        "copier of attachments"
-    }
-
-    async fn step(&mut self) -> Result<Duration, Infallible> {
-        let copier = &self.copier;
-        let queue = &copier.attachments.due;
-        let round = Round::begin(queue);
-        let paths = round.paths();
-        let mut left = Vec::new();
-        for paths in paths.chunks(FETCHES_MAX) {
-            let followed = join_all(paths.iter().map(|path| copier.follow(*path))).await;
-            left.extend(followed.into_iter().flatten());
-        }
-        if !paths.is_empty() {
-            // The next round must find the records of this one.
-            copier.writer().written().await;
-        }
-        let pause = self.rounds.end(queue, round, left);
-        if queue.take_scan() {
-            copier.attachments.review_due.notify_one();
-        }
-        Ok(pause)
-    }
-
-    async fn woken(&mut self) {
-        self.rounds.woken(&self.copier.attachments.due).await;
-    }
 }
 
 /// An attachment that no member has taken over.
@@ -126,40 +52,76 @@ impl AttachmentCopier {
             attachments,
             tasks,
             fetches: Semaphore::new(FETCHES_MAX),
+            started: Arc::new(Semaphore::new(STARTED_MAX)),
             working: Mutex::default(),
             failed: Mutex::new(recent(FAILED_FOR, WORKING_MAX)),
         }
     }
 
-    /// Returns the path if it has to be looked at again.
-    async fn follow(self: &Arc<Self>, path: PathKey) -> Option<PathKey> {
-        let (id, hash) = path;
-        let cache = self.context.local.caches.find_shared(&id)?;
-        let shared = cache.clone();
-        let chore = self
-            .attachments
-            .blocking(move |attachments| attachments.follow(&shared, &hash));
-        match log_failure(chore.await).unwrap_or(Some(Chore::Wait))? {
-            Chore::Wait => Some(path),
-            Chore::Fetch(records) => {
-                let sources = self.blocking(move |copier| copier.sources(path)).await;
-                (!self.fetch(&cache, records, &sources).await).then_some(path)
-            }
-            Chore::HandOver => {
-                let untaken = log_failure(self.hand_over(&[path], Goal::Evict).await)?;
-                if untaken.is_empty() {
-                    let detached = self.blocking(move |copier| {
-                        copier.context.local.store.detach(&cache.name, &[hash])
-                    });
-                    log_failure(detached.await);
+    /// Announces the attachments of paths, and returns those for which that has failed.
+    pub(super) async fn announce(
+        self: &Arc<Self>,
+        id: CacheId,
+        hashes: Vec<StorePathHash>,
+    ) -> Vec<StorePathHash> {
+        let Some(cache) = self.context.local.caches.find_shared(&id) else {
+            return Vec::new();
+        };
+        let announce = move |attachments: &Attachments| {
+            let mut commit = Commit::default();
+            let mut failed = Vec::new();
+            for hash in hashes {
+                match log_failure(attachments.announce(&cache, &hash)) {
+                    Some(appended) => commit.add(appended),
+                    None => failed.push(hash),
                 }
-                // Otherwise the next collection tries again.
-                untaken
-                    .iter()
-                    .any(|untaken| untaken.is_moving)
-                    .then_some(path)
             }
+            // The next plan must find these records.
+            log_failure(commit.wait());
+            failed
+        };
+        self.attachments.blocking(announce).await
+    }
+
+    /// Begins to fetch those of a path's attachments that are not on their way yet.
+    pub(super) async fn start_fetch(self: &Arc<Self>, path: PathKey, mut records: Vec<Attachment>) {
+        let Some(cache) = self.context.local.caches.find_shared(&path.0) else {
+            return;
+        };
+        let permit = Arc::clone(&self.started).acquire_owned().await;
+        let mut keys: BTreeSet<String> = records.iter().map(|record| record.key.clone()).collect();
+        keys.retain(|key| self.working.lock().insert((path, key.clone())));
+        records.retain(|record| keys.contains(&record.key));
+        if records.is_empty() {
+            return;
         }
+        let copier = Arc::clone(self);
+        self.tasks.spawn(async move {
+            let sources = copier.blocking(move |copier| copier.sources(path)).await;
+            copier.fetch(&cache, records, &sources).await;
+            for key in keys {
+                copier.working.lock().remove(&(path, key));
+            }
+            drop(permit);
+        });
+    }
+
+    /// Deletes the attachments that other members confirm. Returns the paths whose attachments are
+    /// being fetched. The next sweep tries again for those that nobody takes.
+    pub(super) async fn hand_over_and_delete(
+        self: &Arc<Self>,
+        id: CacheId,
+        mut hashes: Vec<StorePathHash>,
+    ) -> Result<Vec<StorePathHash>, ShareError> {
+        let paths: Vec<PathKey> = hashes.iter().map(|hash| (id, *hash)).collect();
+        let untaken = self.hand_over(&paths, Goal::Evict).await?;
+        hashes.retain(|hash| untaken.iter().all(|untaken| untaken.path != (id, *hash)));
+        if let Some(cache) = self.context.local.caches.find_shared(&id) {
+            self.blocking(move |copier| copier.context.local.store.detach(&cache.name, &hashes))
+                .await?;
+        }
+        let moving = untaken.iter().filter(|untaken| untaken.is_moving);
+        Ok(moving.map(|untaken| untaken.path.1).collect())
     }
 
     /// The connected readers of a path's cache, beginning with its pushers.
@@ -390,11 +352,8 @@ struct Offer {
 }
 
 const FETCHES_MAX: usize = 4;
+const STARTED_MAX: usize = 256;
 const WORKING_MAX: usize = 1024;
 /// With the longest keys, a request still fits.
 const OFFERED_AT_ONCE: usize = 64;
 const FAILED_FOR: Duration = Duration::from_secs(15);
-const RETRY: Backoff = Backoff {
-    first: Duration::from_secs(1),
-    max: Duration::from_secs(10 * 60),
-};

@@ -1,31 +1,28 @@
-//! Hands promises over to other members, so that this node may evict paths, and withdraws those
-//! that it can no longer keep.
+//! Hands promises over to other members, so that this node may evict paths.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Goal};
-use attic_p2p::ids::CacheId;
+use attic_p2p::copies::{Answer, Goal, Search};
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::{CacheName, CollectOptions, StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::eviction::{
     bytes_above, is_alone, is_safe_elsewhere, is_upstream, must_keep,
 };
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
-use crate::cluster::start::Owners;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::state::JobsCluster;
 use crate::local::Local;
 use crate::sys::clock::until_next_second;
-use crate::sys::worker::{Pace, Worker};
+use crate::sys::worker::Worker;
 
 /// Hands promises over when they take too much of the size cap, or a push needs their room.
 pub(super) struct HandoverJob {
@@ -93,62 +90,6 @@ fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
         local.store.collect(&CollectOptions::default())?;
     }
     Ok(())
-}
-
-/// Keeps this node's promises and hints true after a start, an eviction or damage.
-pub(super) struct PromiseReviewer {
-    promises: Arc<Promises>,
-    announcer: Arc<PathAnnouncer>,
-    /// The numbers of evicted paths and of damaged NARs at the last review.
-    reviewed: Option<(u64, u64)>,
-    /// `None` until the log is writable.
-    rested_at: Option<Instant>,
-}
-
-impl PromiseReviewer {
-    pub(super) fn new(owners: &Owners) -> PromiseReviewer {
-        PromiseReviewer {
-            promises: Arc::clone(&owners.promises),
-            announcer: Arc::clone(&owners.announcer),
-            reviewed: None,
-            rested_at: None,
-        }
-    }
-}
-
-impl Worker for PromiseReviewer {
-    type Error = StoreError;
-
-    fn name(&self) -> &'static str {
-        "reviewer of promises"
-    }
-
-    async fn step(&mut self) -> Result<Duration, StoreError> {
-        let promises = &self.promises;
-        let Some(rested_at) = self.rested_at else {
-            promises.writer.written().await;
-            self.rested_at = Some(Instant::now());
-            return Ok(until_next_second());
-        };
-        // While a whole cache is announced, its hints are still to come.
-        if Instant::now() < rested_at || self.announcer.paths_ahead_of_pages() > 0 {
-            return Ok(until_next_second());
-        }
-        let store = &promises.context.local.store;
-        let losses = Some((store.evicted_paths(), store.usage().damaged_nars));
-        if promises.take_review_request() || losses != self.reviewed {
-            let begun = Instant::now();
-            self.reviewed = None;
-            let reviewed = promises.blocking(Promises::review).await;
-            self.announcer
-                .blocking(PathAnnouncer::announce_holdings)
-                .await?;
-            reviewed?;
-            self.reviewed = losses;
-            self.rested_at = Some(Instant::now() + Pace::Unhurried.rest(begun.elapsed()));
-        }
-        Ok(until_next_second())
-    }
 }
 
 /// Whether a path must not be evicted from this node. True when in doubt.
@@ -230,55 +171,85 @@ async fn hand_over(promiser: &Arc<Promiser>, paths: Vec<Promised>, excess: u64) 
     let mut round = Round::default();
     let mut paths = paths.into_iter().peekable();
     while round.freed + round.moving < excess && paths.peek().is_some() {
-        let mut batch: BTreeMap<CacheId, Vec<Promised>> = BTreeMap::new();
+        let mut batch: BTreeMap<CacheId, BTreeMap<Build, u64>> = BTreeMap::new();
         let mut len = round.freed + round.moving;
         for path in paths.by_ref().take(HASHES_MAX) {
             len += path.len;
-            batch.entry(path.cache).or_default().push(path);
+            batch
+                .entry(path.cache)
+                .or_default()
+                .insert(path.build, path.len);
             if len >= excess {
                 break;
             }
         }
-        for (id, paths) in batch {
-            hand_over_batch(promiser, id, &paths, &mut round).await;
+        for (id, lens) in batch {
+            let builds = lens.keys().copied().collect();
+            for (build, search) in hand_over_batch(promiser, id, builds).await {
+                if successor(&search).is_some() {
+                    round.freed += lens[&build];
+                } else if search.has(Answer::Working) {
+                    round.moving += lens[&build];
+                }
+                round.lacks_writer |= search.lacks_writer();
+            }
         }
     }
     round
 }
 
+/// Evicts those of the builds that another member takes over now.
+pub(super) async fn hand_over_and_evict(
+    promiser: &Arc<Promiser>,
+    id: CacheId,
+    builds: Vec<Build>,
+) -> Result<(), StoreError> {
+    let mut taken = Vec::new();
+    for (build, search) in hand_over_batch(promiser, id, builds).await {
+        if successor(&search).is_some() {
+            taken.push(build.hash);
+        }
+    }
+    let evict = move |promises: &Promises| {
+        let local = &promises.context.local;
+        match local.caches.find_shared(&id) {
+            Some(cache) if !taken.is_empty() => local.store.evict_paths(&cache.name, taken),
+            Some(_) | None => Ok(()),
+        }
+    };
+    promiser.promises.blocking(evict).await
+}
+
+/// Withdraws the promises that find a successor. Skips a build whose handover is under way.
 async fn hand_over_batch(
     promiser: &Arc<Promiser>,
     id: CacheId,
-    paths: &[Promised],
-    round: &mut Round,
-) {
+    builds: Vec<Build>,
+) -> Vec<(Build, Search)> {
     let promises = &promiser.promises;
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
-        return;
+        return Vec::new();
     };
-    let builds: Vec<Build> = paths.iter().map(|path| path.build).collect();
-    promises.begin_handover(id, &builds);
+    let builds = promises.begin_handover(id, builds);
     let searches = Asker::new(Arc::clone(promiser), id, Goal::Evict)
         .search(&builds)
         .await;
-    let mut successors = Vec::new();
-    for (path, search) in paths.iter().zip(searches) {
-        // If nobody else has room, the path goes on with fewer copies, so that pushes do too.
-        let successor = if search.has(Answer::Working) {
-            None
-        } else {
-            search.successor()
-        };
-        if successor.is_some() {
-            round.freed += path.len;
-        } else if search.has(Answer::Working) {
-            round.moving += path.len;
-        }
-        round.lacks_writer |= search.lacks_writer();
-        successors.push((path.build, successor));
-    }
+    let searched: Vec<(Build, Search)> = builds.into_iter().zip(searches).collect();
+    let successors: Vec<_> = searched
+        .iter()
+        .map(|(build, search)| (*build, successor(search)))
+        .collect();
     let withdrawn = promises.blocking(move |promises| promises.end_handover(&cache, &successors));
     log_failure(withdrawn.await.await);
+    searched
+}
+
+/// If nobody else has room, the path goes on with fewer copies, so that pushes do too.
+fn successor(search: &Search) -> Option<NodeId> {
+    if search.has(Answer::Working) {
+        return None;
+    }
+    search.successor()
 }
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Holding, Request, Roster, Step};
+use attic_p2p::copies::{Answer, Depth, Holding, Request, Roster, Step};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
@@ -15,11 +15,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::caches::SharedCache;
-use crate::caches::announce::Cause;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::KeepRequest;
-use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::eviction::is_safe_elsewhere;
 use crate::cluster::paths::promises::space::Need;
 use crate::cluster::paths::promises::{Promises, Settled};
@@ -34,7 +32,6 @@ use crate::sys::recent::{Recent, recent};
 pub(crate) struct Promiser {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
-    attachments: Arc<Attachments>,
     paths: Arc<ClusterPaths>,
     tasks: ClusterTasks,
     state: Mutex<State>,
@@ -86,7 +83,6 @@ impl Promiser {
         Promiser {
             context: paths.context.clone(),
             promises: Arc::clone(&owners.promises),
-            attachments: Arc::clone(&owners.attachments),
             paths,
             tasks,
             state: Mutex::new(state),
@@ -147,12 +143,12 @@ impl Promiser {
         answers
     }
 
-    /// Starts the downloads of `builds`, to promise them here. Returns those that have no room.
+    /// Starts the downloads of `builds`, to promise them here. Returns the paths that have no room.
     pub(crate) async fn fetch_copies(
         self: &Arc<Self>,
         cache: CacheId,
         builds: Vec<Build>,
-    ) -> Vec<Build> {
+    ) -> Vec<StorePathHash> {
         let request = KeepRequest {
             cache,
             builds: builds.clone(),
@@ -164,7 +160,7 @@ impl Promiser {
             .into_iter()
             .zip(answers)
             .filter(|(_, answer)| *answer == Answer::NoRoom)
-            .map(|(build, _)| build)
+            .map(|(build, _)| build.hash)
             .collect()
     }
 
@@ -201,7 +197,7 @@ impl Promiser {
             answers[place] = answer;
         }
         // An older member does not see to the other copies.
-        self.promises.shortage.add(id, &hashes, Cause::Repeated);
+        self.promises.queue.request_sweep(Depth::Copies);
         answers
     }
 
@@ -234,11 +230,16 @@ impl Promiser {
         for build in &request.builds {
             let row = self.context.local.store.path(&cache.name, &build.hash)?;
             let stored = row.as_ref().map(|row| Build::of(&row.info));
-            let request = self.context.view.with_directory(|directory| {
+            let request = self.context.view.read(|directory, log| {
                 let copies = census.copies(directory, *build);
-                census
-                    .roster
-                    .request(directory, &copies, from, handover, stored.map(Build::tag))
+                census.roster.request(
+                    directory,
+                    log,
+                    &copies,
+                    from,
+                    handover,
+                    stored.map(Build::tag),
+                )
             });
             let task = match row {
                 Some(row) if stored == Some(*build) => {
@@ -390,7 +391,14 @@ impl Promiser {
     ) -> Result<(Vec<Build>, Settled), StoreError> {
         let (given, logged) = self.promises.promise(cache, builds)?;
         for build in &given {
-            self.attachments.path_changed((cache.id, build.hash));
+            if self
+                .context
+                .view
+                .directory()
+                .has_attachments(cache.id, build.hash)
+            {
+                self.promises.queue.paths.add((cache.id, build.hash));
+            }
         }
         Ok((given, logged))
     }

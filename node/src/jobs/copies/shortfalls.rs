@@ -1,88 +1,59 @@
 //! Finds the builds that need another copy. All of this blocks.
 
-use attic_p2p::copies::Shortfall;
+use std::collections::BTreeMap;
+
+use attic_p2p::copies::{Shortfall, asks_for_copies};
 use attic_p2p::directory::Directory;
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
 use crate::caches::SharedCache;
 use crate::cluster::directory::log::LogFiles;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::eviction::{is_safe_elsewhere, is_upstream};
 use crate::cluster::paths::promises::{Census, Promises};
 
+pub(super) type ByCache = BTreeMap<CacheId, Vec<StorePathHash>>;
+
 #[derive(Default)]
-pub(crate) struct Counts {
+pub(crate) struct Shortfalls {
     /// Stored paths that lack copies.
     pub(crate) lacking: u64,
     /// Paths that this node lacks although it keeps all.
     pub(crate) missed: u64,
-    /// Paths for which a sweep would ask.
-    pub(crate) due: u64,
+    /// Paths for which this node would ask.
+    pub(super) due: ByCache,
 }
 
 /// Scans the directory.
-pub(crate) fn count_shortfalls(promises: &Promises) -> Counts {
-    let mut counts = Counts::default();
-    for (_, found) in all(promises) {
-        counts.lacking += u64::from(found.is_stored && found.shortfall.lacks_copies);
-        counts.missed += u64::from(found.shortfall.is_missed_here);
-        counts.due += u64::from(found.is_due());
+pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
+    let mut shortfalls = Shortfalls::default();
+    for (id, found) in all(promises) {
+        shortfalls.lacking += u64::from(found.is_stored && found.shortfall.lacks_copies);
+        shortfalls.missed += u64::from(found.shortfall.is_missed_here);
+        if asks_for_copies(&found.shortfall, found.is_stored) {
+            shortfalls.due.entry(id).or_default().push(found.build.hash);
+        }
     }
-    counts
+    shortfalls
 }
 
 /// The paths that should have a copy, and have none on a peer or in the bucket. Of a long backlog,
 /// only the beginning.
-pub(super) fn sole_paths(promises: &Promises) -> Vec<PathKey> {
+pub(super) fn sole_paths(promises: &Promises) -> ByCache {
     let view = &promises.context.view;
+    let mut paths = ByCache::new();
     if view.is_only_member() {
-        return Vec::new();
+        return paths;
     }
-    all(promises)
+    let sole = all(promises)
         .filter(|(_, found)| found.is_stored && found.shortfall.lacks_copies && !found.is_elsewhere)
         .map(|(id, found)| (id, found.build.hash))
-        .filter(|(id, hash)| !view.is_durable(*id, *hash))
-        .take(SOLE_MAX)
-        .collect()
-}
-
-/// The builds to ask for on one page of a cache, and where to go on.
-pub(super) fn due_page(
-    promises: &Promises,
-    id: CacheId,
-    after: Option<StorePathHash>,
-) -> (Vec<Build>, Option<StorePathHash>) {
-    let Some(cache) = promises.context.local.caches.find_shared(&id) else {
-        return (Vec::new(), None);
-    };
-    let (found, next) = page(promises, &cache, after);
-    (due(&found), next)
-}
-
-/// The builds of these paths to ask for.
-pub(super) fn due_builds(promises: &Promises, id: CacheId, hashes: &[StorePathHash]) -> Vec<Build> {
-    let Some(cache) = promises.context.local.caches.find_shared(&id) else {
-        return Vec::new();
-    };
-    let census = promises.census(id);
-    let mut found = Vec::new();
-    for &hash in hashes {
-        promises.context.view.read(|directory, log| {
-            for nar in directory.builds(id, hash) {
-                found.extend(examine(
-                    promises,
-                    &census,
-                    directory,
-                    log,
-                    Build { hash, nar },
-                ));
-            }
-        });
+        .filter(|(id, hash)| !view.is_durable(*id, *hash));
+    for (id, hash) in sole.take(SOLE_MAX) {
+        paths.entry(id).or_default().push(hash);
     }
-    look_up_stored(promises, &cache, &mut found);
-    due(&found)
+    paths
 }
 
 /// Whether a path is stored here, and neither in the bucket nor at an upstream.
@@ -110,20 +81,6 @@ struct Found {
     shortfall: Shortfall,
     is_stored: bool,
     is_elsewhere: bool,
-}
-
-impl Found {
-    fn is_due(&self) -> bool {
-        self.shortfall.calls_for_search(self.is_stored)
-    }
-}
-
-fn due(found: &[Found]) -> Vec<Build> {
-    found
-        .iter()
-        .filter(|found| found.is_due())
-        .map(|found| found.build)
-        .collect()
 }
 
 fn all(promises: &Promises) -> impl Iterator<Item = (CacheId, Found)> {

@@ -12,7 +12,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
 use attic_p2p::signed::Signed;
 
-use crate::cluster::deletion::{Deletion, may_delete};
+use crate::cluster::deletion::may_delete;
 use crate::cluster::membership::members::now;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{Commit, Unlogged, Writes};
@@ -41,7 +41,7 @@ pub(super) async fn forget_ended_jobs(
     let ahead = clock_ahead(&cluster.context, cluster.bucket.as_deref()).await;
     writer
         .blocking(move |_| {
-            if let Err(why) = may_delete(&cluster.context, Deletion::ByAge { ahead }) {
+            if let Err(why) = may_delete(&cluster.context, ahead) {
                 tracing::info!(%why, "the logs of ended CI jobs stay");
                 return Ok(());
             }

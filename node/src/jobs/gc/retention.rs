@@ -28,7 +28,7 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, HeldBack};
 use crate::caches::{Cache, SharedCache};
-use crate::cluster::deletion::{self, Deletion, may_delete};
+use crate::cluster::deletion::{self, may_delete};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, announce_after};
 use crate::jobs::state::{Jobs, JobsCluster};
@@ -212,7 +212,7 @@ fn expire_shared(
     if !context.view.may_write(context.me, cache.id) {
         return Ok(Outcome::held_back(READ_ONLY));
     }
-    if let Err(why) = may_delete(context, Deletion::ByAge { ahead }) {
+    if let Err(why) = may_delete(context, ahead) {
         return Ok(Outcome::held_back(why));
     }
     let mut before = expires_before(now, period);

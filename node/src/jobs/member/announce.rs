@@ -3,14 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::StoreError;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::caches::apply::Applier;
 use crate::cluster::caches::configs::CacheConfigs;
-use crate::cluster::directory::events::{ClusterEvent, Events};
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::Retention;
 use crate::cluster::paths::retention::uses::ExpireError;
@@ -86,54 +82,6 @@ impl Worker for BacklogAnnouncer {
             () = self.announcer.pages_due.notified(), if self.retry_at.is_some() => {}
             () = self.announcer.retry_due.notified() => self.retry_at = Some(Instant::now()),
         }
-    }
-}
-
-/// Completes the removals that a stop has interrupted. From then on, compares all local paths with
-/// the directory when it has changed too much to say where.
-pub(super) struct Pruner {
-    applier: Arc<Applier>,
-    announcer: Arc<PathAnnouncer>,
-    events: Events,
-    is_due: bool,
-}
-
-impl Pruner {
-    pub(super) fn new(owners: &Owners, context: &ClusterContext) -> Pruner {
-        Pruner {
-            applier: Arc::clone(&owners.applier),
-            announcer: Arc::clone(&owners.announcer),
-            events: context.events.clone(),
-            is_due: false,
-        }
-    }
-}
-
-impl Worker for Pruner {
-    type Error = StoreError;
-
-    fn name(&self) -> &'static str {
-        "pruner"
-    }
-
-    async fn step(&mut self) -> Result<Duration, StoreError> {
-        if !self.is_due {
-            self.announcer.writer.written().await;
-        }
-        let begun = Instant::now();
-        self.applier.blocking(Applier::review_removals).await;
-        if self.is_due {
-            let pruned = self.applier.blocking(Applier::prune_all).await;
-            self.events.send(ClusterEvent::DirectoryApplied);
-            pruned?;
-            sleep(begun.elapsed()).await;
-        }
-        Ok(UNTIL_WOKEN)
-    }
-
-    async fn woken(&mut self) {
-        self.announcer.prune_due.notified().await;
-        self.is_due = true;
     }
 }
 

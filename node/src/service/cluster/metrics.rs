@@ -28,7 +28,7 @@ impl Cluster {
             counters.gossip_rejected,
             lags.max().unwrap_or(0),
             self.owners.announcer.noted() as u64,
-            self.owners.promises.shortage.queue.len() as u64,
+            self.owners.promises.queue.paths.untried() as u64,
             counters.sync_sent_bytes,
             counters.sync_received_bytes,
             counters.misbehaved,

@@ -30,7 +30,6 @@ pub(crate) async fn settle(
         cluster.members.files.finish_joining()?;
         // The reactor has passed over the records of caches that were not adopted yet.
         apply_changes(&cluster, vec![Change::Everything]);
-        cluster.owners.promises.request_review();
         Ok(changes)
     });
     settled.await

@@ -108,11 +108,7 @@ pub(crate) async fn leave(
 fn members_without_copies(cluster: &Cluster) -> Vec<String> {
     let mut members = cluster.context.connected();
     members.retain(|node| {
-        let presence = cluster
-            .view
-            .with_directory(|directory| directory.presence(*node));
-        presence
-            .is_some_and(|presence| presence.policy == CopyPolicy::Own && !presence.is_temporary)
+        cluster.view.copy_policy(*node) == CopyPolicy::Own && !cluster.view.is_temporary(*node)
     });
     members
         .into_iter()

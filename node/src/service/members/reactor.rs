@@ -1,9 +1,10 @@
 //! Handles the events of the cluster: applies the records of other members, and passes their
 //! queries on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use attic_p2p::copies::Depth;
 use attic_p2p::directory::Change;
 use tokio::sync::mpsc;
 
@@ -123,6 +124,8 @@ fn write_due_records(services: &Services, owners: &Owners) -> Result<(), ShareEr
 pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     let Owners {
         announcer,
+        promises,
+        planner,
         retention,
         configs,
         applier,
@@ -175,12 +178,12 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     if everything || caches {
         log_failure(retention.follow_all_pins());
     }
+    let mut paths = BTreeMap::<_, Vec<_>>::new();
     for change in changes {
         match change {
             Change::Path { cache, hash } => {
                 cluster.finder.forget(cache, &hash);
-                applier.path_changed(cache, &hash);
-                cluster.owners.attachments.path_changed((cache, hash));
+                paths.entry(cache).or_default().push(hash);
                 if let Some(keeper) = cluster.keeper() {
                     let dots = cluster.view.dots_not_durable(cache, hash);
                     if !dots.is_empty() {
@@ -188,7 +191,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
                     }
                 }
             }
-            Change::Attachment { cache, hash } => cluster.owners.attachments.due.add((cache, hash)),
+            Change::Attachment { cache, hash } => promises.queue.paths.add((cache, hash)),
             Change::Durable(node) => {
                 events.send(ClusterEvent::DurableChanged);
                 if node != cluster.context.me
@@ -197,8 +200,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
                     bucket.refresh_due.notify_one();
                 }
             }
-            Change::Cache(cache) => {
-                log_failure(applier.prune_deferred(cache));
+            Change::Cache(_) => {
                 // A rebuild must not bring back a key that has just ended.
                 if let Some(keeper) = cluster.keeper() {
                     keeper.writer.backlog.request_journal();
@@ -212,10 +214,12 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             | Change::Everything => {}
         }
     }
+    for (cache, hashes) in paths {
+        planner.records_changed(cache, &hashes);
+    }
     log_failure(applier.finish_rejoining());
     if everything {
-        announcer.prune_due.notify_one();
-        cluster.owners.attachments.review_due.notify_one();
+        promises.queue.request_sweep(Depth::Records);
         if cluster.view.is_writable() {
             announcer.retry_due.notify_one();
         }

@@ -335,17 +335,10 @@ impl RemoteSigning {
             shown.into_iter().partition(|node| connected.contains(node));
         // CI jobs may still wait for the key themselves. A signer downloads the NAR.
         let view = &self.cluster.view;
-        let takes_no_copies = |node: NodeId| {
-            let policy = view
-                .directory()
-                .presence(node)
-                .map(|presence| presence.policy);
-            policy == Some(CopyPolicy::Own)
-        };
         signers.sort_by_cached_key(|&node| {
             (
                 view.is_temporary(node),
-                takes_no_copies(node),
+                view.copy_policy(node) == CopyPolicy::Own,
                 view.is_paused(node),
             )
         });
@@ -385,6 +378,11 @@ impl RemoteSigning {
                 pushed_at,
                 used_at: unix_now(),
             };
+            cluster
+                .owners
+                .planner
+                .expected
+                .add((cache.id, *info.path.hash()));
             if publisher.keep(&cache, info, (times, Some(&push)), |_| true)? {
                 cluster.owners.announcer.hold(&cache, &nar);
             }

@@ -178,7 +178,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
         copies_lack_because: lacking.stuck.because,
         paths_not_kept: lacking.missed,
         paths_without_room: lacking.stuck.without_room,
-        unrecorded_paths: cluster.owners.applier.unrecorded_paths(),
+        unrecorded_paths: cluster.owners.planner.unrecorded_paths(),
         handover_lacks_writer: cluster.owners.promises.space.lacks_writer(),
         copies_stalled_seconds: stalled.unwrap_or(0),
         lasting: is_lasting(&cluster),

@@ -102,11 +102,6 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
     let (state, since) = state(cluster, node, entries, started_at);
     let (route, via) = route(cluster, node, peer, &state);
     let address = peer.and_then(|peer| peer.addresses.first().map(ToString::to_string));
-    let policy = cluster
-        .view
-        .directory()
-        .presence(node)
-        .map(|presence| presence.policy);
     PeerView {
         node,
         name,
@@ -145,7 +140,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         temporary: cluster.view.is_temporary(node),
         log_too_long: cluster.view.is_too_long(node),
         shares_store: peer.is_some() && cluster.sources.nix_stores.has_offer_of(&node),
-        keeps_all: policy == Some(CopyPolicy::All),
+        keeps_all: cluster.view.copy_policy(node) == CopyPolicy::All,
         paused: cluster.view.is_paused(node),
         not_dialed: state == PeerState::not_dialed(),
         state,

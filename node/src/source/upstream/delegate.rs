@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
+use attic_p2p::record::CopyPolicy;
 use attic_store::PathInfo;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::Sender;
@@ -22,7 +23,7 @@ use crate::caches::Cache;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::Pull;
-use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::planner::Planner;
 use crate::cluster::requests::finder::Finder;
 use crate::cluster::requests::pull::{NarPull, PullClient, TimeLimit};
 use crate::download::publish::{Publication, PublicationKind};
@@ -34,7 +35,7 @@ use crate::sys::recent::{Recent, recent};
 pub(crate) struct Delegates {
     context: ClusterContext,
     pulls: Arc<PullClient>,
-    announcer: Arc<PathAnnouncer>,
+    planner: Arc<Planner>,
     finder: Arc<Finder>,
     /// Peers that are skipped for a cache, as they have no upstream for it or failed to deliver.
     skipped: Mutex<Recent<(NodeId, CacheId), ()>>,
@@ -53,13 +54,13 @@ impl Delegates {
     pub(crate) fn new(
         context: ClusterContext,
         pulls: Arc<PullClient>,
-        announcer: Arc<PathAnnouncer>,
+        planner: Arc<Planner>,
         finder: Arc<Finder>,
     ) -> Delegates {
         Delegates {
             context,
             pulls,
-            announcer,
+            planner,
             finder,
             skipped: Mutex::new(recent(SKIPPED_FOR, SKIPPED_MAX)),
         }
@@ -79,8 +80,10 @@ impl Delegates {
         let mut nodes = context.audience(key, context.sources_within(Tier::Lan));
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
-        let ranked = rank(info.nar_hash.as_bytes(), nodes).into_iter();
-        let above = ranked.take_while(|node| *node != context.me);
+        let mut ranked = rank(info.nar_hash.as_bytes(), nodes);
+        // A delegate stores the NAR.
+        ranked.sort_by_cached_key(|node| context.view.copy_policy(*node) == CopyPolicy::Own);
+        let above = ranked.into_iter().take_while(|node| *node != context.me);
         let skipped = self.skipped.lock();
         let now = Instant::now();
         let usable = { above.take(DELEGATES_MAX) }
@@ -122,7 +125,7 @@ impl Delegates {
             kind: PublicationKind::Replica {
                 used_at: unix_now(),
                 record,
-                announcer: Arc::clone(&self.announcer),
+                planner: Arc::clone(&self.planner),
                 finder: Arc::clone(&self.finder),
             },
         })

@@ -1,6 +1,6 @@
 //! Members stop, lose power, leave or fail, and come back.
 
-use attic_p2p::copies::Knowledge;
+use attic_p2p::copies::{Depth, Knowledge};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{Left, Record};
 
@@ -79,14 +79,15 @@ impl World {
         member.handovers.clear();
         member.fetching.clear();
         member.confirmed.clear();
-        member.unsettled.clear();
+        member.queue.clear();
+        member.expected.clear();
         member.knowledge = Knowledge::Unconfirmed;
     }
 
     pub(super) fn start(&mut self, at: usize) {
         self.tell(format!("{at} starts"));
         self.members[at].state = State::Running;
-        self.resume_pruning(at);
+        self.sweep_store(at, Depth::Store);
     }
 
     /// A member that has left comes back, catches up with `from`, and reconciles its store.

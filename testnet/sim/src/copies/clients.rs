@@ -4,6 +4,7 @@ use attic_p2p::directory::Standing;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Del, DelReason, PathOrigin, PathRecord, Record, Tombstones};
 use attic_store::NarHash;
+use attic_store::pusher::Pusher;
 
 use crate::copies::member::{IN_MEMORY, Member, Row};
 use crate::copies::path::Path;
@@ -21,11 +22,30 @@ impl World {
     }
 
     pub(super) fn push(&mut self, at: usize, path: Path) {
+        self.publish(at, path, None);
+    }
+
+    /// A member signs and announces the push of a CI job.
+    pub(super) fn sign_for_job(&mut self, at: usize, path: Path) {
+        if !self.has_older() && !self.members[at].own_paths.contains(&path) {
+            self.publish(at, path, Some([0; 32]));
+            self.members[at].own_paths.remove(&path);
+            self.members[at].signed_paths.insert(path);
+        }
+    }
+
+    fn publish(&mut self, at: usize, path: Path, job: Option<[u8; 32]>) {
         let member = &self.members[at];
         if !member.may_write() || member.duties.is_some() || !self.make_room(at, path) {
             return;
         }
-        let record = self.record_of_push(at, path);
+        let mut record = self.record_of_push(at, path);
+        if let Some(node) = job {
+            record.pushers.add_latest(Pusher {
+                node,
+                ..Pusher::default()
+            });
+        }
         let build = path.build(&record);
         self.tell(format!("{at} pushes {build}"));
         let member = &mut self.members[at];
@@ -109,6 +129,7 @@ impl World {
     pub(super) fn read(&mut self, at: usize, peer: usize, path: Path) -> Checked {
         let member = &self.members[at];
         if member.rows.contains_key(&path) {
+            self.note_read(at, path);
             return Ok(());
         }
         let Some(record) = member
@@ -122,7 +143,14 @@ impl World {
             self.check_may_serve(at, path.build(&record))?;
         }
         self.download(at, path, record);
+        self.note_read(at, path);
         Ok(())
+    }
+
+    fn note_read(&mut self, at: usize, path: Path) {
+        if let Some(row) = self.members[at].rows.get_mut(&path) {
+            row.record.used_at = self.now;
+        }
     }
 
     pub(super) fn ask_for_record(&self, at: usize, peer: usize, path: Path) -> Option<PathRecord> {

@@ -18,6 +18,9 @@ pub(super) struct History {
     /// earlier push may stay or go.
     pub(super) alive: BTreeSet<Path>,
     pub(super) ever_removed: BTreeSet<Path>,
+    pub(super) ever_expired: BTreeSet<Path>,
+    /// The pins that are set, with their authors.
+    pub(super) pins: BTreeSet<(NodeId, Path)>,
     /// For each member, the segments with the records of the paths that it has taken over.
     pub(super) taken_over: BTreeMap<NodeId, Vec<Frontier>>,
 }
@@ -86,6 +89,11 @@ impl History {
         }
         self.alive.remove(&path);
         self.ever_removed.insert(path);
+    }
+
+    pub(super) fn expired(&mut self, path: Path) {
+        self.alive.remove(&path);
+        self.ever_expired.insert(path);
     }
 
     /// Whether a member has seen the end of all pushes of a path.

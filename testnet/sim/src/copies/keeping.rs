@@ -3,9 +3,10 @@
 //! The older member has no size cap, and sees to the copies of all that it stores.
 
 use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Copies, Goal, LAPSE_AFTER, Room, Roster, Viewpoint};
+use attic_p2p::copies::{Answer, Copies, Goal, LAPSE_AFTER, Room, Roster, Shortfall, Viewpoint};
 use attic_p2p::handover::Handover;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
@@ -16,23 +17,16 @@ use crate::copies::path::{Build, Path};
 use crate::copies::{Errand, LEN, Mutant, REPLICAS, World};
 
 impl World {
-    /// Begins the searches for the builds that need another copy.
-    pub(super) fn repair(&mut self, at: usize) {
-        for path in self.paths.clone() {
-            if self.is(Mutant::OnlyPusherRepairs) && self.members[at].own_record(path).is_none() {
-                continue;
-            }
-            for build in self.members[at].announced(path) {
-                let member = &self.members[at];
-                let (roster, copies) = self.census(at, build);
-                if let Some(shortfall) =
-                    roster.shortfall(member.directory(), &member.logs.log, &copies)
-                    && shortfall.calls_for_search(member.build(path) == Some(build))
-                {
-                    self.begin(at, build, Goal::Repair);
-                }
-            }
-        }
+    pub(super) fn shortfalls(&self, at: usize, path: Path) -> Vec<Shortfall> {
+        let member = &self.members[at];
+        member
+            .announced(path)
+            .into_iter()
+            .map(|build| self.census(at, build))
+            .filter_map(|(roster, copies)| {
+                roster.shortfall(member.directory(), &member.logs.log, &copies)
+            })
+            .collect()
     }
 
     /// Begins to hand over the promises that take too much of the size cap.
@@ -47,9 +41,13 @@ impl World {
                 return;
             }
             let build = builds.swap_remove(self.random.below(builds.len() as u64) as usize);
-            let mut handover = Handover::restored(true);
-            handover.request();
-            self.members[at].handovers.insert(build.path, handover);
+            self.begin_handover(at, build);
+        }
+    }
+
+    pub(super) fn begin_handover(&mut self, at: usize, build: Build) {
+        if let Entry::Vacant(entry) = self.members[at].handovers.entry(build.path) {
+            entry.insert(Handover::restored(true)).request();
             self.begin(at, build, Goal::Evict);
         }
     }
@@ -121,7 +119,7 @@ impl World {
         true
     }
 
-    fn begin(&mut self, at: usize, build: Build, goal: Goal) {
+    pub(super) fn begin(&mut self, at: usize, build: Build, goal: Goal) {
         if self
             .errands
             .iter()

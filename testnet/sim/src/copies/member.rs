@@ -22,14 +22,17 @@ pub(super) struct Member {
     pub(super) cap: Option<u64>,
     pub(super) policy: CopyPolicy,
     pub(super) rows: BTreeMap<Path, Row>,
-    /// The paths that it has ever announced.
+    /// The paths that it has ever announced, except for another member.
     pub(super) own_paths: BTreeSet<Path>,
+    pub(super) signed_paths: BTreeSet<Path>,
     /// The paths that still need a successor, while the member is leaving.
     pub(super) duties: Option<BTreeSet<Path>>,
     pub(super) handovers: BTreeMap<Path, Handover>,
     pub(super) fetching: BTreeMap<Build, PathRecord>,
-    /// The stored paths that could not follow the directory at once.
-    pub(super) unsettled: BTreeSet<Path>,
+    /// The paths to plan again.
+    pub(super) queue: BTreeSet<Path>,
+    /// The paths that were stored ahead of their record.
+    pub(super) expected: BTreeSet<Path>,
     pub(super) knowledge: Knowledge,
     /// The older member that has confirmed a path, and when.
     pub(super) confirmed: BTreeMap<Path, (NodeId, UnixTime)>,
@@ -73,10 +76,12 @@ impl Member {
             policy: CopyPolicy::Some,
             rows: BTreeMap::new(),
             own_paths: BTreeSet::new(),
+            signed_paths: BTreeSet::new(),
             duties: None,
             handovers: BTreeMap::new(),
             fetching: BTreeMap::new(),
-            unsettled: BTreeSet::new(),
+            queue: BTreeSet::new(),
+            expected: BTreeSet::new(),
             knowledge: Knowledge::Unconfirmed,
             confirmed: BTreeMap::new(),
         }

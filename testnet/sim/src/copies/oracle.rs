@@ -76,8 +76,32 @@ impl World {
             && member.winner(path).is_some()
             && others.any(|other| other.keeps(path));
         let has_reason = is_replaced || self.history.ever_removed.contains(&path);
+        let is_needed = self.is_within_period(path, member.rows[&path].record.used_at)
+            || self.history.pins.contains(&(member.logs.id, path));
+        let has_expired = self.history.ever_expired.contains(&path);
+        if member.keeps(path) && member.may_write() && has_expired && is_needed && !has_reason {
+            return Err((
+                Invariant::UsesOutliveExpiry,
+                format!("{at} deletes {build}"),
+            ));
+        }
+        let has_reason = has_reason || has_expired || !is_needed;
         if member.keeps(path) && (!has_reason || member.knowledge == Knowledge::CatchingUp) {
             return Err((Invariant::PromisesAreKept, format!("{at} deletes {build}")));
+        }
+        Ok(())
+    }
+
+    /// What holds after an expiry, when no path has been used for a whole period.
+    pub(super) fn check_expired(&self) -> Checked {
+        for &path in &self.paths {
+            let is_pinned = self.history.pins.iter().any(|(_, pinned)| *pinned == path);
+            if self.expiring == Some(path.cache)
+                && !is_pinned
+                && self.count_running(|member| member.keeps(path)) > 0
+            {
+                return Err((Invariant::UnusedPathsGo, format!("{path} is still kept")));
+            }
         }
         Ok(())
     }
@@ -124,6 +148,13 @@ impl World {
             >= REPLICAS
     }
 
+    /// A signer needs a writer with room to take the path. And only its record tells that the push
+    /// was not its own, so it also keeps a path that was removed and pushed again meanwhile.
+    fn may_keep_signed(&self, member: &Member, path: Path) -> bool {
+        member.signed_paths.contains(&path)
+            && (self.members[OWNER].cap.is_some() || member.own_record(path).is_none())
+    }
+
     fn check_one_build(&self, winner: Build) -> Checked {
         for at in self.running() {
             if let Some(build) = self.members[at].build(winner.path)
@@ -156,7 +187,11 @@ impl World {
             let member = &self.members[at];
             let is_followed = match member.policy {
                 CopyPolicy::All => member.keeps(path) || member.cap.is_some(),
-                CopyPolicy::Own => !member.keeps(path) || member.own_paths.contains(&path),
+                CopyPolicy::Own => {
+                    !member.keeps(path)
+                        || member.own_paths.contains(&path)
+                        || self.may_keep_signed(member, path)
+                }
                 CopyPolicy::Some => true,
             };
             if !is_followed {

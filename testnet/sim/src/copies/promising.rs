@@ -1,6 +1,7 @@
 //! Answers the requests to keep a build: checks or fetches it, and promises it.
 
-use attic_p2p::copies::{Answer, Goal, Holding, Step};
+use attic_p2p::copies::{Answer, Goal, Holding, Step, Trigger};
+use attic_p2p::directory::Standing;
 use attic_p2p::ids::NodeId;
 use attic_p2p::record::{Frontier, PathRecord, Record};
 
@@ -56,6 +57,7 @@ impl World {
         let asker_id = self.members[asker].logs.id;
         let mut request = roster.request(
             member.directory(),
+            &member.logs.log,
             &copies,
             asker_id,
             handover,
@@ -123,6 +125,7 @@ impl World {
         let mut row = Row::of(record);
         if let Some(old) = member.rows.get(&path) {
             row.pushed_at = row.pushed_at.max(old.pushed_at);
+            row.record.used_at = row.record.used_at.max(old.record.used_at);
         }
         member.rows.insert(path, row);
         member.append(vec![Record::Hold(vec![build.nar])]);
@@ -133,7 +136,14 @@ impl World {
             }
             self.members[at].release(other);
         }
-        self.prune_fetched(at, path);
+        let member = &mut self.members[at];
+        if matches!(
+            member.standing(path),
+            Standing::Unrecorded | Standing::Expired
+        ) {
+            member.expected.insert(path);
+        }
+        self.follow(at, path, Trigger::Change);
     }
 
     pub(super) fn has_source(&self, build: Build) -> bool {
@@ -173,7 +183,7 @@ impl World {
         Answer::Working
     }
 
-    fn promise(&mut self, at: usize, build: Build) -> Answer {
+    pub(super) fn promise(&mut self, at: usize, build: Build) -> Answer {
         if !self.is(Mutant::PromisesUnsynced) {
             self.members[at].logs.log.flush();
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::copies::{LAPSE_AFTER, PRESENCE_EVERY};
+use attic_p2p::copies::{Depth, LAPSE_AFTER, PRESENCE_EVERY};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::DelReason;
 
@@ -30,7 +30,19 @@ impl World {
                 self.fail()?;
             }
         }
-        self.quiet_time()
+        self.quiet_time()?;
+        self.last_expiry()
+    }
+
+    /// A quiet time is longer than the retention period, so only pinned paths stay.
+    fn last_expiry(&mut self) -> Checked {
+        if self.expiring.is_none() {
+            return Ok(());
+        }
+        self.fetch_logs(OWNER, self.running()[1]);
+        self.expire(OWNER);
+        self.run_until_idle()?;
+        self.check_expired()
     }
 
     /// Places a closure while all members are on and have room.
@@ -64,7 +76,8 @@ impl World {
         let path = self.paths[self.random.below(among as u64) as usize];
         match self.random.below(100) {
             0 => _ = self.push_closure(at, path),
-            1..12 => self.push(at, path),
+            1..10 => self.push(at, path),
+            10..12 => self.sign_for_job(at, path),
             12..17 => self.remove(at, path, DelReason::Removed),
             17..19 => self.remove(at, path, DelReason::Quarantine),
             19..25 => self.read(at, other, path)?,
@@ -82,15 +95,20 @@ impl World {
             }
             51..54 => self.change_key(path.cache),
             54..60 => {
-                self.settle_paths(at);
+                self.work_off_queue(at);
                 self.repair(at);
             }
             60..68 => self.hand_over(at),
-            68..74 if self.members[at].cap.is_some() => _ = self.evict(at),
+            68..74 if self.members[at].cap.is_some() => {
+                self.evict(at);
+                self.sweep_store(at, Depth::Store);
+            }
             74..81 => self.come_or_go(other),
             81..83 => self.lose_power(at)?,
             83 if self.random.chance(0.5) => self.evening(),
             83 => self.blackout()?,
+            84..86 if self.expiring.is_some() => self.expire(at),
+            86..90 if self.expiring.is_some() => self.toggle_pin(at, path),
             _ => self.work()?,
         }
         Ok(())
@@ -202,7 +220,7 @@ impl World {
         }
         for at in self.running() {
             self.fetch_logs(at, OWNER);
-            self.settle_paths(at);
+            self.work_off_queue(at);
             self.repair(at);
             self.hand_over(at);
         }

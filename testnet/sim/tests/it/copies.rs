@@ -56,6 +56,10 @@ const MUTANTS: &[(Mutant, Invariant, u64)] = &[
     (Mutant::WritesUnsynced, Invariant::RecordsAreOnDisk, 26),
     (Mutant::DropsCertificates, Invariant::NothingIsLost, 36),
     (Mutant::PushLiftsUnseen, Invariant::QuarantineWins, 0),
+    (Mutant::KeepsWhatItSigns, Invariant::PoliciesAreFollowed, 0),
+    (Mutant::IgnoresReads, Invariant::UsesOutliveExpiry, 0),
+    (Mutant::IgnoresPins, Invariant::UsesOutliveExpiry, 0),
+    (Mutant::UndoesExpiry, Invariant::UnusedPathsGo, 0),
 ];
 /// A member starts with one checkpoint in force and a later one that waits for other logs.
 const RESTARTS_AMID_CHECKPOINTS: [u64; 2] = [113, 289];

@@ -69,6 +69,16 @@ impl PathAnnouncer {
         commit
     }
 
+    /// Completes all removals that the directory knows of.
+    pub(crate) fn review_removals(&self) {
+        for cache in self.local.caches.shared() {
+            let paths = self.view.directory().removals_to_review(cache.id);
+            for hash in paths {
+                self.follow_removal(cache.id, &hash);
+            }
+        }
+    }
+
     /// Completes a removal for older versions: removes the records that they have brought back or
     /// would serve, and leaves the tombstone that they do not write.
     pub(crate) fn follow_removal(&self, id: CacheId, hash: &StorePathHash) {

@@ -1,33 +1,13 @@
-//! New paths that need copies on other members, and how many paths lack theirs.
-//!
-//! The queue only makes copies come sooner. [`jobs::replicate`](crate::jobs::copies::replicate) also finds
-//! the paths that lack them in the directory, so nothing is lost when it is full or the node stops.
+//! How many paths lack their copies, and why, for `status`.
 
-use std::time::Duration;
-
-use attic_p2p::ids::CacheId;
-use attic_store::StorePathHash;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::api::cluster::CopiesLack;
-use crate::caches::announce::Cause;
-use crate::cluster::directory::view::PathKey;
 use crate::sys::clock::unix_now;
-use crate::sys::work_queue::WorkQueue;
 
+#[derive(Default)]
 pub(crate) struct Shortage {
-    pub(crate) queue: WorkQueue<PathKey>,
     lacking: Mutex<Lacking>,
-}
-
-impl Default for Shortage {
-    fn default() -> Shortage {
-        Shortage {
-            queue: WorkQueue::new(QUEUE_MAX),
-            lacking: Mutex::default(),
-        }
-    }
 }
 
 /// The paths stored here that have too few copies, at the last count.
@@ -41,7 +21,7 @@ pub(crate) struct Lacking {
     pub(crate) stuck: Stuck,
 }
 
-/// What the last sweep could not mend.
+/// What the last repair could not mend.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Stuck {
     /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
@@ -53,17 +33,6 @@ pub(crate) struct Stuck {
 }
 
 impl Shortage {
-    /// Paths that were not pushed just now come in bulk, and leave half of the queue free.
-    pub(crate) fn add(&self, cache: CacheId, hashes: &[StorePathHash], cause: Cause) {
-        let due = Instant::now() + SETTLE;
-        for hash in hashes {
-            if cause != Cause::Pushed && self.queue.len() >= QUEUE_MAX / 2 {
-                return self.queue.request_scan();
-            }
-            self.queue.add_at((cache, *hash), due);
-        }
-    }
-
     pub(crate) fn lacking(&self) -> Lacking {
         *self.lacking.lock()
     }
@@ -86,8 +55,3 @@ impl Shortage {
         self.lacking.lock().stuck = stuck;
     }
 }
-
-/// Short in tests, so that they fill it.
-const QUEUE_MAX: usize = if cfg!(test) { 8 } else { 4096 };
-/// Time for gossip to spread a path before copies are requested.
-const SETTLE: Duration = Duration::from_millis(300);

@@ -1,0 +1,38 @@
+//! The paths that came from another member ahead of their record, which is therefore not lost.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::cluster::directory::view::PathKey;
+use crate::sys::recent::{Recent, recent};
+
+pub(crate) struct ExpectedRecords(Mutex<Recent<PathKey, ()>>);
+
+impl Default for ExpectedRecords {
+    fn default() -> ExpectedRecords {
+        ExpectedRecords(Mutex::new(recent(EXPECTED_FOR, EXPECTED_MAX)))
+    }
+}
+
+impl ExpectedRecords {
+    /// Call this before the path is stored.
+    pub(crate) fn add(&self, path: PathKey) {
+        self.0.lock().keep(path, (), 1, Instant::now());
+    }
+
+    pub(crate) fn contains(&self, path: PathKey) -> bool {
+        self.0.lock().find(&path, Instant::now()).is_some()
+    }
+
+    pub(crate) fn remove(&self, path: PathKey) {
+        self.0.lock().forget(&path);
+    }
+
+    pub(crate) fn clear(&self) {
+        *self.0.lock() = recent(EXPECTED_FOR, EXPECTED_MAX);
+    }
+}
+
+const EXPECTED_FOR: Duration = Duration::from_secs(10 * 60);
+const EXPECTED_MAX: usize = 16_384;

@@ -1,0 +1,70 @@
+//! The paths that have to be planned, and the requests for a sweep.
+//!
+//! The queue only makes work happen sooner. A sweep finds the same paths in the store and the
+//! directory, so nothing is lost when the queue is full or the node stops.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use attic_p2p::copies::Depth;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::caches::announce::Cause;
+use crate::cluster::directory::view::PathKey;
+use crate::sys::work_queue::WorkQueue;
+
+pub(crate) struct PathQueue {
+    pub(crate) paths: WorkQueue<PathKey>,
+    sweeps: Mutex<BTreeSet<Depth>>,
+    pub(crate) sweep_requested: Notify,
+}
+
+impl Default for PathQueue {
+    fn default() -> PathQueue {
+        PathQueue {
+            paths: WorkQueue::new(PATHS_MAX),
+            sweeps: Mutex::default(),
+            sweep_requested: Notify::new(),
+        }
+    }
+}
+
+impl PathQueue {
+    /// Adds a path that only needs copies. Those that were not pushed just now come in bulk, and
+    /// are left to the sweep before they would hold up a push.
+    pub(crate) fn add_for_copies(&self, path: PathKey, cause: Cause) {
+        let len_max = match cause {
+            Cause::Pushed => PUSHED_MAX,
+            Cause::Repeated => REPEATED_MAX,
+        };
+        if self.paths.untried() < len_max {
+            self.paths.add_at(path, Instant::now() + GOSSIP_TAKES);
+        } else {
+            self.request_sweep(Depth::Copies);
+        }
+    }
+
+    pub(crate) fn request_sweep(&self, depth: Depth) {
+        if self.sweeps.lock().insert(depth) {
+            self.sweep_requested.notify_one();
+        }
+    }
+
+    /// Puts a failed sweep back, without ending the pause after its failure.
+    pub(crate) fn repeat_sweep(&self, depth: Depth) {
+        self.sweeps.lock().insert(depth);
+    }
+
+    pub(crate) fn take_sweep(&self, depth: Depth) -> bool {
+        self.sweeps.lock().remove(&depth)
+    }
+}
+
+const PATHS_MAX: usize = 200_000;
+/// Short in tests, so that they fill the queue.
+const PUSHED_MAX: usize = if cfg!(test) { 8 } else { 4096 };
+const REPEATED_MAX: usize = PUSHED_MAX / 8;
+/// Members find a path in its record, so that should reach them before the request for a copy.
+const GOSSIP_TAKES: Duration = Duration::from_millis(250);

@@ -1,0 +1,155 @@
+//! Gathers what this node knows of a path, for [`attic_p2p::copies::plan()`]. Blocks, and changes nothing.
+
+use attic_p2p::copies::{Difference, PathState, Rejoined, Rival, StoredPath, Trigger};
+use attic_p2p::directory::{Directory, Standing};
+use attic_p2p::membership::time::UnixTime;
+use attic_store::record::PathRow;
+use attic_store::{StoreError, StorePathHash};
+
+use crate::caches::SharedCache;
+use crate::caches::signatures::is_signed;
+use crate::cluster::membership::members::now;
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::attachments::Attachments;
+use crate::cluster::paths::expected::ExpectedRecords;
+use crate::cluster::paths::promises::Census;
+use crate::cluster::paths::retention::{Needed, Retention};
+use crate::cluster::replica::share_error::ShareError;
+
+/// Looks at a batch of paths of one cache.
+pub(crate) struct Survey<'a> {
+    pub(crate) announcer: &'a PathAnnouncer,
+    pub(crate) attachments: &'a Attachments,
+    pub(crate) retention: &'a Retention,
+    pub(crate) expected: &'a ExpectedRecords,
+    pub(crate) cache: &'a SharedCache,
+    pub(crate) census: Census<'a>,
+    pub(crate) knows_cache: bool,
+    pub(crate) may_write: bool,
+    pub(crate) trigger: Trigger,
+}
+
+impl Survey<'_> {
+    /// `row` is the path in the store, damaged or not.
+    pub(crate) fn state(
+        &self,
+        hash: StorePathHash,
+        row: Option<&PathRow>,
+    ) -> Result<PathState, ShareError> {
+        let ClusterContext { local, view, .. } = self.context();
+        let id = self.cache.id;
+        let stored = row.map(|row| self.stored(row)).transpose()?;
+        let attached = local.store.attachments(&self.cache.name, &hash)?;
+        let mut missing_attachments = Vec::new();
+        if stored.is_some() {
+            missing_attachments = self.attachments.announced(self.cache, &hash)?;
+            missing_attachments.retain(|record| attached.iter().all(|blob| blob.key != record.key));
+        }
+        let shortfalls = view.read(|directory, log| {
+            let builds = directory.builds(id, hash).into_iter();
+            builds
+                .map(|nar| self.census.copies(directory, Build { hash, nar }))
+                .filter_map(|copies| self.census.roster.shortfall(directory, log, &copies))
+                .collect()
+        });
+        let dots = view.dots(id, &hash);
+        Ok(PathState {
+            knows_cache: self.knows_cache,
+            may_write: self.may_write,
+            knowledge: view.knowledge(),
+            trigger: self.trigger,
+            is_announced: !dots.is_empty(),
+            has_own_record: dots.iter().any(|dot| dot.node == view.me),
+            has_attachments: !attached.is_empty(),
+            stored,
+            shortfalls,
+            missing_attachments,
+        })
+    }
+
+    fn stored(&self, row: &PathRow) -> Result<StoredPath, ShareError> {
+        let ClusterContext { local, view, .. } = self.context();
+        let roster = &self.census.roster;
+        let Build { hash, nar } = Build::of(&row.info);
+        let push = (&row.info, UnixTime(row.pushed_at));
+        let difference = view
+            .read(|directory, log| roster.compare(directory, log, push, self.trigger.depth()))?
+            .map(|standing| self.difference(row, standing))
+            .transpose()?;
+        Ok(StoredPath {
+            is_whole: !local.store.is_damaged(&row.info.nar_hash),
+            is_promised: self.announcer.promises.has_given(self.cache.id, row),
+            is_against_policy: view
+                .read(|directory, log| roster.is_against_policy(directory, log, hash)),
+            nar,
+            difference,
+        })
+    }
+
+    /// Finds the costly facts only for the standings whose rules ask for them.
+    fn difference(&self, row: &PathRow, standing: Standing) -> Result<Difference, StoreError> {
+        let cache = self.cache;
+        let Build { hash, nar } = Build::of(&row.info);
+        let is_needed = |needed| self.retention.is_needed_here(cache, &hash, needed);
+        let mut difference = Difference {
+            awaits_record: self.announcer.is_noted(cache.id, &hash)
+                || self.expected.contains((cache.id, hash)),
+            is_build_announced: false,
+            is_signed: false,
+            is_used: false,
+            is_pinned: false,
+            is_doubtful: false,
+            rejoined: self.rejoined(row),
+            rival: Rival::default(),
+            standing,
+        };
+        match &difference.standing {
+            Standing::Unrecorded if difference.rejoined.is_some() => {
+                difference.is_signed = is_signed(cache, &row.info);
+            }
+            _ if difference.awaits_record => {}
+            Standing::Replaced(_, record) => {
+                difference.rival = self.announcer.promises.rival(record);
+                difference.is_build_announced =
+                    self.context().view.build(cache.id, &hash, nar).is_some();
+                difference.is_signed = is_signed(cache, &row.info);
+            }
+            // A pin counts as a use here.
+            Standing::Expired => difference.is_used = is_needed(Needed::ByUse)?,
+            Standing::Unrecorded => {
+                let files = &self.announcer.writer.keys.members.files;
+                difference.is_used =
+                    self.retention.is_read_elsewhere(cache, &hash) || is_needed(Needed::ByUse)?;
+                difference.is_pinned = is_needed(Needed::ByPins)?;
+                difference.is_doubtful = files.absent_until() >= Some(row.pushed_at);
+            }
+            Standing::Alive(_) | Standing::Unverified | Standing::Removed => {}
+        }
+        Ok(difference)
+    }
+
+    fn rejoined(&self, row: &PathRow) -> Option<Rejoined> {
+        if self.trigger != Trigger::Rejoin || left_long_ago(self.cache) >= Some(row.pushed_at) {
+            None
+        } else if left_at(self.cache) <= Some(row.pushed_at) {
+            Some(Rejoined::PushedWhileAway)
+        } else {
+            Some(Rejoined::StoredBefore)
+        }
+    }
+
+    fn context(&self) -> &ClusterContext {
+        &self.attachments.context
+    }
+}
+
+/// When this node left the cluster of a cache, if that may have forgotten removals since.
+pub(crate) fn left_long_ago(cache: &SharedCache) -> Option<u64> {
+    left_at(cache).filter(|at| Directory::is_too_long_ago(UnixTime(*at), now()))
+}
+
+fn left_at(cache: &SharedCache) -> Option<u64> {
+    cache.settings.left?.at
+}

@@ -1,0 +1,214 @@
+//! Plans the paths in which a sweep has found too few copies, and asks members for them.
+//!
+//! A member answers when it has begun the copies, which paces the repair.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::copies::{Action, Answer, Goal, Search, Trigger};
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::CopyPolicy;
+use attic_store::StorePathHash;
+use tokio::time::{Instant, sleep};
+
+use crate::api::cluster::CopiesLack;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::HASHES_MAX;
+use crate::cluster::paths::flush::flush;
+use crate::cluster::paths::planner::Planner;
+use crate::cluster::paths::promises::shortage::Stuck;
+use crate::cluster::replica::writer::Writes;
+use crate::jobs::copies::ask::Asker;
+use crate::jobs::copies::promiser::Promiser;
+use crate::jobs::copies::shortfalls::{
+    ByCache, SOLE_MAX, is_at_risk, is_from_upstream, sole_paths,
+};
+
+#[derive(Clone)]
+pub(crate) struct Repair {
+    pub(super) planner: Arc<Planner>,
+    promiser: Arc<Promiser>,
+}
+
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// Whether a member is fetching any of the paths.
+    pub(super) is_moving: bool,
+    pub(super) stuck: Stuck,
+    pub(super) took: Duration,
+}
+
+impl Repair {
+    pub(crate) fn new(planner: &Arc<Planner>, promiser: &Arc<Promiser>) -> Repair {
+        Repair {
+            planner: Arc::clone(planner),
+            promiser: Arc::clone(promiser),
+        }
+    }
+
+    /// Takes the caches in turn. A long repair slows down while clients use the node.
+    pub(super) async fn run(&self, paths: ByCache) -> Outcome {
+        let begun = Instant::now();
+        let is_long = paths.values().any(|hashes| hashes.len() > HASHES_MAX);
+        let mut caches = VecDeque::new();
+        for (id, hashes) in &paths {
+            caches.push_back((*id, &hashes[..], self.asker(*id)));
+        }
+        let mut clients = Clients::default();
+        let mut outcome = Outcome::default();
+        while let Some((id, hashes, asker)) = caches.pop_front() {
+            let requests = self.planner.context.local.metrics.client_requests();
+            let yields = clients.are_active(requests) && is_long;
+            let len_max = if yields { YIELDING_LEN } else { HASHES_MAX };
+            let (batch, rest) = hashes.split_at(hashes.len().min(len_max));
+            if self.ask(id, &asker, batch, &mut outcome.stuck).await {
+                outcome.is_moving = true;
+                if yields {
+                    sleep(YIELDING_PAUSE).await;
+                }
+            }
+            if !rest.is_empty() {
+                caches.push_back((id, rest, asker));
+            }
+        }
+        outcome.took = begun.elapsed();
+        outcome
+    }
+
+    fn asker(&self, id: CacheId) -> Asker {
+        Asker::new(Arc::clone(&self.promiser), id, Goal::Repair)
+    }
+
+    /// Returns whether a member is fetching any of the paths. Their other actions are in the queue.
+    async fn ask(
+        &self,
+        id: CacheId,
+        asker: &Asker,
+        hashes: &[StorePathHash],
+        stuck: &mut Stuck,
+    ) -> bool {
+        let hashes = hashes.to_vec();
+        let act = move |planner: &Planner| planner.act(id, &hashes, Trigger::Sweep);
+        let mut builds = Vec::new();
+        for (hash, action) in self.planner.blocking(act).await {
+            if let Action::AskForCopies(nar) = action {
+                builds.push(Build { hash, nar });
+            }
+        }
+        let mut is_moving = false;
+        for builds in builds.chunks(HASHES_MAX) {
+            let searches = asker.search(builds).await;
+            is_moving |= searches.iter().any(|search| search.has(Answer::Working));
+            self.count_stuck(id, builds, &searches, stuck).await;
+        }
+        is_moving
+    }
+
+    /// Notes the paths whose search has ended without the copies, and why.
+    async fn count_stuck(
+        &self,
+        id: CacheId,
+        builds: &[Build],
+        searches: &[Search],
+        stuck: &mut Stuck,
+    ) {
+        let keeps_all = self.planner.context.local.config.cluster.copies == CopyPolicy::All;
+        let mut single = Vec::new();
+        let mut without_room = Vec::new();
+        for (build, search) in builds.iter().zip(searches) {
+            if keeps_all && search.answer_of(self.planner.context.me) == Some(Answer::NoRoom) {
+                without_room.push(build.hash);
+            }
+            if search.is_complete() || search.has(Answer::Working) {
+                continue;
+            }
+            let because = if search.has(Answer::NoRoom) {
+                CopiesLack::NoRoom
+            } else {
+                CopiesLack::NoMember
+            };
+            stuck.because = stuck.because.max(Some(because));
+            if search.promises() <= 1 {
+                single.push(build.hash);
+            }
+        }
+        if single.is_empty() && without_room.is_empty() {
+            return;
+        }
+        let counted = self.planner.promises.blocking(move |promises| {
+            single.retain(|hash| is_at_risk(promises, id, hash));
+            without_room.retain(|hash| !is_from_upstream(promises, id, hash));
+            (single.len(), without_room.len())
+        });
+        let (single, without_room) = counted.await;
+        stuck.single += single as u64;
+        stuck.without_room += without_room as u64;
+    }
+
+    /// Before a stop: sends pending announcements, and has members copy the paths that are nowhere
+    /// else yet.
+    pub(crate) async fn hand_over_pushes(&self) {
+        let Planner {
+            context, promises, ..
+        } = &*self.planner;
+        flush(&promises.writer, context).await;
+        while !context.network.peers().is_empty() {
+            let mut is_moving = false;
+            for (id, hashes) in promises.blocking(sole_paths).await {
+                is_moving |= self
+                    .ask(id, &self.asker(id), &hashes, &mut Stuck::default())
+                    .await;
+            }
+            if !is_moving {
+                return;
+            }
+            sleep(STOP_PAUSE).await;
+        }
+    }
+
+    /// Warns of the paths that are neither on a peer nor in the bucket.
+    pub(crate) async fn warn_of_sole_pushes(&self) {
+        let context = &self.planner.context;
+        let sole = self.planner.promises.blocking(sole_paths).await;
+        let mut paths = sole.values().flatten().count() as u64;
+        if paths >= SOLE_MAX as u64 {
+            paths = paths.max(self.planner.promises.shortage.lacking().paths);
+        }
+        if context.local.config.cluster.replicas > 1 && !context.view.is_only_member() {
+            paths = paths.max(self.planner.announcer.noted() as u64);
+        }
+        if paths > 0 {
+            tracing::warn!(
+                paths,
+                "pushed paths are stored only on this node: other members cannot fetch them until it is back"
+            );
+        }
+    }
+}
+
+/// Tells from the count of their requests whether clients use the node.
+#[derive(Default)]
+struct Clients {
+    requests: Option<u64>,
+    active_until: Option<Instant>,
+}
+
+impl Clients {
+    fn are_active(&mut self, requests: u64) -> bool {
+        if self
+            .requests
+            .replace(requests)
+            .is_some_and(|before| before != requests)
+        {
+            self.active_until = Some(Instant::now() + Duration::from_secs(1));
+        }
+        self.active_until
+            .is_some_and(|until| Instant::now() < until)
+    }
+}
+
+const STOP_PAUSE: Duration = Duration::from_millis(100);
+/// While clients use the node, a long repair asks for so many copies after each pause.
+const YIELDING_LEN: usize = 4;
+const YIELDING_PAUSE: Duration = Duration::from_millis(30);

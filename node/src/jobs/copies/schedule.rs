@@ -1,0 +1,152 @@
+//! When to sweep the store, to count the paths that lack copies, and to repair them.
+//!
+//! Each looks at all paths, so the pauses grow with the time that it takes. While nobody takes what
+//! is left, repairs become rare.
+
+use std::time::Duration;
+
+use attic_p2p::copies::Depth;
+use attic_store::Backoff;
+use tokio::time::Instant;
+
+use crate::jobs::copies::repair::Outcome;
+use crate::sys::worker::Pace;
+
+pub(super) struct Schedule {
+    /// When the last sweep of the store ended, and how long it took.
+    store_swept: (Instant, Duration),
+    count_at: Instant,
+    repair_at: Instant,
+    /// The earliest time that a change can move the count and the repair to.
+    rested_at: Instant,
+    /// During a repair the count only shows progress, and must not slow the copies.
+    progress_at: Instant,
+    /// Repairs in a row that have achieved nothing. The start counts as one.
+    failures: u32,
+}
+
+impl Schedule {
+    pub(super) fn new() -> Schedule {
+        let settled_at = Instant::now() + SETTLE;
+        Schedule {
+            store_swept: (Instant::now(), Duration::ZERO),
+            count_at: settled_at,
+            repair_at: settled_at,
+            rested_at: settled_at,
+            progress_at: settled_at,
+            failures: 1,
+        }
+    }
+
+    /// A sweep of the records may find removals, so it gets half of the time.
+    pub(super) fn has_rested_for(&self, depth: Depth) -> bool {
+        let (ended_at, took) = self.store_swept;
+        let rest = if depth == Depth::Records {
+            took
+        } else {
+            Pace::Unhurried.rest(took)
+        };
+        ended_at.elapsed() >= rest
+    }
+
+    pub(super) fn after_store(&mut self, took: Duration) {
+        self.store_swept = (Instant::now(), took);
+    }
+
+    pub(super) fn until_count(&self) -> Duration {
+        self.count_at.duration_since(Instant::now())
+    }
+
+    pub(super) fn is_repair_due(&self) -> bool {
+        Instant::now() >= self.repair_at
+    }
+
+    fn soon(&self) -> Instant {
+        self.rested_at.max(Instant::now() + SETTLE)
+    }
+
+    pub(super) fn bring_forward(&mut self) {
+        let soon = self.soon();
+        self.repair_at = self.repair_at.min(soon);
+        self.count_at = self.count_at.min(soon);
+    }
+
+    /// Other peers or other copies may let a repair succeed that has failed so far.
+    pub(super) fn after_change(&mut self) {
+        self.failures = 0;
+        self.bring_forward();
+    }
+
+    pub(super) fn after_count(&mut self, took: Duration) {
+        let now = Instant::now();
+        self.rested_at = self.rested_at.max(now + Pace::Unhurried.rest(took));
+        self.progress_at = now + SETTLE.max(took * 200);
+        self.count_at = now + COUNT_EVERY.max(took * 1000);
+    }
+
+    /// A repair begins only after a count.
+    pub(super) fn count_before_repair(&mut self) {
+        self.count_at = self.count_at.min(self.repair_at.max(self.rested_at));
+    }
+
+    pub(super) fn count_for_progress(&mut self) {
+        self.count_at = self.count_at.min(self.progress_at);
+    }
+
+    pub(super) fn after_repair(&mut self, outcome: &Outcome) {
+        self.count_at = self.count_at.min(self.soon());
+        if outcome.is_moving {
+            self.repair_at = Instant::now() + SETTLE;
+            self.failures = 0;
+        } else {
+            self.repair_at = Instant::now() + RETRY.pause(self.failures);
+            self.failures = self.failures.saturating_add(1);
+            self.rested_at = self
+                .rested_at
+                .max(Instant::now() + Pace::Awaited.rest(outcome.took));
+        }
+    }
+}
+
+/// Time for copies to arrive, or for a new member to fetch the logs.
+const SETTLE: Duration = Duration::from_secs(1);
+/// Pauses between repairs that achieve nothing.
+const RETRY: Backoff = Backoff {
+    first: Duration::from_secs(4),
+    max: Duration::from_secs(5 * 60),
+};
+/// While nothing changes, which is how promises lapse. Longer for a large directory.
+const COUNT_EVERY: Duration = Duration::from_secs(20);
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn futile_repairs_become_rare_until_something_changes() {
+        let mut schedule = Schedule::new();
+        for _ in 0..10 {
+            schedule.after_repair(&Outcome::default());
+        }
+        advance(RETRY.max / 2).await;
+        assert!(!schedule.is_repair_due());
+        schedule.after_change();
+        advance(SETTLE).await;
+        assert!(schedule.is_repair_due());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn removals_wait_less_for_a_sweep_than_evictions() {
+        let mut schedule = Schedule::new();
+        let took = Duration::from_secs(5);
+        schedule.after_store(took);
+        assert!(!schedule.has_rested_for(Depth::Records));
+        advance(took).await;
+        assert!(schedule.has_rested_for(Depth::Records));
+        assert!(!schedule.has_rested_for(Depth::Store));
+        advance(Pace::Unhurried.rest(took)).await;
+        assert!(schedule.has_rested_for(Depth::Store));
+    }
+}

@@ -1,0 +1,215 @@
+//! Decides what happens to one path on one node. The node and the simulator both run this.
+//!
+//! Gather a [`PathState`], call [`plan`], and carry out the [`Action`]s. A node does so whenever the
+//! path changes in its store or in the directory, and when a sweep finds it out of order. Planning a
+//! path once more does no harm, so no rule depends on when that happens.
+//!
+//! A path is *promised* if this node has said in its log that it keeps it. It is *bound* if it is
+//! undamaged, and this node has promised it or written its record. A copy that Nix has merely
+//! fetched is neither.
+//!
+//! Four things begin outside the plan, since a client, another member or the whole store decides them:
+//!
+//! - A push is promised and announced at once. The node of a CI job promises nothing.
+//! - A member that is asked for a copy fetches and promises it, if its policy and room allow that
+//!   ([`Request::step`](crate::copies::Request::step)).
+//! - A node that is short of [`Room`](crate::copies::Room) hands its least recently used promises
+//!   over, and evicts what no promise holds. One that leaves hands all over.
+//! - The sweep withdraws the promises for builds that are gone or damaged. Those then lack a copy.
+
+use attic_store::PathInfo;
+
+use crate::copies::shortfall::Shortfall;
+use crate::copies::state::{Difference, Knowledge, PathState, Rejoined, StoredPath, Trigger};
+use crate::directory::Standing;
+use crate::ids::Dot;
+use crate::record::{Attachment, NarTag};
+
+/// One thing that a node has to do about a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Store the signatures of the path's record.
+    TakeSignatures(Box<PathInfo>),
+    /// Promise the stored build and write its record again, with the time of its push.
+    Announce,
+    /// Promise the stored build.
+    Promise,
+    /// Show in `status` that the cluster lacks the record, and that this node may not write it.
+    Report,
+    /// Fetch and promise this build. It replaces the stored one when it is complete.
+    FetchRival(NarTag),
+    /// Remove this record of a build that nobody has, so that the stored one wins.
+    RemoveRival(Dot),
+    /// Delete the path with its attachments and withdraw the promise, if it still has this standing.
+    Delete(Standing),
+    /// Ask the connected members, this node among them, until this build has its copies.
+    AskForCopies(NarTag),
+    /// Ask other members to keep this build. Once a writer has confirmed its promise, withdraw this
+    /// node's and evict the path. Until then it stays.
+    HandOver(NarTag),
+    /// Write records for the stored attachments that have none.
+    AnnounceAttachments,
+    /// Fetch these attachments from a member that has them.
+    FetchAttachments(Vec<Attachment>),
+    /// Delete the attachments once a member that has promised the path confirms that it has them.
+    HandOverAttachments,
+    /// Delete the attachments.
+    DeleteAttachments,
+    /// Plan the path again later.
+    Wait,
+}
+
+/// The actions for a path. Without any, it stays as it is.
+pub fn plan(path: &PathState) -> Vec<Action> {
+    // Without the cache's writers, every path would look removed.
+    if !path.knows_cache {
+        let has_data = path.stored.is_some() || path.has_attachments;
+        return if has_data { vec![Action::Wait] } else { vec![] };
+    }
+    let mut actions = Vec::new();
+    if let Some(stored) = &path.stored
+        && let Some(difference) = &stored.difference
+    {
+        actions = follow_directory(path, stored, difference);
+    }
+    if !matches!(actions[..], [Action::Delete(_)]) {
+        actions.extend(copies(path));
+        actions.extend(attachments(path));
+    }
+    actions
+}
+
+/// The rules for a stored path that differs from the directory. The first arm that fits decides.
+fn follow_directory(path: &PathState, stored: &StoredPath, difference: &Difference) -> Vec<Action> {
+    let is_bound = stored.is_whole && (stored.is_promised || path.has_own_record);
+    match &difference.standing {
+        Standing::Alive(record) => vec![Action::TakeSignatures(Box::new(record.info.clone()))],
+        // The key or the certificate for its record may still arrive.
+        Standing::Unverified => vec![],
+        Standing::Unrecorded if difference.rejoined.is_some() => {
+            after_rejoining(path, stored, difference)
+        }
+        // The path is planned again when that record arrives.
+        _ if difference.awaits_record => vec![],
+        // The next segment may bring a later push.
+        _ if is_bound && path.knowledge == Knowledge::CatchingUp => vec![Action::Wait],
+        // The member that let it expire had not seen this use or pin.
+        Standing::Expired if path.may_write && (difference.is_used || difference.is_pinned) => {
+            vec![Action::Announce]
+        }
+        // Neither a use nor a pin undoes `rm` or `quarantine`.
+        Standing::Removed | Standing::Expired => vec![Action::Delete(difference.standing.clone())],
+        Standing::Unrecorded => without_record(path, difference, is_bound),
+        Standing::Replaced(dot, rival) => {
+            let rival = (*dot, NarTag::of(&rival.info.nar_hash));
+            vec![beside_rival(path, difference, rival, is_bound)]
+        }
+    }
+}
+
+/// No log mentions the path. Its record was lost, or it has expired and a checkpoint has dropped
+/// the trace. So the retention period decides again.
+fn without_record(path: &PathState, difference: &Difference, is_bound: bool) -> Vec<Action> {
+    let is_needed =
+        difference.is_pinned || (is_bound && difference.is_used && !difference.is_doubtful);
+    if path.knowledge != Knowledge::CaughtUp {
+        vec![Action::Wait]
+    } else if !is_needed {
+        vec![Action::Delete(Standing::Unrecorded)]
+    } else if path.may_write {
+        vec![Action::Announce]
+    } else {
+        vec![Action::Report, Action::Wait]
+    }
+}
+
+/// This node had left the cluster for less than a year, and brings a path that no log mentions.
+fn after_rejoining(path: &PathState, stored: &StoredPath, difference: &Difference) -> Vec<Action> {
+    if path.may_write && difference.is_signed {
+        vec![Action::Announce]
+    } else if stored.is_promised || difference.rejoined == Some(Rejoined::PushedWhileAway) {
+        vec![Action::Promise, Action::Wait]
+    } else {
+        vec![]
+    }
+}
+
+/// The members settle on another build of the path, the rival. A bound copy makes way only when
+/// that costs the path no copy.
+fn beside_rival(
+    path: &PathState,
+    difference: &Difference,
+    (dot, nar): (Dot, NarTag),
+    is_bound: bool,
+) -> Action {
+    let rival = difference.rival;
+    let may_overrule = is_bound && path.may_write && path.knowledge == Knowledge::CaughtUp;
+    if !rival.is_kept && may_overrule {
+        if difference.is_build_announced {
+            Action::RemoveRival(dot)
+        } else if difference.is_signed {
+            Action::Announce
+        } else {
+            Action::Wait
+        }
+    } else if !rival.is_in_reach {
+        Action::Wait
+    } else if rival.has_copies && (!is_bound || path.trigger == Trigger::NoRoom) {
+        Action::Delete(difference.standing.clone())
+    } else {
+        Action::FetchRival(nar)
+    }
+}
+
+fn copies(path: &PathState) -> Vec<Action> {
+    let whole = path.stored.as_ref().filter(|stored| stored.is_whole);
+    let mut actions = Vec::new();
+    for shortfall in &path.shortfalls {
+        let is_stored = whole.is_some_and(|stored| stored.nar == shortfall.nar);
+        // Other holders leave the first copies to the pusher, who knows which members are near it.
+        let is_its_turn =
+            path.has_own_record || shortfall.is_missed_here || path.trigger == Trigger::Sweep;
+        if is_its_turn && asks_for_copies(shortfall, is_stored) {
+            actions.push(Action::AskForCopies(shortfall.nar));
+        }
+    }
+    // With `copies = "own"`, a member keeps what it signs for others only until another has it.
+    if let Some(stored) = whole
+        && stored.is_promised
+        && stored.is_against_policy
+    {
+        actions.push(Action::HandOver(stored.nar));
+    }
+    actions
+}
+
+/// Whether this node sees to a build that needs another copy.
+///
+/// Every member that stores the build does. Another does if it can fetch the build, and either has
+/// `copies = "all"` or knows that only members of an older version have it.
+pub fn asks_for_copies(shortfall: &Shortfall, is_stored: bool) -> bool {
+    is_stored || (shortfall.is_in_reach && (shortfall.is_missed_here || shortfall.is_unattended))
+}
+
+/// Build logs and realisations lie on the members that promise their path. A link to debug
+/// information is a record alone, so every member has it for as long as its path lives.
+fn attachments(path: &PathState) -> Vec<Action> {
+    let mut actions = Vec::new();
+    if path.has_attachments && path.is_announced && path.may_write {
+        actions.push(Action::AnnounceAttachments);
+    }
+    if let Some(stored) = &path.stored {
+        if stored.is_whole && stored.is_promised && !path.missing_attachments.is_empty() {
+            actions.push(Action::FetchAttachments(path.missing_attachments.clone()));
+        }
+    } else if path.has_attachments {
+        actions.push(if path.is_announced {
+            Action::HandOverAttachments
+        } else if path.knowledge == Knowledge::CaughtUp {
+            Action::DeleteAttachments
+        } else {
+            Action::Wait
+        });
+    }
+    actions
+}

@@ -1,0 +1,260 @@
+//! The facts that [`plan`](crate::copies::plan()) decides by, and the queries that find those of the
+//! directory.
+
+use attic_store::{PathInfo, StorePathHash};
+
+use crate::copies::roster::Roster;
+use crate::copies::shortfall::Shortfall;
+use crate::directory::{Directory, Standing};
+use crate::log::{Log, LogError};
+use crate::membership::time::UnixTime;
+use crate::record::{Attachment, BuildTag, CopyPolicy, NarTag, PathOrigin, Record};
+
+/// All that one node knows of one path.
+#[derive(Clone, Debug)]
+pub struct PathState {
+    /// Whether the directory has the configuration of its cache.
+    pub knows_cache: bool,
+    /// Whether this node may write that cache.
+    pub may_write: bool,
+    /// How complete the directory is.
+    pub knowledge: Knowledge,
+    /// Why the path is planned now.
+    pub trigger: Trigger,
+    /// Whether the path has a live record.
+    pub is_announced: bool,
+    /// Whether this node has written one.
+    pub has_own_record: bool,
+    /// The build in this node's store.
+    pub stored: Option<StoredPath>,
+    /// The announced builds that need another copy.
+    pub shortfalls: Vec<Shortfall>,
+    /// Whether this node stores a build log or a realisation of the path.
+    pub has_attachments: bool,
+    /// The announced attachments that it does not store.
+    pub missing_attachments: Vec<Attachment>,
+}
+
+/// Why a path is planned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trigger {
+    /// It may differ from its records.
+    Change,
+    /// It is due in the queue.
+    Queue,
+    /// A sweep has found too few copies of it.
+    Sweep,
+    /// The build that outranks it has just found no room here.
+    NoRoom,
+    /// This node has joined again.
+    Rejoin,
+}
+
+impl Trigger {
+    /// How closely the stored path is compared with the directory.
+    pub fn depth(self) -> Depth {
+        match self {
+            Trigger::Change | Trigger::Rejoin => Depth::Records,
+            Trigger::Queue | Trigger::Sweep | Trigger::NoRoom => Depth::Store,
+        }
+    }
+}
+
+/// The build of a path that a node stores.
+#[derive(Clone, Debug)]
+pub struct StoredPath {
+    /// Its NAR.
+    pub nar: NarTag,
+    /// Whether the NAR is undamaged, as far as the node knows.
+    pub is_whole: bool,
+    /// Whether the node's promise is in its log, or on its way there.
+    pub is_promised: bool,
+    /// See [`Roster::is_against_policy`].
+    pub is_against_policy: bool,
+    /// `None` if it agrees with the directory, as nearly all paths do.
+    pub difference: Option<Difference>,
+}
+
+/// The facts about a stored path that differs from the directory. Some are costly to find.
+#[derive(Clone, Debug)]
+pub struct Difference {
+    /// See [`Roster::compare`].
+    pub standing: Standing,
+    /// Whether a record is on its way: from this node's outbox, or from the member that sent the path.
+    pub awaits_record: bool,
+    /// Whether the stored build has a record beside the rival's.
+    pub is_build_announced: bool,
+    /// Whether it has a valid signature of the cache, without which its record would not count.
+    pub is_signed: bool,
+    /// Whether this node knows of a use within the retention period. True if there is no period.
+    pub is_used: bool,
+    /// Whether a pin needs it.
+    pub is_pinned: bool,
+    /// Whether the cluster may have removed it and forgotten that, while this node was away.
+    pub is_doubtful: bool,
+    /// Set when this node has just joined again, unless it was away long enough for such doubt.
+    pub rejoined: Option<Rejoined>,
+    /// The build that replaces it, if one does.
+    pub rival: Rival,
+}
+
+/// How a path came to a node that has left its cluster and joined again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejoined {
+    /// The node had it when it left.
+    StoredBefore,
+    /// It was pushed while the node was no member.
+    PushedWhileAway,
+}
+
+/// How complete a node's directory is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Knowledge {
+    /// Segments are arriving, and the next may overrule the last.
+    CatchingUp,
+    /// The node has not compared its logs with another member's since its start.
+    Unconfirmed,
+    /// It has all that a member had, or is the only one.
+    CaughtUp,
+}
+
+/// The build on which the members settle, as a holder of another sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Rival {
+    /// Whether anybody has it, on or off.
+    pub is_kept: bool,
+    /// Whether it can be fetched now.
+    pub is_in_reach: bool,
+    /// Whether it has all its copies.
+    pub has_copies: bool,
+}
+
+/// How much of a node a sweep, or a look at one path, compares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Depth {
+    /// The number of copies, which the directory has in memory.
+    Copies,
+    /// The stored builds and attachments.
+    Store,
+    /// Their signatures too, for which each record is read from its log.
+    Records,
+}
+
+impl Roster {
+    /// The standing of a stored path, or `None` if it agrees with the directory.
+    ///
+    /// **Errors**: a log cannot be read.
+    pub fn compare(
+        &self,
+        directory: &Directory,
+        log: &impl Log,
+        (info, pushed_at): (&PathInfo, UnixTime),
+        depth: Depth,
+    ) -> Result<Option<Standing>, LogError> {
+        let hash = *info.path.hash();
+        if self.is_only_build(directory, hash, NarTag::of(&info.nar_hash))
+            && (depth < Depth::Records || self.equals_record(directory, log, info)?)
+        {
+            return Ok(None);
+        }
+        match directory.standing(log, (self.cache, hash), &info.nar_hash, pushed_at)? {
+            Standing::Alive(_) if depth < Depth::Records => Ok(None),
+            Standing::Alive(record) if record.info.signatures == info.signatures => Ok(None),
+            standing => Ok(Some(standing)),
+        }
+    }
+
+    /// Whether a sweep has to plan a stored path.
+    ///
+    /// Only a sweep of the records finds a fetched copy that no log mentions. Until then, that may
+    /// be a peer's answer whose record is still to come.
+    pub fn is_out_of_order(
+        &self,
+        directory: &Directory,
+        log: &impl Log,
+        (info, pushed_at): (&PathInfo, UnixTime),
+        depth: Depth,
+    ) -> bool {
+        let hash = *info.path.hash();
+        let is_promised = directory
+            .promisers(self.cache, BuildTag::of(&hash, NarTag::of(&info.nar_hash)))
+            .any(|node| node == self.me);
+        match self.compare(directory, log, (info, pushed_at), depth) {
+            Ok(None) => is_promised && self.is_against_policy(directory, log, hash),
+            Ok(Some(Standing::Unrecorded)) => is_promised || depth == Depth::Records,
+            Ok(Some(_)) | Err(_) => true,
+        }
+    }
+
+    /// Whether this node keeps only its own pushes, and has signed this one for another member.
+    ///
+    /// A record names only the first two pushers, so a later push counts as the signer's own.
+    pub fn is_against_policy(
+        &self,
+        directory: &Directory,
+        log: &impl Log,
+        hash: StorePathHash,
+    ) -> bool {
+        if self.policy(self.me) != CopyPolicy::Own {
+            return false;
+        }
+        let dots = directory.dots(self.cache, hash);
+        let own = dots.iter().find(|dot| dot.node == self.me);
+        let Some(Ok(Some(Record::Path(record)))) = own.map(|dot| directory.record(log, *dot))
+        else {
+            return false;
+        };
+        matches!(record.origin, PathOrigin::Push(_))
+            && !record.pushers.contains(self.me.as_bytes())
+            && record.pushers.iter().any(|pusher| {
+                pusher.witnesses.is_empty()
+                    && dots.iter().all(|dot| *dot.node.as_bytes() != pusher.node)
+            })
+    }
+
+    /// The state of the build `nar`, which wins over the one that this node stores.
+    pub fn rival(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> Rival {
+        let promisers = self.copies(directory, &hash, nar, &[]).promised_by;
+        let copies = promisers.iter().filter(|node| **node != self.me).count()
+            + self.older_holders(directory, nar);
+        let others = self.members.keys().filter(|node| **node != self.me).count();
+        let is_durable = self.is_durable(directory, hash, nar);
+        let is_in_reach = self.is_in_reach(directory, hash, nar);
+        Rival {
+            is_kept: copies > 0 || is_durable || is_in_reach,
+            is_in_reach,
+            has_copies: is_durable || copies >= self.replicas.min(others).max(1),
+        }
+    }
+
+    /// Whether the path has no other build, and was never removed on request.
+    fn is_only_build(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
+        directory.builds(self.cache, hash) == [nar]
+            && directory
+                .removed_since(self.cache, hash, UnixTime(0))
+                .is_none()
+    }
+
+    /// The usual case, which is not worth checking a signature.
+    fn equals_record(
+        &self,
+        directory: &Directory,
+        log: &impl Log,
+        info: &PathInfo,
+    ) -> Result<bool, LogError> {
+        let hash = *info.path.hash();
+        if directory.is_annotated(self.cache, hash) {
+            return Ok(false);
+        }
+        let dots = directory.dots_of_build(self.cache, hash, NarTag::of(&info.nar_hash));
+        match dots.iter().min() {
+            // This node has written the record from the stored path.
+            Some(dot) if dot.node == self.me && dots.len() == 1 => Ok(true),
+            Some(dot) => {
+                let record = directory.record(log, *dot)?;
+                Ok(matches!(record, Some(Record::Path(record)) if record.info == *info))
+            }
+            None => Ok(false),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Pins paths, and lets the unused ones expire.
+//!
+//! Reads are not published, as during a partition. So only the plan saves a path that was just read.
+
+use std::time::Duration;
+
+use attic_p2p::copies::Knowledge;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{Del, DelReason, Pin, Record};
+
+use crate::copies::World;
+use crate::copies::member::{IN_MEMORY, Member};
+use crate::copies::path::Path;
+
+impl World {
+    /// Whether a use at that time still keeps the path.
+    pub(super) fn is_within_period(&self, path: Path, used_at: UnixTime) -> bool {
+        self.expiring != Some(path.cache) || self.now.since(used_at) < PERIOD
+    }
+
+    /// Removes the records of the paths that are neither used nor pinned, as far as `at` knows.
+    pub(super) fn expire(&mut self, at: usize) {
+        if !self.members[at].may_write() || self.members[at].knowledge != Knowledge::CaughtUp {
+            return;
+        }
+        for path in self.paths.clone() {
+            let member = &self.members[at];
+            let known = member
+                .directory()
+                .path_use(&member.logs.log, path.cache, path.hash);
+            if let Some(known) = known.expect(IN_MEMORY)
+                && !self.is_within_period(path, known.used_at)
+                && !member.is_pinned(path)
+            {
+                self.tell(format!("{at} lets {path} expire"));
+                self.members[at].append(vec![Record::Del(Del {
+                    dots: known.dots,
+                    reason: DelReason::Expired,
+                })]);
+                self.history.expired(path);
+            }
+        }
+    }
+
+    /// A writer pins a path that it stores, or takes its pin back.
+    pub(super) fn toggle_pin(&mut self, at: usize, path: Path) {
+        let member = &mut self.members[at];
+        let id = member.logs.id;
+        let name = format!("{id:.8}-{}", path.number);
+        if self.expiring != Some(path.cache) || !member.may_write() {
+            return;
+        }
+        if self.history.pins.remove(&(id, path)) {
+            let pins = member.directory().pins_named(path.cache, &name);
+            let dots = pins.iter().map(|pin| pin.dot).collect();
+            member.append(vec![Record::Unpin(dots)]);
+            self.tell(format!("{at} unpins {path}"));
+        } else if let Some(row) = member.rows.get(&path) {
+            member.append(vec![Record::Pin(Pin {
+                cache: path.cache,
+                path: row.record.info.path.clone(),
+                keep: 1,
+                created_at: self.now,
+                published: false,
+                name,
+            })]);
+            self.history.pins.insert((id, path));
+            self.tell(format!("{at} pins {path}"));
+        }
+    }
+}
+
+impl Member {
+    pub(super) fn is_pinned(&self, path: Path) -> bool {
+        let pins = self.directory().pins(path.cache);
+        pins.iter().any(|view| *view.pin.path.hash() == path.hash)
+    }
+}
+
+/// About half of a busy time.
+const PERIOD: Duration = Duration::from_secs(4 * 60);
