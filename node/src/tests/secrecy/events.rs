@@ -298,16 +298,27 @@ impl Office {
     }
 
     async fn check_offers(&mut self, are_private: bool) {
-        self.builds += 1;
-        let newest = StorePathHash::from_bytes([self.builds; 20]);
-        self.laptop_store.build(newest, b"open");
-        self.server_store.build(newest, b"open");
+        // A scan that is under way may find the first builds, but the second need a new scan.
+        let first = self.build_public();
+        for member in [&self.server, &self.laptop] {
+            self.outsider.check_filters(member, &first, &[]).await;
+        }
+        let newest = self.build_public();
         let mut groups = [&self.pushed()[..], &[&self.signed, &self.local]].concat();
         groups.retain(|_| are_private);
         for member in [&self.server, &self.laptop] {
-            self.outsider.check_filters(member, newest, &groups).await;
+            self.outsider.check_filters(member, &newest, &groups).await;
             self.outsider.check_answers(member, &groups).await;
         }
+    }
+
+    fn build_public(&mut self) -> Group {
+        std::array::from_fn(|_| {
+            self.builds += 1;
+            let hash = StorePathHash::from_bytes([self.builds; 20]);
+            self.laptop_store.build(hash, b"open");
+            self.server_store.build(hash, b"open")
+        })
     }
 
     /// A CI job joins, on a machine whose Nix store has the private paths.

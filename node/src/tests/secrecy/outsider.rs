@@ -17,7 +17,7 @@ use crate::nix_store::filter::{PathSet, Summary};
 use crate::tests::member::Member;
 use crate::tests::world::soon;
 
-/// Private paths to which the same happens. A filter matches one of them by chance, but not all.
+/// Paths to which the same happens. A filter matches one of them by chance, but not all.
 pub(super) type Group = [PathInfo; 4];
 
 pub(super) struct Outsider(pub(super) Member);
@@ -50,21 +50,17 @@ impl Outsider {
     }
 
     /// Fails if a filter of `member` has a group, or names a private path among its changes. Waits
-    /// until the filters have `newest`, and so reflect all that happened before that was built.
-    pub(super) async fn check_filters(
-        &self,
-        member: &Member,
-        newest: StorePathHash,
-        groups: &[&Group],
-    ) {
+    /// until the filters have `newest`.
+    pub(super) async fn check_filters(&self, member: &Member, newest: &Group, groups: &[&Group]) {
         let mut ticks = interval(Duration::from_millis(50));
+        let newest = newest.each_ref().map(|info| *info.path.hash());
+        let is_current =
+            |set: &PathSet| newest.iter().all(|hash| set.may_contain(short_hash(hash)));
         let current = async {
             loop {
                 ticks.tick().await;
                 let sets = self.filters(member).await.unwrap_or_default();
-                if sets.iter().any(|set| set.may_contain(short_hash(&newest)))
-                    && self.is_offered(member, newest).await
-                {
+                if sets.iter().any(is_current) && self.is_offered(member, newest[0]).await {
                     return sets;
                 }
             }
