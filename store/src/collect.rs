@@ -154,7 +154,7 @@ impl Store {
         self.inner.evictable(bytes, may)
     }
 
-    /// Evicts those of these paths that the eviction guard lets go. Their attachments stay.
+    /// Evicts those of these paths that the eviction guard lets go, pinned or not. Their attachments stay.
     pub fn evict_paths(&self, cache: &CacheName, mut hashes: Vec<StorePathHash>) -> Result<()> {
         let _alone = self.inner.publishing.write();
         hashes.retain(|hash| !self.inner.must_keep(cache, hash));

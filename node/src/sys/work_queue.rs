@@ -109,9 +109,17 @@ impl<K: Copy + Ord> WorkQueue<K> {
 
     /// The time until the next key is due; `None` if there is none.
     pub(crate) fn until_due(&self) -> Option<Duration> {
+        Some(self.first_due()?.duration_since(Instant::now()))
+    }
+
+    pub(crate) fn first_due(&self) -> Option<Instant> {
         let state = self.state.lock();
         let ((due, _), _) = state.by_turn.first_key_value()?;
-        Some(due.duration_since(Instant::now()))
+        Some(*due)
+    }
+
+    pub(crate) fn contains(&self, key: &K) -> bool {
+        self.state.lock().by_key.contains_key(key)
     }
 
     pub(crate) fn len(&self) -> usize {

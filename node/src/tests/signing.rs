@@ -121,6 +121,20 @@ async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it()
     );
     assert!(laptop.row("main", &own).is_some());
     assert_eq!(laptop.cluster().owners.promises.count(), 1);
+
+    let server = server.stop().await;
+    until("the reader is back", || {
+        reader.cluster().context.connected() == [laptop.id()]
+    })
+    .await;
+    let (_, publication) = push(&reader, &caller).await;
+    publication.results().await.remove(0).unwrap();
+    assert!(laptop.row("main", &signed).is_some());
+    let _server = Member::boot(server).await;
+    until("the second handover", || {
+        laptop.row("main", &signed).is_none()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

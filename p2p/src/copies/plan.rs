@@ -6,7 +6,8 @@
 //!
 //! A path is *promised* if this node has said in its log that it keeps it. It is *bound* if it is
 //! undamaged, and this node has promised it or written its record. A copy that Nix has merely
-//! fetched is neither.
+//! fetched is neither. A node has *caught up* once it has compared its logs with a member's since
+//! its start, and no segments are arriving.
 //!
 //! Four things begin outside the plan, since a client, another member or the whole store decides them:
 //!
@@ -36,7 +37,8 @@ pub enum Action {
     Promise,
     /// Show in `status` that the cluster lacks the record, and that this node may not write it.
     Report,
-    /// Fetch and promise this build. It replaces the stored one when it is complete.
+    /// Fetch and promise this build. It replaces the stored one when it is complete. The path waits
+    /// if there is no room, or if the stored build is not bound and this node has `copies = "own"`.
     FetchRival(NarTag),
     /// Remove this record of a build that nobody has, so that the stored one wins.
     RemoveRival(Dot),
@@ -45,7 +47,7 @@ pub enum Action {
     /// Ask the connected members, this node among them, until this build has its copies.
     AskForCopies(NarTag),
     /// Ask other members to keep this build. Once a writer has confirmed its promise, withdraw this
-    /// node's and evict the path. Until then it stays.
+    /// node's and evict the path, unless it is pinned. Until then it stays.
     HandOver(NarTag),
     /// Write records for the stored attachments that have none.
     AnnounceAttachments,
@@ -55,7 +57,7 @@ pub enum Action {
     HandOverAttachments,
     /// Delete the attachments.
     DeleteAttachments,
-    /// Plan the path again later.
+    /// Plan the path again, within 30 seconds.
     Wait,
 }
 
@@ -89,7 +91,7 @@ fn follow_directory(path: &PathState, stored: &StoredPath, difference: &Differen
         Standing::Unrecorded if difference.rejoined.is_some() => {
             after_rejoining(path, stored, difference)
         }
-        // The path is planned again when that record arrives.
+        // Its record is in the outbox, or on its way from a peer, and has it planned again.
         _ if difference.awaits_record => vec![],
         // The next segment may bring a later push.
         _ if is_bound && path.knowledge == Knowledge::CatchingUp => vec![Action::Wait],
@@ -108,7 +110,8 @@ fn follow_directory(path: &PathState, stored: &StoredPath, difference: &Differen
 }
 
 /// No log mentions the path. Its record was lost, or it has expired and a checkpoint has dropped
-/// the trace. So the retention period decides again.
+/// the trace. So the retention period decides again. It is doubtful if this node was away for a
+/// year, after which the cluster forgets a removal.
 fn without_record(path: &PathState, difference: &Difference, is_bound: bool) -> Vec<Action> {
     let is_needed =
         difference.is_pinned || (is_bound && difference.is_used && !difference.is_doubtful);
@@ -135,7 +138,7 @@ fn after_rejoining(path: &PathState, stored: &StoredPath, difference: &Differenc
 }
 
 /// The members settle on another build of the path, the rival. A bound copy makes way only when
-/// that costs the path no copy.
+/// that costs the path no copy. A rival is kept if anybody has it, on or off.
 fn beside_rival(
     path: &PathState,
     difference: &Difference,
@@ -173,12 +176,16 @@ fn copies(path: &PathState) -> Vec<Action> {
             actions.push(Action::AskForCopies(shortfall.nar));
         }
     }
-    // With `copies = "own"`, a member keeps what it signs for others only until another has it.
+    // A path is unwanted if a member with `copies = "own"` has signed it for another.
     if let Some(stored) = whole
         && stored.is_promised
-        && stored.is_against_policy
+        && stored.is_unwanted
     {
-        actions.push(Action::HandOver(stored.nar));
+        actions.push(if path.has_successor {
+            Action::HandOver(stored.nar)
+        } else {
+            Action::Wait
+        });
     }
     actions
 }

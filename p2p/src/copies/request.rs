@@ -88,7 +88,7 @@ impl Roster {
             .iter()
             .any(|dot| dot.node == self.me);
         let is_own = is_promised
-            || (has_own_record && !self.is_against_policy(directory, log, copies.hash))
+            || (has_own_record && !self.is_unwanted(directory, log, copies.hash))
             || stored.is_some_and(|build| {
                 directory
                     .promisers(self.cache, build)

@@ -1,6 +1,7 @@
 //! The facts that [`plan`](crate::copies::plan()) decides by, and the queries that find those of the
 //! directory.
 
+use attic_store::pusher::Pusher;
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::copies::roster::Roster;
@@ -17,6 +18,8 @@ pub struct PathState {
     pub knows_cache: bool,
     /// Whether this node may write that cache.
     pub may_write: bool,
+    /// See [`Roster::has_successor`].
+    pub has_successor: bool,
     /// How complete the directory is.
     pub knowledge: Knowledge,
     /// Why the path is planned now.
@@ -69,8 +72,8 @@ pub struct StoredPath {
     pub is_whole: bool,
     /// Whether the node's promise is in its log, or on its way there.
     pub is_promised: bool,
-    /// See [`Roster::is_against_policy`].
-    pub is_against_policy: bool,
+    /// See [`Roster::is_unwanted`].
+    pub is_unwanted: bool,
     /// `None` if it agrees with the directory, as nearly all paths do.
     pub difference: Option<Difference>,
 }
@@ -180,7 +183,7 @@ impl Roster {
             .promisers(self.cache, BuildTag::of(&hash, NarTag::of(&info.nar_hash)))
             .any(|node| node == self.me);
         match self.compare(directory, log, (info, pushed_at), depth) {
-            Ok(None) => is_promised && self.is_against_policy(directory, log, hash),
+            Ok(None) => is_promised && self.is_unwanted(directory, log, hash),
             Ok(Some(Standing::Unrecorded)) => is_promised || depth == Depth::Records,
             Ok(Some(_)) | Err(_) => true,
         }
@@ -188,13 +191,9 @@ impl Roster {
 
     /// Whether this node keeps only its own pushes, and has signed this one for another member.
     ///
-    /// A record names only the first two pushers, so a later push counts as the signer's own.
-    pub fn is_against_policy(
-        &self,
-        directory: &Directory,
-        log: &impl Log,
-        hash: StorePathHash,
-    ) -> bool {
+    /// A record names only the first two pushers. A later push counts as this node's own if both
+    /// were lasting members that signed for themselves.
+    pub fn is_unwanted(&self, directory: &Directory, log: &impl Log, hash: StorePathHash) -> bool {
         if self.policy(self.me) != CopyPolicy::Own {
             return false;
         }
@@ -204,12 +203,23 @@ impl Roster {
         else {
             return false;
         };
+        let pushers = &record.pushers;
+        let needed_signer = |pusher: &Pusher| {
+            pusher.is_job || dots.iter().all(|dot| *dot.node.as_bytes() != pusher.node)
+        };
         matches!(record.origin, PathOrigin::Push(_))
-            && !record.pushers.contains(self.me.as_bytes())
-            && record.pushers.iter().any(|pusher| {
-                pusher.witnesses.is_empty()
-                    && dots.iter().all(|dot| *dot.node.as_bytes() != pusher.node)
-            })
+            && !pushers.contains(self.me.as_bytes())
+            && (pushers.iter().count() == 1 || pushers.iter().any(needed_signer))
+    }
+
+    /// Whether a member is connected that could take over a promise of this node.
+    pub fn has_successor(&self) -> bool {
+        self.members.keys().any(|&node| {
+            node != self.me
+                && self.is_connected(node)
+                && self.policy(node) != CopyPolicy::Own
+                && (!self.may_write || self.both_write(node))
+        })
     }
 
     /// The state of the build `nar`, which wins over the one that this node stores.

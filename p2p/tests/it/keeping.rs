@@ -149,7 +149,7 @@ fn the_pusher_asks_for_copies_at_once_and_other_holders_after_a_sweep() {
             (&[Fact::LacksCopies, Fact::Swept, Fact::Damaged], &[]),
             (&[Fact::LacksCopies, Fact::Swept, Fact::NotStored], &[]),
             (&[Fact::KeepsAll, Fact::NotStored], &[&ask]),
-            (&[Fact::KeepsAll, Fact::NotStored, Fact::HoldersOff], &[]),
+            (&[Fact::KeepsAll, Fact::NotStored, Fact::OthersOff], &[]),
         ],
     );
 }
@@ -159,8 +159,9 @@ fn a_promise_against_the_policy_is_handed_over() {
     check(
         None,
         &[
-            (&[Fact::AgainstPolicy], &[&Action::HandOver(own_nar())]),
-            (&[Fact::AgainstPolicy, Fact::Fetched], &[]),
+            (&[Fact::Unwanted], &[&Action::HandOver(own_nar())]),
+            (&[Fact::Unwanted, Fact::OthersOff], &[&Action::Wait]),
+            (&[Fact::Unwanted, Fact::Fetched], &[]),
         ],
     );
 }
@@ -270,8 +271,8 @@ enum Fact {
     Swept,
     LacksCopies,
     KeepsAll,
-    HoldersOff,
-    AgainstPolicy,
+    OthersOff,
+    Unwanted,
     HasLog,
     LacksLog,
 }
@@ -290,6 +291,7 @@ fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
     let mut path = PathState {
         knows_cache: !is(Fact::UnknownCache),
         may_write: !is(Fact::Reader),
+        has_successor: !is(Fact::OthersOff),
         knowledge: Knowledge::CaughtUp,
         trigger: Trigger::Change,
         is_announced: !is(Fact::Unannounced),
@@ -298,7 +300,7 @@ fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
             nar: own_nar(),
             is_whole: !is(Fact::Damaged),
             is_promised: !is(Fact::Fetched),
-            is_against_policy: is(Fact::AgainstPolicy),
+            is_unwanted: is(Fact::Unwanted),
             difference: standing.map(|standing| difference(standing, facts)),
         }),
         shortfalls: Vec::new(),
@@ -318,7 +320,7 @@ fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
                 lacks_copies: is(Fact::LacksCopies),
                 is_missed_here: is(Fact::KeepsAll),
                 is_unattended: false,
-                is_in_reach: !is(Fact::HoldersOff),
+                is_in_reach: !is(Fact::OthersOff),
             }),
             _ => {}
         }

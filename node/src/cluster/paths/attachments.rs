@@ -86,8 +86,10 @@ impl Attachments {
                 } else {
                     !stored.is_empty()
                 };
-                if is_due {
-                    self.promises.queue.paths.add((cache.id, hash));
+                // A path that waits keeps its growing pause.
+                let queue = &self.promises.queue.paths;
+                if is_due && !queue.contains(&(cache.id, hash)) {
+                    queue.add((cache.id, hash));
                 }
             }
         }

@@ -24,7 +24,7 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::expected::ExpectedRecords;
 use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::retention::Retention;
+use crate::cluster::paths::retention::{Needed, Retention};
 use crate::cluster::paths::survey::Survey;
 use crate::cluster::replica::share_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::{LogWriter, Writes};
@@ -151,6 +151,27 @@ impl Planner {
         }
         log_failure(self.announce(&cache, &mut remaining));
         remaining
+    }
+
+    /// Evicts paths whose promise was handed over, unless they are pinned or bound again.
+    pub(crate) fn evict(&self, id: CacheId, hashes: &[StorePathHash]) -> Result<(), ShareError> {
+        let Some(cache) = self.cache_to_plan(id) else {
+            return Ok(());
+        };
+        let mut unpinned = Vec::new();
+        for hash in hashes {
+            if !self
+                .retention
+                .is_needed_here(&cache, hash, Needed::ByPins)?
+            {
+                unpinned.push(*hash);
+            }
+        }
+        Ok(self
+            .context
+            .local
+            .store
+            .evict_paths(&cache.name, unpinned)?)
     }
 
     /// The number of paths that this node keeps without a record, since it may not announce them.

@@ -39,11 +39,18 @@ impl PathQueue {
             Cause::Pushed => PUSHED_MAX,
             Cause::Repeated => REPEATED_MAX,
         };
-        if self.paths.untried() < len_max {
-            self.paths.add_at(path, Instant::now() + GOSSIP_TAKES);
-        } else {
+        if self.paths.untried() >= len_max {
             self.request_sweep(Depth::Copies);
+            return;
         }
+        let due = match self.paths.first_due() {
+            // The queue is behind, and a push goes ahead of the backlog.
+            Some(first) if cause == Cause::Pushed && first.elapsed() > GOSSIP_TAKES => {
+                first - Duration::from_nanos(1)
+            }
+            Some(_) | None => Instant::now() + GOSSIP_TAKES,
+        };
+        self.paths.add_at(path, due);
     }
 
     pub(crate) fn request_sweep(&self, depth: Depth) {
@@ -68,3 +75,30 @@ const PUSHED_MAX: usize = if cfg!(test) { 8 } else { 4096 };
 const REPEATED_MAX: usize = PUSHED_MAX / 8;
 /// Members find a path in its record, so that should reach them before the request for a copy.
 const GOSSIP_TAKES: Duration = Duration::from_millis(250);
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::ids::CacheId;
+    use attic_store::StorePathHash;
+
+    use super::*;
+
+    fn path(number: u8) -> PathKey {
+        (
+            CacheId::from_bytes([0; 16]),
+            StorePathHash::from_bytes([number; 20]),
+        )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_push_goes_ahead_of_a_backlog_whose_overflow_is_left_to_the_sweep() {
+        let queue = PathQueue::default();
+        for number in 1..100 {
+            queue.add_for_copies(path(number), Cause::Repeated);
+        }
+        assert!(queue.take_sweep(Depth::Copies));
+        tokio::time::advance(3 * GOSSIP_TAKES).await;
+        queue.add_for_copies(path(0), Cause::Pushed);
+        assert_eq!(queue.paths.take_due(2), [(path(0), 0), (path(1), 0)]);
+    }
+}

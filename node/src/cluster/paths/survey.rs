@@ -58,6 +58,7 @@ impl Survey<'_> {
         Ok(PathState {
             knows_cache: self.knows_cache,
             may_write: self.may_write,
+            has_successor: self.census.roster.has_successor(),
             knowledge: view.knowledge(),
             trigger: self.trigger,
             is_announced: !dots.is_empty(),
@@ -81,8 +82,7 @@ impl Survey<'_> {
         Ok(StoredPath {
             is_whole: !local.store.is_damaged(&row.info.nar_hash),
             is_promised: self.announcer.promises.has_given(self.cache.id, row),
-            is_against_policy: view
-                .read(|directory, log| roster.is_against_policy(directory, log, hash)),
+            is_unwanted: view.read(|directory, log| roster.is_unwanted(directory, log, hash)),
             nar,
             difference,
         })

@@ -29,9 +29,11 @@ pub(crate) struct AttachmentCopier {
     pub(crate) attachments: Arc<Attachments>,
     tasks: ClusterTasks,
     fetches: Semaphore,
-    /// Slows the queue of paths when many fetches wait for their turn.
-    started: Arc<Semaphore>,
-    /// The attachments that are being fetched.
+    /// The paths whose plan has their attachments fetched.
+    planned: Mutex<BTreeSet<PathKey>>,
+    /// They wait here, so that a member's request does not wait behind them all.
+    planned_fetches: Semaphore,
+    /// The attachments that are being fetched on request.
     working: Mutex<BTreeSet<(PathKey, String)>>,
     /// Declined for a while, so that the next member is asked.
     failed: Mutex<Recent<(PathKey, String), ()>>,
@@ -52,7 +54,8 @@ impl AttachmentCopier {
             attachments,
             tasks,
             fetches: Semaphore::new(FETCHES_MAX),
-            started: Arc::new(Semaphore::new(STARTED_MAX)),
+            planned: Mutex::default(),
+            planned_fetches: Semaphore::new(FETCHES_MAX),
             working: Mutex::default(),
             failed: Mutex::new(recent(FAILED_FOR, WORKING_MAX)),
         }
@@ -83,27 +86,22 @@ impl AttachmentCopier {
         self.attachments.blocking(announce).await
     }
 
-    /// Begins to fetch those of a path's attachments that are not on their way yet.
-    pub(super) async fn start_fetch(self: &Arc<Self>, path: PathKey, mut records: Vec<Attachment>) {
-        let Some(cache) = self.context.local.caches.find_shared(&path.0) else {
-            return;
-        };
-        let permit = Arc::clone(&self.started).acquire_owned().await;
-        let mut keys: BTreeSet<String> = records.iter().map(|record| record.key.clone()).collect();
-        keys.retain(|key| self.working.lock().insert((path, key.clone())));
-        records.retain(|record| keys.contains(&record.key));
-        if records.is_empty() {
-            return;
+    /// Fetches a path's attachments in the background. Returns false if that has to wait for others.
+    pub(super) fn start_fetch(self: &Arc<Self>, path: PathKey, records: Vec<Attachment>) -> bool {
+        let mut planned = self.planned.lock();
+        if planned.len() >= PLANNED_MAX || !planned.insert(path) {
+            return false;
         }
         let copier = Arc::clone(self);
         self.tasks.spawn(async move {
-            let sources = copier.blocking(move |copier| copier.sources(path)).await;
-            copier.fetch(&cache, records, &sources).await;
-            for key in keys {
-                copier.working.lock().remove(&(path, key));
+            let _permit = copier.planned_fetches.acquire().await;
+            if let Some(cache) = copier.context.local.caches.find_shared(&path.0) {
+                let sources = copier.blocking(move |copier| copier.sources(path)).await;
+                copier.fetch(&cache, records, &sources).await;
             }
-            drop(permit);
+            copier.planned.lock().remove(&path);
         });
+        true
     }
 
     /// Deletes the attachments that other members confirm. Returns the paths whose attachments are
@@ -352,7 +350,7 @@ struct Offer {
 }
 
 const FETCHES_MAX: usize = 4;
-const STARTED_MAX: usize = 256;
+const PLANNED_MAX: usize = 4096;
 const WORKING_MAX: usize = 1024;
 /// With the longest keys, a request still fits.
 const OFFERED_AT_ONCE: usize = 64;

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Action, Depth, Goal, Trigger};
+use attic_p2p::copies::{Action, Answer, Depth, Goal, Trigger};
 use attic_p2p::ids::CacheId;
 use attic_store::{Backoff, StorePathHash};
 use tokio::time::Instant;
@@ -13,12 +13,12 @@ use tokio::time::Instant;
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::planner::Planner;
+use crate::cluster::paths::planner::{Planner, Remaining};
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::attachments::AttachmentCopier;
-use crate::jobs::copies::handover::hand_over_and_evict;
+use crate::jobs::copies::handover::{hand_over_batch, successor};
 use crate::jobs::copies::promiser::Promiser;
 use crate::sys::worker::{Pace, UNTIL_WOKEN, Worker};
 
@@ -49,14 +49,23 @@ impl Worker for PathFollower {
         }
         for (id, failures) in due {
             let begun = Instant::now();
-            let retries = self.follow(id, failures.keys().copied().collect()).await;
+            let hashes: Vec<StorePathHash> = failures.keys().copied().collect();
+            let act = move |planner: &Planner| planner.act(id, &hashes, Trigger::Queue);
+            let remaining = self.planner.blocking(act).await;
+            self.planner
+                .context
+                .events
+                .send(ClusterEvent::DirectoryApplied);
             if failures.values().any(|count| *count > 0) {
                 let batches = 1 + queue.paths.len() / HASHES_MAX;
                 let round = begun.elapsed() * batches as u32;
                 self.rest = Pace::Awaited.rest(round).min(SOON.max);
             }
-            for (hash, backoff) in retries {
-                let pause = backoff.pause(failures[&hash]).max(self.rest);
+            for (hash, backoff) in self.carry_out(id, remaining).await {
+                let pause = backoff
+                    .pause(failures[&hash])
+                    .max(self.rest)
+                    .min(backoff.max);
                 queue.paths.put_back((id, hash), failures[&hash], pause);
             }
         }
@@ -96,38 +105,38 @@ impl PathFollower {
     }
 
     /// Sorts the actions by kind, since one request names many paths.
-    async fn follow(&self, id: CacheId, hashes: Vec<StorePathHash>) -> Retries {
-        let act = move |planner: &Planner| planner.act(id, &hashes, Trigger::Queue);
-        let remaining = self.planner.blocking(act).await;
-        self.planner
-            .context
-            .events
-            .send(ClusterEvent::DirectoryApplied);
+    async fn carry_out(&self, id: CacheId, remaining: Remaining) -> Retries {
         let mut batch = Batch::default();
+        let mut unwanted = Vec::new();
         let mut retries = Retries::new();
         for (hash, action) in remaining {
             match action {
                 Action::AskForCopies(nar) => batch.lacking_copies.push(Build { hash, nar }),
                 Action::FetchRival(nar) => batch.rivals.push(Build { hash, nar }),
-                Action::HandOver(nar) => batch.unwanted.push(Build { hash, nar }),
+                Action::HandOver(nar) => unwanted.push(Build { hash, nar }),
                 Action::AnnounceAttachments => batch.with_attachments.push(hash),
                 Action::HandOverAttachments => batch.only_attachments.push(hash),
                 Action::FetchAttachments(records) => {
-                    self.copier.start_fetch((id, hash), records).await;
-                    retries.entry(hash).or_insert(&SELDOM);
+                    let has_started = self.copier.start_fetch((id, hash), records);
+                    retries
+                        .entry(hash)
+                        .or_insert(if has_started { &SELDOM } else { &SOON });
                 }
                 // It has to wait, or an action of the planner has failed.
                 _ => _ = retries.insert(hash, &SOON),
             }
         }
-        for hash in self.carry_out(id, batch).await {
+        for hash in self.ask_members(id, batch).await {
             retries.insert(hash, &SOON);
+        }
+        if !unwanted.is_empty() {
+            retries.extend(self.hand_over(id, unwanted).await);
         }
         retries
     }
 
     /// Returns the paths that are not done. A sweep finds those that still lack copies.
-    async fn carry_out(&self, id: CacheId, batch: Batch) -> Vec<StorePathHash> {
+    async fn ask_members(&self, id: CacheId, batch: Batch) -> Vec<StorePathHash> {
         let mut unfinished = Vec::new();
         if !batch.lacking_copies.is_empty() {
             let asker = Asker::new(Arc::clone(&self.promiser), id, Goal::Repair);
@@ -145,16 +154,32 @@ impl PathFollower {
             let act = move |planner: &Planner| planner.act(id, &too_large, Trigger::NoRoom);
             self.planner.blocking(act).await;
         }
-        if !batch.unwanted.is_empty() {
-            // Even an evicted path leaves its attachments behind.
-            unfinished.extend(batch.unwanted.iter().map(|build| build.hash));
-            log_failure(hand_over_and_evict(&self.promiser, id, batch.unwanted).await);
-        }
         if !batch.only_attachments.is_empty() {
             let moving = self.copier.hand_over_and_delete(id, batch.only_attachments);
             unfinished.extend(log_failure(moving.await).unwrap_or_default());
         }
         unfinished
+    }
+
+    /// All are planned again, since even an evicted path leaves its attachments behind.
+    async fn hand_over(&self, id: CacheId, builds: Vec<Build>) -> Retries {
+        let mut retries: Retries = builds.iter().map(|build| (build.hash, &SOON)).collect();
+        let mut taken = Vec::new();
+        for (build, search) in hand_over_batch(&self.promiser, id, builds).await {
+            if successor(&search).is_some() {
+                taken.push(build.hash);
+            } else if search.has(Answer::Working) {
+                retries.insert(build.hash, &WHILE_MOVING);
+            }
+        }
+        if !taken.is_empty() {
+            log_failure(
+                self.planner
+                    .blocking(move |planner| planner.evict(id, &taken))
+                    .await,
+            );
+        }
+        retries
     }
 }
 
@@ -163,7 +188,6 @@ impl PathFollower {
 struct Batch {
     lacking_copies: Vec<Build>,
     rivals: Vec<Build>,
-    unwanted: Vec<Build>,
     with_attachments: Vec<StorePathHash>,
     only_attachments: Vec<StorePathHash>,
 }
@@ -171,6 +195,11 @@ struct Batch {
 const SOON: Backoff = Backoff {
     first: Duration::from_millis(250),
     max: Duration::from_secs(30),
+};
+/// A successor soon forgets that it has checked its copy.
+const WHILE_MOVING: Backoff = Backoff {
+    max: Duration::from_secs(2),
+    ..SOON
 };
 /// For attachments, since each attempt asks every connected member.
 const SELDOM: Backoff = Backoff {

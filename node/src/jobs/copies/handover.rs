@@ -198,30 +198,8 @@ async fn hand_over(promiser: &Arc<Promiser>, paths: Vec<Promised>, excess: u64) 
     round
 }
 
-/// Evicts those of the builds that another member takes over now.
-pub(super) async fn hand_over_and_evict(
-    promiser: &Arc<Promiser>,
-    id: CacheId,
-    builds: Vec<Build>,
-) -> Result<(), StoreError> {
-    let mut taken = Vec::new();
-    for (build, search) in hand_over_batch(promiser, id, builds).await {
-        if successor(&search).is_some() {
-            taken.push(build.hash);
-        }
-    }
-    let evict = move |promises: &Promises| {
-        let local = &promises.context.local;
-        match local.caches.find_shared(&id) {
-            Some(cache) if !taken.is_empty() => local.store.evict_paths(&cache.name, taken),
-            Some(_) | None => Ok(()),
-        }
-    };
-    promiser.promises.blocking(evict).await
-}
-
 /// Withdraws the promises that find a successor. Skips a build whose handover is under way.
-async fn hand_over_batch(
+pub(super) async fn hand_over_batch(
     promiser: &Arc<Promiser>,
     id: CacheId,
     builds: Vec<Build>,
@@ -245,7 +223,7 @@ async fn hand_over_batch(
 }
 
 /// If nobody else has room, the path goes on with fewer copies, so that pushes do too.
-fn successor(search: &Search) -> Option<NodeId> {
+pub(super) fn successor(search: &Search) -> Option<NodeId> {
     if search.has(Answer::Working) {
         return None;
     }

@@ -143,6 +143,7 @@ impl World {
         PathState {
             knows_cache: member.directory().cache(path.cache).is_some(),
             may_write: member.may_write(),
+            has_successor: self.roster(at, path).has_successor(),
             knowledge: member.knowledge,
             is_announced: !dots.is_empty(),
             has_own_record: dots.iter().any(|dot| dot.node == member.logs.id),
@@ -184,7 +185,7 @@ impl World {
             // The member does not know of damage until it checks the path, and then deletes it.
             is_whole: !row.is_damaged || difference.is_none(),
             is_promised: member.is_promised(build),
-            is_against_policy: roster.is_against_policy(directory, log, path.hash),
+            is_unwanted: roster.is_unwanted(directory, log, path.hash),
             difference,
         }
     }
@@ -201,7 +202,7 @@ impl Mutant {
         let Some(stored) = &mut state.stored else {
             return;
         };
-        stored.is_against_policy &= self != Mutant::KeepsWhatItSigns;
+        stored.is_unwanted &= self != Mutant::KeepsWhatItSigns;
         let Some(difference) = &mut stored.difference else {
             return;
         };
