@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_store::nar::Listing;
 use attic_store::{Store, StorePathHash};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -253,25 +254,30 @@ impl Downloads {
 struct DownloadTask(Arc<Downloads>, Arc<Download>);
 
 impl DownloadTask {
-    async fn run(self, nar: Arc<dyn RemoteNar>) {
+    async fn run(self, source: Arc<dyn RemoteNar>) {
         let DownloadTask(downloads, download) = &self;
-        let verified = tokio::select! {
-            verified = transfer_and_verify(download, nar.transfer()) => verified,
+        let outcome = tokio::select! {
+            outcome = transfer_and_verify(download, Arc::clone(&source).transfer()) => outcome,
             () = self.abandoned() => Err(DownloadError::Cancelled),
             () = downloads.stop.cancelled() => Err(DownloadError::Cancelled),
         };
+        let verified = outcome.as_ref().map(|_| ()).map_err(DownloadError::clone);
         downloads.table.lock().transfer_ended(download, &verified);
         downloads.transfer_ended.notify_waiters();
-        download.set_verified(verified.clone());
+        download.set_verified(verified);
         let nar = download.spec.key.nar;
-        match verified {
-            Ok(()) if download.is_pass_through() => {}
-            Ok(()) if download.spec.keep_as.is_none() => {
+        match outcome {
+            Ok(_) if download.is_pass_through() => {}
+            Ok(_) if download.spec.keep_as.is_none() => {
                 downloads.stop.run_until_cancelled(self.abandoned()).await;
             }
-            Ok(()) => download.set_stored(self.store_and_publish().await.inspect_err(|error| {
-                tracing::info!(%nar, cause = chain(error), "store downloaded NAR");
-            })),
+            Ok(listing) => {
+                let stored = self.store_and_publish(source, listing).await;
+                if let Err(error) = &stored {
+                    tracing::info!(%nar, cause = chain(error), "store downloaded NAR");
+                }
+                download.set_stored(stored);
+            }
             Err(error) => {
                 tracing::info!(%nar, cause = chain(&error), "download NAR");
                 downloads.store_queue.salvage(download).await;
@@ -294,9 +300,16 @@ impl DownloadTask {
         }
     }
 
-    async fn store_and_publish(&self) -> Result<(), DownloadError> {
+    async fn store_and_publish(
+        &self,
+        source: Arc<dyn RemoteNar>,
+        listing: Option<Listing>,
+    ) -> Result<(), DownloadError> {
         let DownloadTask(downloads, download) = self;
-        downloads.store_queue.store(download).await?;
+        downloads
+            .store_queue
+            .store(download, source, listing)
+            .await?;
         // Requests may add paths until the download has left the table.
         loop {
             let Some(nar) = downloads.table.lock().next_path(download) else {

@@ -23,6 +23,7 @@ mod backlog;
 mod bucket;
 mod deltas;
 mod escrow;
+mod frames;
 mod lifetimes;
 mod long_paths;
 mod member;

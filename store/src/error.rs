@@ -176,6 +176,9 @@ pub enum ImportError {
     /// A frame's contents do not match the chunk id it was sent with.
     #[error("frame sent for chunk {0} holds another chunk")]
     WrongChunk(ChunkId),
+    /// The frames differ from those that a manifest names, or from those that a store makes.
+    #[error("the frames are not those of the manifest")]
+    OtherFrames,
     /// The NAR has too many chunks.
     #[error("manifest")]
     Manifest(#[from] ManifestError),

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 use zstd::bulk::{Compressor, Decompressor};
-use zstd::zstd_safe::find_frame_compressed_size;
+use zstd::zstd_safe::{find_frame_compressed_size, get_frame_content_size};
 
 use crate::chunker::CHUNK_LEN_MAX;
 
@@ -205,6 +205,16 @@ pub(crate) fn check_frame(frame: &[u8], raw_len: usize) -> Result<(), FrameError
     }
 }
 
+/// Whether a frame is a single segment of this length, as those of [`Codec::V1`] are. A client
+/// then needs no larger window to decode it.
+pub fn states_len(frame: &[u8], raw_len: u32) -> bool {
+    let is_single_segment = frame
+        .get(4)
+        .is_some_and(|flags| flags & SINGLE_SEGMENT != 0);
+    is_single_segment
+        && matches!(get_frame_content_size(frame), Ok(Some(len)) if len == u64::from(raw_len))
+}
+
 /// Appends a zstd frame of raw blocks (RFC 8878, sections 3.1.1.1 and 3.1.1.2): single segment, four
 /// bytes of content size, no checksum.
 fn raw_block_frame(chunk: &[u8], frame: &mut Vec<u8>) {
@@ -225,6 +235,7 @@ const V1_LEVEL: i32 = 2;
 /// Takes about a fifth of the time of level 2, and sends 50 % more bytes.
 const SENDING_LEVEL: i32 = -5;
 const MAGIC: u32 = 0xFD2F_B528;
+const SINGLE_SEGMENT: u8 = 0b0010_0000;
 const SINGLE_SEGMENT_SIZE_4: u8 = 0b1010_0000;
 const RAW_HEADER_LEN: usize = 9;
 const BLOCK_HEADER_LEN: usize = 3;

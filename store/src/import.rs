@@ -1,12 +1,13 @@
 //! NAR import.
 //!
 //! A NAR is *imported* once its chunks and manifest are stored: it can be read by its hash, but no
-//! cache shows it until a path is published with it. There are two ways in:
+//! cache shows it until a path is published with it. There are three ways in:
 //!
 //! - [`Store::import`] takes a NAR stream in one pass: parse, SHA-256, cut, and on the pool's
 //!   threads BLAKE3, look-up and zstd;
 //! - [`Store::put_frame`] takes single chunks, already framed, and [`Store::assemble`] makes a NAR
-//!   of stored chunks, hashing and parsing the whole.
+//!   of stored chunks, hashing and parsing the whole;
+//! - [`Store::import_verified`] takes a download that was hashed and parsed as it arrived.
 //!
 //! Memory per import: the manifest and a window of 16 chunks, regardless of NAR size.
 
@@ -22,12 +23,14 @@ use crate::hash::{ChunkId, FileHash, NarHash};
 use crate::lease::Lease;
 use crate::locator::Location;
 use crate::manifest::{CHUNKS_MAX, Manifest, ManifestEntry, ManifestError};
-use crate::nar::{NarLimits, NarParser};
+use crate::nar::{Listing, NarLimits, NarParser};
 use crate::pool::Scratch;
 use crate::sha256::Sha256;
 use crate::store::Store;
 use crate::store::append::{Appender, Cap, Stored};
 use crate::store::inner::{COPIES_MAX, Inner};
+
+mod verified;
 
 /// A NAR that is in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -224,24 +227,12 @@ impl NarState {
     /// Stores listing and manifest.
     fn finish(self, store: &Inner, lease: &Lease) -> Result<Imported, ImportError> {
         let listing = self.parser.finish()?;
-        let listing = match listing.json() {
-            // A listing is stored even when there is no room for another NAR.
-            Some(json) => store.store_small(lease, json.as_bytes(), Cap::Ignored)?,
-            None => Vec::new(),
-        };
         let nar_hash = NarHash::from_bytes(self.nar_hash.finish());
         let file_hash = FileHash::from_bytes(self.file_hash.finish());
-        let manifest = Manifest::new(nar_hash, file_hash, self.entries, listing)?;
-        lease.hold(nar_hash);
-        Appender::new(store).manifest(&manifest)?;
-        store.set_damaged(&nar_hash, false)?;
         Ok(Imported {
-            nar_hash,
-            nar_size: manifest.nar_size(),
-            file_hash,
-            file_size: manifest.file_size(),
             new_raw_bytes: self.new_raw_bytes,
             new_bytes: self.new_bytes,
+            ..store.store_manifest(lease, (nar_hash, file_hash), self.entries, &listing)?
         })
     }
 }
@@ -417,6 +408,33 @@ fn prepare(store: &Inner, lease: &Lease, chunk: &[u8], scratch: &mut Scratch) ->
 }
 
 impl Inner {
+    /// Completes the import of a NAR whose chunks are stored.
+    fn store_manifest(
+        &self,
+        lease: &Lease,
+        (nar_hash, file_hash): (NarHash, FileHash),
+        entries: Vec<ManifestEntry>,
+        listing: &Listing,
+    ) -> Result<Imported, ImportError> {
+        let listing = match listing.json() {
+            // A listing is stored even when there is no room for another NAR.
+            Some(json) => self.store_small(lease, json.as_bytes(), Cap::Ignored)?,
+            None => Vec::new(),
+        };
+        let manifest = Manifest::new(nar_hash, file_hash, entries, listing)?;
+        lease.hold(nar_hash);
+        Appender::new(self).manifest(&manifest)?;
+        self.set_damaged(&nar_hash, false)?;
+        Ok(Imported {
+            nar_hash,
+            nar_size: manifest.nar_size(),
+            file_hash,
+            file_size: manifest.file_size(),
+            new_raw_bytes: 0,
+            new_bytes: 0,
+        })
+    }
+
     /// Reads a chunk from `at` or another copy. `None` if no intact copy exists.
     fn read_chunk(
         &self,

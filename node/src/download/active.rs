@@ -65,9 +65,14 @@ impl Download {
         self.window.is_some()
     }
 
-    /// Puts received bytes into the spool, or for a pass-through into memory. Blocks on the disk.
+    /// Whether the NAR is too small to be worth the spool, another thread or a delta.
+    pub(crate) fn is_tiny(&self) -> bool {
+        self.spec.nar_size <= TINY_LEN_MAX
+    }
+
+    /// Puts received bytes into the spool, which blocks. A pass-through or a tiny NAR stays in memory.
     pub(crate) fn buffer(&self, received: Received<'_>) -> Result<Block, DownloadError> {
-        if self.is_pass_through() {
+        if self.is_pass_through() || self.is_tiny() {
             Ok(self.storage.in_memory(received))
         } else {
             self.storage.spooled(&self.spool, received)
@@ -301,3 +306,4 @@ impl Download {
 const WINDOW_LEN: u64 = 4 << 20;
 /// A peer beyond this number asks again later.
 const REQUESTERS_MAX: usize = 64;
+const TINY_LEN_MAX: u64 = 4 << 10;

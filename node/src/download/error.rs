@@ -46,7 +46,10 @@ impl From<io::Error> for DownloadError {
 
 impl From<ImportError> for DownloadError {
     fn from(error: ImportError) -> DownloadError {
-        DownloadError::Store(Arc::new(error))
+        match error {
+            ImportError::OtherFrames => DownloadError::WrongNar,
+            error => DownloadError::Store(Arc::new(error)),
+        }
     }
 }
 

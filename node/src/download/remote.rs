@@ -23,6 +23,11 @@ pub(crate) trait RemoteNar: Send + Sync {
         Vec::new()
     }
 
+    /// Whether the frames that its file hash names may be served by every cache. Blocks.
+    fn has_trusted_frames(&self) -> bool {
+        false
+    }
+
     /// How the path enters its cache. Called when the NAR is stored.
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
         Box::pin(async { None })

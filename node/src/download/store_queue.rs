@@ -1,7 +1,9 @@
 //! Puts verified NARs into the store.
 //!
-//! Storing compresses every chunk again, which takes more processor time than the download itself.
-//! So it pauses while clients read downloads, unless somebody waits for it or the queue grows long.
+//! Frames are stored as they came if [their source is trusted](RemoteNar::has_trusted_frames). All
+//! other chunks are compressed here, which takes more processor time than their download.
+//!
+//! Storing pauses while clients read downloads, unless somebody waits for it or the queue grows long.
 
 use std::collections::HashSet;
 use std::io::{self, Read};
@@ -9,7 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use attic_store::{Assembled, ChunkId, Imported};
+use attic_store::Imported;
+use attic_store::nar::Listing;
 use bytes::{Buf, Bytes};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -17,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::download::active::Download;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
+use crate::download::remote::RemoteNar;
 use crate::download::spec::NarEncoding;
 use crate::sys::task::blocking;
 
@@ -44,7 +48,12 @@ impl StoreQueue {
     }
 
     /// Must not be dropped: its thread would go on writing to the store.
-    pub(super) async fn store(&self, download: &Arc<Download>) -> Result<(), DownloadError> {
+    pub(super) async fn store(
+        &self,
+        download: &Arc<Download>,
+        source: Arc<dyn RemoteNar>,
+        listing: Option<Listing>,
+    ) -> Result<(), DownloadError> {
         let job = self.job(download, Instant::now() + DEFERRED_MAX);
         let urgent = async {
             download.until(|state| state.is_urgent.then_some(())).await;
@@ -54,7 +63,7 @@ impl StoreQueue {
             permit = self.permits.acquire() => permit,
             permit = urgent => permit,
         };
-        blocking(move || job.store()).await
+        blocking(move || job.store(&*source, listing)).await
     }
 
     /// Stores the chunks of a failed download, so that the next attempt need not fetch them.
@@ -88,11 +97,13 @@ struct StoreJob {
 }
 
 impl StoreJob {
-    fn store(&self) -> Result<(), DownloadError> {
+    fn store(&self, source: &dyn RemoteNar, listing: Option<Listing>) -> Result<(), DownloadError> {
         self.yield_to_clients()?;
         let spec = &self.download.spec;
         let imported = match self.download.chunk_map() {
-            Some(map) => self.store_chunks(map).and_then(|()| self.assemble(map))?,
+            Some(map) => {
+                self.import_chunks(source, map, &listing.ok_or(DownloadError::WrongNar)?)?
+            }
             None => self.import()?,
         };
         let file = (imported.file_hash, imported.file_size);
@@ -131,17 +142,28 @@ impl StoreJob {
         Ok(())
     }
 
-    fn assemble(&self, map: &ChunkMap) -> Result<Imported, DownloadError> {
+    fn import_chunks(
+        &self,
+        source: &dyn RemoteNar,
+        map: &ChunkMap,
+        listing: &Listing,
+    ) -> Result<Imported, DownloadError> {
         let Download { storage, lease, .. } = &*self.download;
-        // Assembling cannot be cancelled, only paused.
-        let mut pause = |_: &ChunkId, _: &[u8]| drop(self.yield_to_clients());
-        match storage.store.assemble(lease, &map.ids(), &mut pause)? {
-            Assembled::Done(imported) => Ok(imported),
-            Assembled::Missing(lost) => {
-                let lost = lost.first().copied().unwrap_or_default();
-                Err(DownloadError::Lost(map.entry(lost).id))
-            }
+        let is_trusted = source.has_trusted_frames();
+        if !is_trusted {
+            self.store_chunks(map)?;
         }
+        let mut frame_at = |position: usize| {
+            self.yield_to_clients()?;
+            let block = self.download.state.borrow().block(position).cloned();
+            match block {
+                Some(block) if is_trusted => storage.read(&block, NarEncoding::Frames),
+                Some(_) | None => Err(DownloadError::Lost(map.entry(position as u32).id)),
+            }
+        };
+        storage
+            .store
+            .import_verified(lease, (&map.manifest, listing), &mut frame_at)
     }
 
     fn import(&self) -> Result<Imported, DownloadError> {

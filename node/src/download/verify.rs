@@ -1,8 +1,9 @@
-//! Runs a transfer, and hashes its blocks as they arrive.
+//! Runs a transfer, and hashes and parses its blocks as they arrive.
 
 use std::sync::Arc;
 
 use attic_store::Sha256;
+use attic_store::nar::{Listing, NarLimits, NarParser};
 use futures::future::try_join;
 
 use crate::download::active::Download;
@@ -13,18 +14,19 @@ use crate::download::spec::NarEncoding;
 use crate::download::state::State;
 use crate::sys::task::blocking;
 
-/// Succeeds when the whole NAR has arrived and has its hash.
+/// Succeeds when the whole NAR has arrived and has its hash. Returns its listing if the store will
+/// need that, and the NAR is well-formed.
 pub(super) async fn transfer_and_verify(
     download: &Arc<Download>,
     mut transfer: Box<dyn Transfer>,
-) -> Result<(), DownloadError> {
+) -> Result<Option<Listing>, DownloadError> {
     loop {
-        let error = match try_join(transfer.run(download), has_right_hash(download)).await {
-            Ok(((), true)) => {
+        let error = match try_join(transfer.run(download), check(download)).await {
+            Ok(((), Checked::Right(listing))) => {
                 transfer.verified();
-                return Ok(());
+                return Ok(listing);
             }
-            Ok(((), false)) => DownloadError::WrongNar,
+            Ok(((), Checked::Wrong)) => DownloadError::WrongNar,
             Err(error) => error,
         };
         if !(transfer.failed(&error) && download.restart()) {
@@ -33,30 +35,53 @@ pub(super) async fn transfer_and_verify(
     }
 }
 
-async fn has_right_hash(download: &Download) -> Result<bool, DownloadError> {
+enum Checked {
+    Right(Option<Listing>),
+    Wrong,
+}
+
+async fn check(download: &Download) -> Result<Checked, DownloadError> {
+    let needs_listing = download.spec.file.is_some() && !download.is_pass_through();
+    let mut parser = needs_listing.then(|| NarParser::new(NarLimits::default()));
     let mut digest = Sha256::default();
     let mut len = 0;
     while len < download.spec.nar_size {
         let Some(blocks) = download.until(unhashed).await else {
-            return Ok(true);
+            return Ok(Checked::Right(None));
         };
-        len += blocks
-            .iter()
-            .map(|block| u64::from(block.plain_len))
-            .sum::<u64>();
+        let new_len: u64 = blocks.iter().map(|block| u64::from(block.plain_len)).sum();
+        len += new_len;
+        let is_quick = new_len <= QUICK_LEN_MAX
+            && blocks
+                .iter()
+                .all(|block| block.in_memory(NarEncoding::Plain).is_some());
         let storage = Arc::clone(&download.storage);
         let count = blocks.len();
-        let hash = move || -> Result<Sha256, DownloadError> {
+        let hash = move || -> Result<_, DownloadError> {
             for block in blocks {
-                digest.update(&storage.read(&block, NarEncoding::Plain)?);
+                let plain = storage.read(&block, NarEncoding::Plain)?;
+                digest.update(&plain);
+                if let Some(parser) = &mut parser {
+                    // It repeats its error at the end.
+                    let _ = parser.push(&plain);
+                }
             }
-            Ok(digest)
+            Ok((digest, parser))
         };
-        digest = blocking(hash).await?;
+        (digest, parser) = if is_quick {
+            hash()?
+        } else {
+            blocking(hash).await?
+        };
         let uncache = download.storage.is_cache_low();
         download.update(|state| state.set_hashed(count, uncache));
     }
-    Ok(len == download.spec.nar_size && digest.finish() == *download.spec.key.nar.as_bytes())
+    if len != download.spec.nar_size || digest.finish() != *download.spec.key.nar.as_bytes() {
+        return Ok(Checked::Wrong);
+    }
+    Ok(Checked::Right(
+        parser.and_then(|parser| parser.finish().ok()),
+    ))
 }
 
 /// The next blocks to hash, once there are any. `Some(None)` if the NAR cannot be hashed.
@@ -73,3 +98,5 @@ fn unhashed(state: &State) -> Option<Option<Vec<Block>>> {
 }
 
 const HASHED_AT_ONCE: usize = 32;
+/// Hashing this much takes about as long as handing it to another thread.
+const QUICK_LEN_MAX: u64 = 128 << 10;

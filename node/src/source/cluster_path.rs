@@ -122,6 +122,10 @@ impl RemoteNar for ClusterNar {
         self.paths.finder.holders(&self.record.info.nar_hash)
     }
 
+    fn has_trusted_frames(&self) -> bool {
+        self.paths.provenance.has_trusted_frames(&self.record)
+    }
+
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
         let ClusterNar { paths, record, .. } = self;
         paths.provenance.note(AnnouncedNar::of(record).object());

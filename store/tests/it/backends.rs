@@ -10,6 +10,7 @@ mod hazards;
 mod index_damage;
 mod round_trip;
 mod vanished;
+mod verified;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -19,12 +19,11 @@
 //! collection only if the node has another private cache. Older versions name no cache in requests
 //! and serve from any cache that the requester may read, so they remain open to this attack.
 
-use crate::sys::recent::recent;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
+use attic_p2p::record::{NarTag, PathOrigin, PathRecord};
 use attic_p2p::wire::Object;
 use parking_lot::Mutex;
 
@@ -32,7 +31,7 @@ use crate::caches::Cache;
 use crate::cluster::directory::view::DirectoryView;
 use crate::exchange::announced::AnnouncedNar;
 use crate::local::Local;
-use crate::sys::recent::Recent;
+use crate::sys::recent::{Recent, recent};
 
 /// Access control for peers.
 pub(crate) trait Permission: Send + Sync + 'static {
@@ -97,19 +96,54 @@ impl Provenance {
         self.is_announcer_trusted(cache, &object) || self.belongs_to(cache, &object)
     }
 
+    /// Whether a member that may write every cache has announced these frames from its own store.
+    ///
+    /// A chunk has one frame for all caches. So any other writer could change the bytes that another
+    /// cache serves, by compressing a chunk in its own way. Blocks.
+    pub(crate) fn has_trusted_frames(&self, record: &PathRecord) -> bool {
+        let caches = self.local.caches.snapshot();
+        if caches
+            .values()
+            .any(|cache| cache.settings.shared_as.is_none())
+        {
+            return false;
+        }
+        let nar = NarTag::of(&record.info.nar_hash);
+        let dots = self
+            .view
+            .directory()
+            .dots_of_build(record.cache, *record.info.path.hash(), nar);
+        dots.into_iter().any(|dot| {
+            self.view.may_write_any(dot.node)
+                && self.view.path_of(dot).is_some_and(|signed| {
+                    signed.manifest == record.manifest && is_first_hand(&signed, dot.node)
+                })
+        })
+    }
+
+    /// Whether no data that this node can reach is private.
+    pub(crate) fn is_all_public(&self) -> bool {
+        let caches = self.local.caches.snapshot();
+        caches.values().all(|cache| cache.settings.public) && self.knows_all_caches()
+    }
+
+    /// The bucket also holds private caches for which this node has no key.
+    fn knows_all_caches(&self) -> bool {
+        self.local.bucket.get().is_none() || self.view.unopened_caches() == 0
+    }
+
     /// Whether an announcer of the object may read all data available to this node, or no data is
     /// private, or a keeper has checked the object.
     fn is_announcer_trusted(&self, cache: CacheId, object: &Object) -> bool {
+        if self.is_all_public() {
+            return true;
+        }
         let snapshot = self.local.caches.snapshot();
         let private: Vec<&Arc<Cache>> = snapshot
             .values()
             .filter(|local| !local.settings.public)
             .collect();
-        // The bucket also holds private caches for which this node has no key.
-        let knows_all = self.local.bucket.get().is_none() || self.view.unopened_caches() == 0;
-        if private.is_empty() && knows_all {
-            return true;
-        }
+        let knows_all = self.knows_all_caches();
         let can_read_all = |node: NodeId| {
             let can_read_known = private.iter().all(|local| self.can_read(node, local));
             node == self.view.me || can_read_known && (knows_all || self.view.may_read_any(node))
@@ -163,6 +197,15 @@ impl Permission for Provenance {
             Access::Downloading
         }
     }
+}
+
+/// Whether `author` took the push. A member also repeats the records of others, without their bytes.
+fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
+    let mut pushers = record.pushers.iter();
+    matches!(record.origin, PathOrigin::Push(_))
+        || (record.renews.is_empty()
+            && pushers
+                .any(|pusher| pusher.node == *author.as_bytes() && pusher.witnesses.is_empty()))
 }
 
 /// Whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary

@@ -822,6 +822,14 @@ impl DirectoryView {
         })
     }
 
+    /// Whether a member may write every cache, present or future.
+    pub(crate) fn may_write_any(&self, node: NodeId) -> bool {
+        let directory = self.directory();
+        directory
+            .scopes(node)
+            .is_some_and(|scopes| scopes.write().contains(&Pattern::any()))
+    }
+
     pub(crate) fn may_write(&self, node: NodeId, cache: CacheId) -> bool {
         self.may(node, cache, Scopes::may_write)
     }

@@ -40,6 +40,11 @@ pub(crate) trait Holders: Send + Sync + 'static {
         true
     }
 
+    /// Whether `may_reuse` holds for every NAR. Never blocks.
+    fn may_reuse_all(&self) -> bool {
+        false
+    }
+
     /// Stores those of the chunks that this machine has outside the node. Blocks.
     fn seed(&self, _nar: &AnnouncedNar, _lease: &Lease, _chunks: &[ChunkId]) {}
 
@@ -145,6 +150,10 @@ impl Holders for ClusterHolders {
 
     fn may_reuse(&self, nar: &AnnouncedNar) -> bool {
         self.provenance.may_reuse(nar)
+    }
+
+    fn may_reuse_all(&self) -> bool {
+        self.provenance.is_all_public()
     }
 
     fn seed(&self, nar: &AnnouncedNar, lease: &Lease, chunks: &[ChunkId]) {

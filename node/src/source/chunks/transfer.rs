@@ -94,7 +94,7 @@ impl ChunkSession {
     async fn run(mut self) -> Result<(), DownloadError> {
         let holders = Arc::clone(&self.context.holders);
         let nar = self.nar.clone();
-        self.reuses = blocking(move || holders.may_reuse(&nar)).await;
+        self.reuses = holders.may_reuse_all() || blocking(move || holders.may_reuse(&nar)).await;
         let mut map = self.find_manifest().await?;
         if self.download.is_pass_through() {
             // A duplicate chunk may occur much later, and its frame would have to stay in memory.
@@ -226,7 +226,11 @@ impl ChunkSession {
 
     /// Looks for a base, the first time that a peer's link is slow.
     async fn find_base(&mut self, scheduler: &mut Scheduler) {
-        if self.has_sought_base || scheduler.outcome.is_some() || self.download.is_pass_through() {
+        if self.has_sought_base
+            || scheduler.outcome.is_some()
+            || self.download.is_pass_through()
+            || self.download.is_tiny()
+        {
             return;
         }
         let mut peers: Vec<NodeId> = self.peers.keys().copied().collect();
@@ -360,8 +364,12 @@ impl ChunkSession {
             let download = Arc::clone(&self.download);
             let map = Arc::clone(&scheduler.map);
             let base = scheduler.base.clone();
-            self.batch
-                .spawn_blocking(move || accept(&download, &map, base.as_deref(), arrivals));
+            let check = move || accept(&download, &map, base.as_deref(), arrivals);
+            if self.download.is_tiny() {
+                self.batch.spawn(async { check() });
+            } else {
+                self.batch.spawn_blocking(check);
+            }
         }
     }
 
