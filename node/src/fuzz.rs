@@ -19,7 +19,7 @@ use crate::api::{CachePatch, KeyImport, PinPut, PushPlan, RemoveRequest};
 use crate::auth::token::{TokenKeys, issue};
 use crate::cluster::network::nix_store_query::StoreReply;
 use crate::cluster::network::query::{Query, Reply};
-use crate::cluster::network::request::{LookUpPath, Request};
+use crate::cluster::network::request::{LookUpPaths, Request};
 use crate::http::attic;
 use crate::http::condition::{Selection, none_match, select};
 use crate::http::host::AllowedHosts;
@@ -120,7 +120,7 @@ pub fn member_message(bytes: &[u8]) {
             let plain = delta::decode(&[7; 1000], bytes, 1000);
             assert!(plain.is_none_or(|plain| plain.len() == 1000));
         }
-        LookUpPath::response(reply);
+        LookUpPaths::response(reply);
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::cluster::network::query::{Query, Reply};
-use crate::cluster::network::request::{LookUpPath, Request};
+use crate::cluster::network::request::{LookUpPaths, Request};
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::tests::bucket::{Keeper, fetch};
@@ -73,11 +73,11 @@ async fn a_holder_answers_a_query_for_a_long_path() {
     let cache = wanted.cache;
     let hashes = vec![hash; 3];
     let reply = two.ask(&one, Query::Paths { cache, hashes }).await;
-    let record = Reply::decode(&reply)
-        .and_then(LookUpPath::response)
-        .flatten()
+    let records = Reply::decode(&reply)
+        .and_then(LookUpPaths::response)
         .unwrap();
-    assert!(record.info.references == references(15_000));
+    assert_eq!(records.len(), 1);
+    assert!(records[0].info.references == references(15_000));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -180,15 +180,14 @@ request! {
 
 // Paths.
 
-#[derive(Clone)]
-pub(crate) struct LookUpPath {
+pub(crate) struct LookUpPaths {
     pub(crate) cache: CacheId,
-    pub(crate) hash: StorePathHash,
+    pub(crate) hashes: Vec<StorePathHash>,
 }
 request! {
-    LookUpPath => Option<PathRecord>, MISS;
-    send LookUpPath { cache, hash } => Query::Paths { cache, hashes: vec![hash] };
-    receive Reply::Paths(messages) => records(messages).pop();
+    LookUpPaths => Vec<PathRecord>, MISS;
+    send LookUpPaths { cache, hashes } => Query::Paths { cache, hashes };
+    receive Reply::Paths(messages) => records(messages);
 }
 
 /// Asks for a path's record with a signature by the cache's newest key.

@@ -1,9 +1,9 @@
 //! Finds a path in the cluster: in the directory first, then by a query to the peers.
 //!
 //! The directory covers all paths received by gossip. If it lacks a path or no holder is connected,
-//! peers are queried. Concurrent callers share one query per path. At the deadline the caller gets
-//! a miss, but the query continues so that a retry sees its result. A peer that keeps answering
-//! late is still asked, but no miss waits for it.
+//! peers are queried. Concurrent callers share one query per path, and their queries one request
+//! per peer. At the deadline the caller gets a miss, but the query continues so that a retry sees
+//! its result. A peer that keeps answering late is still asked, but no miss waits for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -16,15 +16,17 @@ use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_store::{NarHash, StorePathHash};
 use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{sleep, timeout, timeout_at};
 use tracing::instrument;
 
 use crate::caches::SharedCache;
 use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::request::LookUpPath;
+use crate::cluster::network::query::HASHES_MAX;
+use crate::cluster::network::request::LookUpPaths;
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::sys::log::TRACED;
 use crate::sys::task::{blocking, spawn};
@@ -44,6 +46,9 @@ pub(crate) struct Finder {
 pub(crate) struct State {
     /// Lookups in flight. Each closes its channel when it is over.
     queries: BTreeMap<PathKey, watch::Receiver<Option<Arc<PathRecord>>>>,
+    /// The queries that are not sent yet.
+    unsent: Vec<PathQuery>,
+    is_sending: bool,
     /// Peer replies that the directory may not reflect yet, newest last.
     results: VecDeque<QueryResult>,
     /// Local removals that the directory may not reflect yet.
@@ -78,9 +83,13 @@ impl Finder {
         if self.is_hidden(cache, &hash) {
             return None;
         }
-        let view = self.context.view.clone();
-        let builds = blocking(move || view.builds(cache, &hash)).await;
-        let announced: Vec<_> = builds.into_iter().map(Arc::new).collect();
+        let mut announced = Vec::new();
+        // Most look-ups are misses, which read no log and so need no other thread.
+        if self.context.view.is_announced(cache, &hash) {
+            let view = self.context.view.clone();
+            let builds = blocking(move || view.builds(cache, &hash)).await;
+            announced.extend(builds.into_iter().map(Arc::new));
+        }
         let mut known = announced
             .iter()
             .cloned()
@@ -308,90 +317,165 @@ impl Finder {
         if let Some(result) = state.queries.get(&key) {
             return Some(result.clone());
         }
-        let mut peers = self.context.network.peers();
-        peers.retain(|peer| peer.carries_paths);
-        if peers.is_empty() || state.queries.len() >= QUERIES_MAX {
+        let has_peers = !self.context.network.status().peers.is_empty();
+        if !has_peers || state.queries.len() >= QUERIES_MAX {
             return None;
         }
         let (done, result) = watch::channel(None);
         state.queries.insert(key, result.clone());
-        drop(state);
-        peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
-        let peers = peers.into_iter().map(|peer| peer.node).collect();
-        let state = Arc::clone(&self.state);
-        let context = self.context.clone();
-        let late_after = self.deadline / 2;
-        spawn(async move {
-            let asker = context.clone();
-            let mut peers = blocking(move || asker.audience(key, peers)).await;
-            peers.truncate(ASKED_MAX);
-            let query = PathQuery {
-                state,
-                key,
-                done: Some(done),
-            };
-            query.run(&context, peers, late_after).await;
+        state.unsent.push(PathQuery {
+            key,
+            open: Vec::new(),
+            done: Some(done),
         });
+        if !std::mem::replace(&mut state.is_sending, true) {
+            let sender = QuerySender {
+                context: self.context.clone(),
+                state: Arc::clone(&self.state),
+                late_after: self.deadline / 2,
+            };
+            spawn(sender.send_all());
+        }
         Some(result)
     }
 }
 
 /// A query to several peers at once. The first good answer counts.
 struct PathQuery {
-    state: Arc<Mutex<State>>,
     key: PathKey,
+    /// The peers whose answer is still wanted.
+    open: Vec<NodeId>,
     /// Taken when the callers have their answer.
     done: Option<watch::Sender<Option<Arc<PathRecord>>>>,
 }
 
-impl PathQuery {
-    async fn run(mut self, context: &ClusterContext, mut open: Vec<NodeId>, late_after: Duration) {
-        let (cache, hash) = self.key;
-        let mut requests = context.call_each(&open, LookUpPath { cache, hash });
-        let mut timer = pin!(sleep(late_after));
-        let mut is_late = false;
-        while !open.is_empty() {
-            if open
-                .iter()
-                .all(|node| context.network.link(*node).is_always_late())
-            {
-                self.answer(None);
-            }
-            let (from, reply) = tokio::select! {
-                Some(reply) = requests.next() => reply,
-                () = &mut timer, if !is_late => {
-                    is_late = true;
-                    for node in &open {
-                        context.network.link(*node).was_late(late_after);
-                    }
-                    continue;
-                }
+#[derive(Clone)]
+struct QuerySender {
+    context: ClusterContext,
+    state: Arc<Mutex<State>>,
+    late_after: Duration,
+}
+
+impl QuerySender {
+    /// A request costs far more than one more path in it. So the queries that arrive while one is
+    /// on its way share the next.
+    async fn send_all(self) {
+        loop {
+            let Some((cache, batch)) = self.state.lock().next_batch() else {
+                return;
             };
-            open.retain(|node| *node != from);
-            if reply.is_ok() && !is_late {
-                context.network.link(from).was_prompt();
-            }
-            let view = context.view.clone();
-            if let Ok(Some(record)) = reply
-                && key_of(&record) == self.key
-                && let Some(record) = blocking(move || verified(&view, record)).await
-            {
-                self.state.lock().remember(from, Arc::clone(&record));
-                return self.answer(Some(record));
-            }
+            let _ = timeout(GATHER_MAX, spawn(self.clone().send(cache, batch))).await;
         }
-        self.answer(None);
     }
 
-    fn answer(&mut self, record: Option<Arc<PathRecord>>) {
-        if let Some(done) = self.done.take() {
-            self.state.lock().queries.remove(&self.key);
-            done.send_replace(record);
+    async fn send(self, cache: CacheId, batch: Vec<PathQuery>) {
+        let context = self.context.clone();
+        let mut batch = blocking(move || with_peers(&context, batch)).await;
+        let mut hashes = BTreeMap::<NodeId, Vec<StorePathHash>>::new();
+        for query in &batch {
+            for node in &query.open {
+                hashes.entry(*node).or_default().push(query.key.1);
+            }
+        }
+        let context = &self.context;
+        let mut requests: FuturesUnordered<_> = hashes
+            .into_iter()
+            .map(|(node, hashes)| async move {
+                (
+                    node,
+                    context.call(node, LookUpPaths { cache, hashes }).await,
+                )
+            })
+            .collect();
+        let mut timer = pin!(sleep(self.late_after));
+        let mut is_late = false;
+        loop {
+            let open = self.answer_misses(&mut batch);
+            if open.is_empty() {
+                return;
+            }
+            tokio::select! {
+                Some((from, reply)) = requests.next() => {
+                    if reply.is_ok() && !is_late {
+                        context.network.link(from).was_prompt();
+                    }
+                    self.take_reply(&mut batch, from, reply.unwrap_or_default()).await;
+                }
+                () = &mut timer, if !is_late => {
+                    is_late = true;
+                    for node in open {
+                        context.network.link(node).was_late(self.late_after);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Answers the queries that have no peer worth waiting for. Returns all peers that are still open.
+    fn answer_misses(&self, batch: &mut [PathQuery]) -> BTreeSet<NodeId> {
+        let mut open = BTreeSet::new();
+        for query in batch {
+            if query
+                .open
+                .iter()
+                .all(|node| self.context.network.link(*node).is_always_late())
+            {
+                self.state.lock().answer(query, None);
+            }
+            open.extend(&query.open);
+        }
+        open
+    }
+
+    async fn take_reply(&self, batch: &mut [PathQuery], from: NodeId, records: Vec<PathRecord>) {
+        let mut records: BTreeMap<_, _> = records
+            .into_iter()
+            .map(|record| (key_of(&record), record))
+            .collect();
+        for query in batch.iter_mut().filter(|query| query.open.contains(&from)) {
+            query.open.retain(|node| *node != from);
+            let Some(record) = records.remove(&query.key) else {
+                continue;
+            };
+            let view = self.context.view.clone();
+            if let Some(record) = blocking(move || verified(&view, record)).await {
+                query.open.clear();
+                let mut state = self.state.lock();
+                state.remember(from, Arc::clone(&record));
+                state.answer(query, Some(record));
+            }
         }
     }
 }
 
+/// Gives each query the nearest peers that may learn of its path. Blocks.
+fn with_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQuery> {
+    let mut peers = context.network.peers();
+    peers.retain(|peer| peer.carries_paths);
+    peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
+    for query in &mut batch {
+        query.open = context.audience(query.key, peers.iter().map(|peer| peer.node).collect());
+        query.open.truncate(ASKED_MAX);
+    }
+    batch
+}
+
 impl State {
+    /// The oldest unsent queries of one cache. `None` ends the sending.
+    fn next_batch(&mut self) -> Option<(CacheId, Vec<PathQuery>)> {
+        self.is_sending = !self.unsent.is_empty();
+        let (cache, _) = self.unsent.first()?.key;
+        let of_cache = self.unsent.extract_if(.., |query| query.key.0 == cache);
+        Some((cache, of_cache.take(HASHES_MAX).collect()))
+    }
+
+    fn answer(&mut self, query: &mut PathQuery, record: Option<Arc<PathRecord>>) {
+        if let Some(done) = query.done.take() {
+            self.queries.remove(&query.key);
+            done.send_replace(record);
+        }
+    }
+
     fn remember(&mut self, from: NodeId, record: Arc<PathRecord>) {
         self.undelivered.retain(|(node, _), _| *node != from);
         if self.results.len() == CACHED_MAX {
@@ -411,6 +495,8 @@ fn verified(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRecord>>
     view.accepts_answer(&record).then(|| Arc::new(record))
 }
 
+/// The longest that a query waits for the request before it. A LAN answers sooner.
+const GATHER_MAX: Duration = Duration::from_millis(1);
 /// Peers asked about one path.
 const ASKED_MAX: usize = 8;
 /// Maximum lookups in flight. Beyond this, a path missing from the directory is a miss.
