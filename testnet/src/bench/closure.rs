@@ -9,6 +9,7 @@ use self::origin::Origin;
 use super::{Row, progress};
 use crate::link::Link;
 use crate::nginx::Nginx;
+use crate::nix::NixClient;
 use crate::node::TestNode;
 
 mod case;
@@ -41,6 +42,8 @@ enum Baseline {
 /// A fetch for the baseline, and the one by the route that followed it.
 struct Round {
     baseline_seconds: f64,
+    /// The processor time that Nix takes to fetch from nginx.
+    nix_cpu_seconds: Option<f64>,
     seconds: f64,
     /// The receiver's, then the member's and the relay's if there are any.
     nodes: Vec<Usage>,
@@ -79,9 +82,16 @@ fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
         Fetch { link, ..fetch }.through(&nodes, &origin.key.public)
     };
     let round = |number| {
-        let baseline_seconds = match &baseline {
-            Baseline::Nginx(nginx) => fetch.time(&nginx.url(), &origin.key.public),
-            Baseline::Direct(direct) => through_nodes(direct).0,
+        let (baseline_seconds, nix_cpu_seconds) = match &baseline {
+            Baseline::Nginx(nginx) => {
+                let client = NixClient::empty()
+                    .at(link.near())
+                    .substituter(&nginx.url())
+                    .trusting(&origin.key.public);
+                let (seconds, cpu_seconds) = fetch.time_and_cpu(&client);
+                (seconds, Some(cpu_seconds))
+            }
+            Baseline::Direct(direct) => (through_nodes(direct).0, None),
         };
         let (seconds, nodes) = through_nodes(&link);
         let name = case.route.baseline();
@@ -89,6 +99,7 @@ fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
         progress(&format!("{case}, {number} of {repeat}: {times}"));
         Round {
             baseline_seconds,
+            nix_cpu_seconds,
             seconds,
             nodes,
         }
@@ -135,6 +146,10 @@ fn row(case: &Case, round: &Round) -> Row {
         row = row
             .detail(&format!("CPU of the {name}"), usage.cpu_seconds, "s")
             .detail(&format!("peak of the {name}"), usage.peak_mib, "MiB");
+    }
+    if let Some(nix) = round.nix_cpu_seconds {
+        let nodes: f64 = round.nodes.iter().map(|usage| usage.cpu_seconds).sum();
+        row = row.detail("cost", nodes / nix, "times Nix's CPU");
     }
     let row = row.against(case.route.baseline(), round.baseline_seconds);
     match case.goal() {

@@ -38,12 +38,12 @@ pub(super) enum Route {
 
 /// Route, round trip in milliseconds, corpus, Nix, and the goal as a multiple of the baseline.
 const GOALS: [(Route, u64, &str, Nix, f64); 13] = [
-    (Route::Cache, 0, "S", Nix::Newer, 1.3),
+    (Route::Cache, 0, "S", Nix::Newer, 1.1),
     (Route::Cache, 0, "S", Nix::System, 1.2),
-    (Route::Cache, 0, "L1", Nix::Newer, 1.4),
-    (Route::Store, 0, "S", Nix::Newer, 1.5),
+    (Route::Cache, 0, "L1", Nix::Newer, 1.3),
+    (Route::Store, 0, "S", Nix::Newer, 1.3),
     (Route::Store, 0, "S", Nix::System, 1.5),
-    (Route::Store, 0, "L1", Nix::Newer, 1.7),
+    (Route::Store, 0, "L1", Nix::Newer, 1.3),
     (Route::Far, 30, "S", Nix::Newer, 1.0),
     (Route::Far, 30, "S", Nix::System, 0.5),
     (Route::Upstream, 30, "S", Nix::Newer, 1.0),

@@ -1,7 +1,8 @@
 //! One run of real Nix: its time, and what it costs the nodes.
 
 use std::process::Command;
-use std::{env, fs};
+use std::time::Duration;
+use std::{env, fs, thread};
 
 use clap::ValueEnum;
 
@@ -18,7 +19,7 @@ pub(super) struct Fetch<'a> {
     pub(super) link: &'a Link,
 }
 
-/// What a node used while Nix ran.
+/// What a node used until it was idle again, so with storing.
 pub(super) struct Usage {
     pub(super) cpu_seconds: f64,
     pub(super) peak_mib: f64,
@@ -33,12 +34,19 @@ impl Fetch<'_> {
 
     /// The seconds that it takes a client at the near end.
     pub(super) fn time_into(&self, client: &NixClient) -> f64 {
+        self.time_and_cpu(client).0
+    }
+
+    /// Also returns Nix's processor time.
+    pub(super) fn time_and_cpu(&self, client: &NixClient) -> (f64, f64) {
         let mut realise = client.command(&self.nix.nix_store(), &["--realise", self.root]);
         realise.envs(self.link.certificate.trusting_env());
         // Earlier writes must not slow this run down.
         let mut sync = Command::new("sync");
         program::run(sync.arg("--file-system").arg(client.physical("/"))).succeeds();
-        timed(|| program::run(&mut realise).succeeds())
+        let cpu_before = cpu::of_children();
+        let seconds = timed(|| program::run(&mut realise).succeeds());
+        (seconds, cpu::of_children() - cpu_before)
     }
 
     /// The seconds that it takes from the first of `nodes`, and the usage of each. Nix trusts
@@ -48,6 +56,7 @@ impl Fetch<'_> {
         nodes.iter().for_each(reset_peak);
         let cpu_before: Vec<_> = nodes.iter().map(|node| cpu::of(node.pid())).collect();
         let seconds = self.time(&nodes[0].url("main"), &keys);
+        until_idle(nodes);
         let usage = |(node, cpu_before): (&TestNode, f64)| Usage {
             cpu_seconds: cpu::of(node.pid()) - cpu_before,
             peak_mib: mib(node.rss_peak()),
@@ -84,6 +93,16 @@ impl Nix {
             Nix::Newer => tools::newest_nix_store(),
         }
     }
+}
+
+/// A node begins to store a second after its last client, so each look is longer than that.
+fn until_idle(nodes: &[TestNode]) {
+    let used = || nodes.iter().map(|node| cpu::of(node.pid())).sum::<f64>();
+    program::eventually("the nodes to become idle", Duration::from_secs(600), || {
+        let before = used();
+        thread::sleep(Duration::from_millis(1500));
+        (used() - before < 0.05).then_some(())
+    });
 }
 
 /// Makes the kernel forget the peak of an earlier push. See `proc_pid_clear_refs(5)`.
