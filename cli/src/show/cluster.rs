@@ -37,7 +37,7 @@ pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
         ));
     }
     if reply.logs_only_here > 0 {
-        ui.warn(format_args!("{} taken over by no member: a log must be at most 1 MiB, and the member of version 0.3.0 or later", count(reply.logs_only_here, "build log")));
+        ui.warn(format_args!("{} taken over by no member: a log must be at most 1 MiB and pushed to a node that may write its cache, and the member of version 0.3.0 or later", count(reply.logs_only_here, "build log")));
     }
 }
 
