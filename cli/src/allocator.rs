@@ -1,6 +1,7 @@
 //! Settings of glibc's allocator.
 
 use std::env;
+use std::hint::black_box;
 use std::thread::available_parallelism;
 
 /// Limits the number of arenas, unless the user has. Call it before the first thread starts.
@@ -19,4 +20,13 @@ pub(crate) fn limit_arenas() {
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, arenas);
     }
+}
+
+/// Keeps the buffers of transfers in the heap, so that the kernel need not clear their pages anew.
+///
+/// glibc raises its thresholds to the largest block that was freed, unless the user has set them:
+/// see `M_MMAP_THRESHOLD` in mallopt(3). Call it once the index is open, whose large tables take
+/// no memory only while they are mapped.
+pub(crate) fn reuse_buffers() {
+    drop(black_box(Vec::<u8>::with_capacity(8 << 20)));
 }

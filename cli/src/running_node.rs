@@ -38,6 +38,8 @@ impl RunningNode {
         let signals = Signals::new();
         let data_dir = config.data_dir.display().to_string();
         let node = Node::start(config).await?;
+        #[cfg(target_env = "gnu")]
+        crate::allocator::reuse_buffers();
         watchdog::start();
         Ok(RunningNode {
             node,

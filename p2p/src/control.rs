@@ -108,8 +108,9 @@ async fn read(
     if len as usize > len_max {
         return Err(too_long(io::ErrorKind::InvalidData, len as usize));
     }
-    // Allocate as bytes arrive instead of trusting the length prefix.
-    let mut body = Vec::new();
+    // A peer's request gets its memory as the bytes arrive. A response was asked for, and growing
+    // would copy it once more.
+    let mut body = Vec::with_capacity(link.map_or(0, |_| len as usize));
     let begun_at = Instant::now();
     while body.len() < len as usize {
         let filled = body.len();

@@ -288,7 +288,13 @@ impl Server {
 
     /// Caches an open object for later reads, evicting the least recently used.
     fn keep(&mut self, object: Object, nar: OpenNar) {
-        self.open_nars.insert(object, (nar, Instant::now()));
+        if self
+            .open_nars
+            .insert(object, (nar, Instant::now()))
+            .is_some()
+        {
+            return;
+        }
         let len = |(nar, _): &(OpenNar, Instant)| nar.holding.manifest.len();
         while self.open_nars.len() > SERVED_MAX
             || self.open_nars.len() > 1

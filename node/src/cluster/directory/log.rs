@@ -17,6 +17,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::{Log, LogError};
@@ -24,6 +25,7 @@ use attic_p2p::segment::Segment;
 use bytes::Bytes;
 
 use crate::cluster::directory::log::file::{COPY_EXTENSION, LogFile};
+use crate::sys::recent::{Bounds, Recent};
 
 mod file;
 mod sync;
@@ -48,6 +50,8 @@ pub(crate) struct LogFiles {
     /// Whether a change should be synced although nobody waits for it.
     wants_sync: bool,
     staged: Option<StagedWrite>,
+    /// The steps of one download each read the path's record, which means hashing its whole segment.
+    decoded: RefCell<Recent<(NodeId, u64), Segment>>,
 }
 
 /// This node's next segment, on its way to the disk.
@@ -98,6 +102,7 @@ impl LogFiles {
             dropped: Vec::new(),
             wants_sync: false,
             staged: None,
+            decoded: RefCell::new(Recent::new(DECODED)),
             logs,
         })
     }
@@ -192,6 +197,7 @@ fn at(node: NodeId, seq: u64) -> impl Fn(io::Error) -> LogError {
 
 impl Log for LogFiles {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
+        self.decoded.get_mut().forget(&(node, seq));
         let was_staged = self.is_ahead(&bytes);
         self.of(node)
             .and_then(|log| log.append(seq, &bytes))
@@ -234,8 +240,27 @@ impl Log for LogFiles {
         read.map_err(at(node, seq))
     }
 
+    fn segment(&self, node: NodeId, seq: u64) -> Result<Option<Segment>, LogError> {
+        if self.first_from(node, seq) != Some(seq) {
+            return Ok(None);
+        }
+        let now = Instant::now();
+        let mut decoded = self.decoded.borrow_mut();
+        if let Some(segment) = decoded.find(&(node, seq), now) {
+            return Ok(Some(segment.clone()));
+        }
+        let segment = self
+            .read(node, seq)?
+            .and_then(|bytes| Segment::decode(bytes).ok());
+        if let Some(segment) = &segment {
+            decoded.keep((node, seq), segment.clone(), segment.bytes().len(), now);
+        }
+        Ok(segment)
+    }
+
     /// Overwrites in place if the length matches, otherwise rewrites the file.
     fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
+        self.decoded.get_mut().forget(&(node, seq));
         self.repair_segment(node, seq, &bytes)
             .map_err(at(node, seq))
     }
@@ -297,6 +322,13 @@ impl Log for LogFiles {
         entries.range(seq..).next().map(|(seq, _)| *seq)
     }
 }
+
+/// Brief, so that damage on the disk is still found.
+const DECODED: Bounds = Bounds {
+    ttl: Duration::from_millis(250),
+    len_max: 64,
+    weight_max: 1 << 20,
+};
 
 #[cfg(test)]
 mod tests;

@@ -85,7 +85,8 @@ pub(super) fn compress(piece: &[u8], level: i32) -> io::Result<Vec<u8>> {
 
 /// zstd's levels, each with about the time that reading and compressing take at it.
 const LEVELS: [(i32, f64); 5] = [(-10, 0.75), (-2, 1.0), (1, 1.3), (3, 1.8), (6, 4.5)];
-const FIRST_STEP: usize = 2;
+/// A small closure has crossed a fast link before the first sample is complete.
+const FIRST_STEP: usize = 1;
 const LOAD_MAX: f64 = 0.75;
 /// Well below [`LOAD_MAX`], since the owner's processor time is not free.
 const LOAD_TO_RISE: f64 = 0.4;
@@ -128,7 +129,7 @@ mod tests {
     #[test]
     fn bursts_with_time_between_them_do_not_lower_the_level() {
         let mut now = Instant::now();
-        let mut pace = Pace::new(now);
+        let mut pace = Pace::at_step(2, now);
         for _ in 0..20 {
             for place in 1..=16 {
                 pace.prepared(now, now + Duration::from_millis(3) * place);
