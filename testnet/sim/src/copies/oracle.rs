@@ -92,7 +92,7 @@ impl World {
         Ok(())
     }
 
-    /// What holds after an expiry, when no path has been used for a whole period.
+    /// Checks the state after an expiry, when no path has been used for a whole period.
     pub(super) fn check_expired(&self) -> Checked {
         for &path in &self.paths {
             let is_pinned = self.history.pins.iter().any(|(_, pinned)| *pinned == path);

@@ -19,7 +19,7 @@ pub(super) struct Fetch<'a> {
     pub(super) link: &'a Link,
 }
 
-/// What a node used until it was idle again, so with storing.
+/// A node's processor time and memory until it is idle again, which includes storing.
 pub(super) struct Usage {
     pub(super) cpu_seconds: f64,
     pub(super) peak_mib: f64,
@@ -101,7 +101,8 @@ fn until_idle(nodes: &[TestNode]) {
     program::eventually("the nodes to become idle", Duration::from_secs(600), || {
         let before = used();
         thread::sleep(Duration::from_millis(1500));
-        (used() - before < 0.05).then_some(())
+        let is_idle = used() - before < 0.05;
+        if is_idle { Some(()) } else { None }
     });
 }
 

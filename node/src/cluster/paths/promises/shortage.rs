@@ -21,7 +21,7 @@ pub(crate) struct Lacking {
     pub(crate) stuck: Stuck,
 }
 
-/// What the last repair could not mend.
+/// The shortages that the last repair could not mend.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Stuck {
     /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
