@@ -1,7 +1,7 @@
 //! This machine's own Nix store, as a source of NARs and chunks. Blocking, and only reads.
 //!
 //! The `catalog` lists valid paths, `rules` choose those to offer, and the `inventory` holds them as
-//! filters for the other members. Before a path is read, `checked` compares it with its NarHash.
+//! filters for the other members. Before a path is read, `checked` compares it with the catalog.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,7 +18,7 @@ use crate::caches::signatures::{check_required, is_signed, may_show, sign};
 use crate::caches::{Cache, Caches};
 use crate::config::{Config, NixStoreConfig};
 use crate::nix_store::catalog::Catalog;
-use crate::nix_store::checked::{Checked, Checks, Outcome};
+use crate::nix_store::checked::{Check, Checked, Checks, Outcome};
 use crate::nix_store::entry::Details;
 use crate::nix_store::inventory::{Inventory, each_offered};
 use crate::nix_store::rules::{Rules, Scope, withholds};
@@ -189,9 +189,9 @@ impl NixStore {
     }
 
     /// Also protects the path from Nix's collector for some seconds, so call it for each piece.
-    pub(crate) fn check(&self, info: &PathInfo) -> Outcome {
+    pub(crate) fn check(&self, info: &PathInfo, check: Check) -> Outcome {
         self.catalog.protect(&info.path);
-        self.checks.check(&self.catalog, info)
+        self.checks.check(&self.catalog, info, check)
     }
 
     pub(crate) fn piece(&self, checked: &Checked, number: u64) -> Option<Vec<u8>> {
@@ -224,7 +224,7 @@ impl NixStore {
         let itself = self.offered(caches, cache, path.hash());
         let info =
             itself.or_else(|| self.offered_family(caches, cache, path).into_iter().next())?;
-        match (info.nar_size <= SEARCHED_LEN_MAX).then(|| self.check(&info))? {
+        match (info.nar_size <= SEARCHED_LEN_MAX).then(|| self.check(&info, Check::Hash))? {
             Outcome::Good(checked) => Some(move |id: &ChunkId| checked.chunk(id)),
             Outcome::Later | Outcome::Unusable => None,
         }

@@ -8,12 +8,9 @@ use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
+use crate::program::time_max;
 use crate::sys::hash_part;
-
-/// The read timeout.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// A request to be sent.
 #[derive(Clone, Debug)]
@@ -185,7 +182,7 @@ impl Connection {
     pub fn open(address: SocketAddr) -> Result<Connection> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(SILENCE_MAX))?;
+        stream.set_read_timeout(Some(time_max() / 5))?;
         Ok(Connection {
             stream,
             address,

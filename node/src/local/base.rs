@@ -9,7 +9,7 @@ use attic_store::delta::{Region, chunk_regions};
 use attic_store::manifest::ManifestEntry;
 use attic_store::{ChunkId, NarReader, PathInfo, Store};
 
-use crate::nix_store::checked::{Checked, Outcome};
+use crate::nix_store::checked::{Check, Checked, Outcome};
 use crate::nix_store::{NixStore, SEARCHED_LEN_MAX};
 
 pub(crate) struct Base {
@@ -50,7 +50,7 @@ impl Base {
         if info.nar_size > SEARCHED_LEN_MAX {
             return Err(NoBase::Unusable);
         }
-        match nix_store.check(info) {
+        match nix_store.check(info, Check::Hash) {
             Outcome::Good(checked) => Ok(Base::new(info, Place::NixStore(checked))),
             Outcome::Later => Err(NoBase::Later),
             Outcome::Unusable => Err(NoBase::Unusable),

@@ -1,16 +1,16 @@
-//! The NAR of a store path, checked once and then read in pieces from the path's own files. Blocking.
+//! The NAR of a store path, read in pieces from the path's own files. Blocking.
 
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use attic_store::frame::check;
 use attic_store::{NarHash, Sha256};
 
-use crate::nix_store::dump::{DumpError, dump_files};
+use crate::nix_store::dump::{DumpError, dump_framing};
 
 /// Members exchange a NAR in pieces of this length; only the last is shorter.
 pub(crate) const PIECE_LEN: u64 = 512 << 10;
@@ -25,9 +25,9 @@ pub(crate) fn piece_range(number: u64, nar_size: u64) -> Range<u64> {
 pub(super) struct Archive {
     /// Each part with its place in the NAR, without gaps.
     parts: Vec<(Range<u64>, Part)>,
-    /// A checksum of each piece, since a file may decay after the whole was hashed.
-    checks: Vec<u64>,
-    len: u64,
+    /// A checksum of each piece once the whole is hashed, since a file may decay later.
+    checks: Option<Vec<u64>>,
+    pub(super) len: u64,
 }
 
 enum Part {
@@ -36,66 +36,73 @@ enum Part {
 }
 
 impl Archive {
-    /// Reads all files below `root`, and returns the hash of their NAR. `nar_size` is as for
-    /// [`dump_files`].
-    pub(super) fn scan(
-        root: &Path,
-        nar_size: Option<u64>,
-    ) -> Result<(Archive, NarHash), DumpError> {
+    /// Lists the files below `root`, and reads none. `nar_size` is as for [`dump_framing`].
+    pub(super) fn list(root: &Path, nar_size: Option<u64>) -> Result<Archive, DumpError> {
         let archive = RefCell::new(Archive::default());
-        let mut hasher = Sha256::default();
-        let mut piece = Vec::new();
-        let sink = |bytes: &[u8]| {
-            hasher.update(bytes);
-            archive.borrow_mut().append(bytes, &mut piece);
-            ControlFlow::Continue(())
-        };
-        dump_files(root, nar_size, sink, &mut |file, len| {
-            let archive = &mut *archive.borrow_mut();
-            let place = archive.len..archive.len + len;
-            archive.parts.push((place, Part::Contents(file.to_owned())));
-        })?;
-        let mut archive = archive.into_inner();
-        archive.checks.push(check(&piece));
-        Ok((archive, NarHash::from_bytes(hasher.finish())))
+        dump_framing(
+            root,
+            nar_size,
+            &mut |framing| archive.borrow_mut().push_framing(framing),
+            &mut |file, len| {
+                archive
+                    .borrow_mut()
+                    .push(Part::Contents(file.to_owned()), len)
+            },
+        )?;
+        Ok(archive.into_inner())
     }
 
-    fn append(&mut self, mut bytes: &[u8], piece: &mut Vec<u8>) {
-        let end = self.len + bytes.len() as u64;
-        match self.parts.last_mut() {
-            Some((place, Part::Contents(_))) if end <= place.end => {}
-            Some((place, Part::Framing(framing))) => {
-                framing.extend_from_slice(bytes);
-                place.end = end;
-            }
-            Some(_) | None => self
-                .parts
-                .push((self.len..end, Part::Framing(bytes.to_vec()))),
+    fn push_framing(&mut self, bytes: &[u8]) {
+        if let Some((place, Part::Framing(framing))) = self.parts.last_mut() {
+            framing.extend_from_slice(bytes);
+            self.len += bytes.len() as u64;
+            place.end = self.len;
+        } else {
+            self.push(Part::Framing(bytes.to_vec()), bytes.len() as u64);
         }
-        self.len = end;
-        while let Some((filling, rest)) = bytes.split_at_checked(PIECE_LEN as usize - piece.len()) {
-            piece.extend_from_slice(filling);
-            self.checks.push(check(piece));
-            piece.clear();
-            bytes = rest;
+    }
+
+    fn push(&mut self, part: Part, len: u64) {
+        self.parts.push((self.len..self.len + len, part));
+        self.len += len;
+    }
+
+    /// Reads all files.
+    pub(super) fn hash(&mut self) -> io::Result<NarHash> {
+        let mut hasher = Sha256::default();
+        let mut checks = Vec::new();
+        for number in self.pieces() {
+            let piece = self.read(piece_range(number, self.len))?;
+            hasher.update(&piece);
+            checks.push(check(&piece));
         }
-        piece.extend_from_slice(bytes);
+        self.checks = Some(checks);
+        Ok(NarHash::from_bytes(hasher.finish()))
+    }
+
+    pub(super) fn is_hashed(&self) -> bool {
+        self.checks.is_some()
     }
 
     /// About the memory that it takes.
     pub(super) fn weight(&self) -> usize {
-        self.parts.len() * PART_WEIGHT + size_of_val(&self.checks[..])
+        self.parts.len() * PART_WEIGHT + self.checks.as_deref().map_or(0, size_of_val)
     }
 
     pub(super) fn pieces(&self) -> Range<u64> {
         0..self.len.div_ceil(PIECE_LEN)
     }
 
-    /// `None` if the files have changed since the scan.
+    /// `None` if the files cannot be read, or have changed since they were hashed.
     pub(super) fn piece(&self, number: u64) -> Option<Vec<u8>> {
-        let expected = self.checks.get(usize::try_from(number).ok()?)?;
+        if !self.pieces().contains(&number) {
+            return None;
+        }
         let bytes = self.read(piece_range(number, self.len)).ok()?;
-        (check(&bytes) == *expected).then_some(bytes)
+        match &self.checks {
+            Some(checks) if checks[number as usize] != check(&bytes) => None,
+            Some(_) | None => Some(bytes),
+        }
     }
 
     /// The caller checks the bytes.
@@ -124,8 +131,10 @@ const PART_WEIGHT: usize = 160;
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::ops::ControlFlow;
 
     use super::*;
+    use crate::nix_store::dump::dump;
 
     #[test]
     fn pieces_add_up_to_the_nar_until_a_file_changes() {
@@ -136,12 +145,20 @@ mod tests {
         // Moves the border of two pieces through the other entries, and past the end.
         for len in (PIECE_LEN as usize - 904..PIECE_LEN as usize).step_by(8) {
             fs::write(dir.path().join("a"), vec![7; len]).unwrap();
-            let (archive, hash) = Archive::scan(dir.path(), None).unwrap();
+            let mut nar = Vec::new();
+            let sink = |bytes: &[u8]| {
+                nar.extend_from_slice(bytes);
+                ControlFlow::Continue(())
+            };
+            dump(dir.path(), None, sink).unwrap();
+            let mut archive = Archive::list(dir.path(), None).unwrap();
             let pieces: Vec<_> = archive
                 .pieces()
                 .map(|number| archive.piece(number).unwrap())
                 .collect();
-            assert_eq!(NarHash::of(&pieces.concat()), hash, "{len}");
+            assert!(pieces.concat() == nar, "{len}");
+            assert_eq!(archive.hash().unwrap(), NarHash::of(&nar), "{len}");
+            assert_eq!(archive.piece(archive.pieces().end), None);
             fs::write(dir.path().join("a"), vec![8; len]).unwrap();
             assert_eq!(archive.piece(0), None);
         }

@@ -1,16 +1,18 @@
-//! Checks store paths against their NarHash, and remembers the outcome. Blocking.
+//! Checks store paths against their NarSize or NarHash, and remembers the outcome. Blocking.
 //!
 //! A path is hashed once. After that, the checksum of each piece shows that it has not changed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::{ChunkId, PathInfo, StorePath, StorePathHash};
 use parking_lot::{Condvar, Mutex};
+use serde::{Deserialize, Serialize};
 
 use crate::nix_store::archive::Archive;
 use crate::nix_store::catalog::Catalog;
@@ -18,7 +20,16 @@ use crate::nix_store::dump::DumpError;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::stamp::Stamp;
 
-/// A path whose files had the right hash.
+/// How closely a path is compared with Nix's record of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Check {
+    /// Reads no file. Enough for a receiver that hashes the NAR before Nix gets a byte.
+    Size,
+    #[default]
+    Hash,
+}
+
+/// A path whose files have passed a [`Check`].
 pub(crate) struct Checked {
     pub(crate) info: PathInfo,
     archive: Archive,
@@ -32,6 +43,31 @@ struct Place {
 }
 
 impl Checked {
+    /// `None` if the files differ from `info`.
+    fn open(location: &Path, info: &PathInfo, check: Check) -> Result<Option<Checked>, DumpError> {
+        let mut archive = Archive::list(location, Some(info.nar_size))?;
+        if archive.len != info.nar_size {
+            return Ok(None);
+        }
+        let unread = |source| DumpError::unread(location, source);
+        if check == Check::Hash && archive.hash().map_err(unread)? != info.nar_hash {
+            return Ok(None);
+        }
+        Ok(Some(Checked {
+            info: info.clone(),
+            archive,
+            chunks: OnceLock::new(),
+        }))
+    }
+
+    pub(crate) fn passed(&self) -> Check {
+        if self.archive.is_hashed() {
+            Check::Hash
+        } else {
+            Check::Size
+        }
+    }
+
     pub(super) fn chunk(&self, id: &ChunkId) -> Option<Vec<u8>> {
         let bytes = self.read(self.place(id)?.range.clone())?;
         (ChunkId::of(&bytes) == *id).then_some(bytes)
@@ -126,7 +162,7 @@ impl State {
 }
 
 impl Checks {
-    pub(super) fn check(&self, catalog: &Catalog, info: &PathInfo) -> Outcome {
+    pub(super) fn check(&self, catalog: &Catalog, info: &PathInfo, check: Check) -> Outcome {
         let hash = *info.path.hash();
         let mut state = self.state.lock();
         // The pieces of a NAR are asked for together, and most checks end sooner than a second request.
@@ -135,6 +171,7 @@ impl Checks {
             .wait_while_for(&mut state, is_running, WAIT_MAX);
         if let Some(checked) = state.good.find(&hash, Instant::now()).cloned()
             && checked.info.nar_hash == info.nar_hash
+            && checked.passed() >= check
         {
             return state.keep(checked);
         }
@@ -145,26 +182,21 @@ impl Checks {
             return Outcome::Later;
         }
         state.running.push(hash);
+        state.good.forget(&hash);
         drop(state);
 
-        let checked = self.scan(catalog, info).map(Arc::new);
+        let checked = self.scan(catalog, info, check).map(Arc::new);
         let mut state = self.state.lock();
         state.running.retain(|running| *running != hash);
         self.check_ended.notify_all();
         checked.map_or(Outcome::Unusable, |checked| state.keep(checked))
     }
 
-    fn scan(&self, catalog: &Catalog, info: &PathInfo) -> Option<Checked> {
+    fn scan(&self, catalog: &Catalog, info: &PathInfo, check: Check) -> Option<Checked> {
         let path = &info.path;
         let location = catalog.location(&info.path);
-        match Archive::scan(&location, Some(info.nar_size)) {
-            Ok((archive, hash)) if hash == info.nar_hash => {
-                return Some(Checked {
-                    info: info.clone(),
-                    archive,
-                    chunks: OnceLock::new(),
-                });
-            }
+        match Checked::open(&location, info, check) {
+            Ok(Some(checked)) => return Some(checked),
             Err(DumpError::Read { source, .. }) if source.kind() != ErrorKind::NotFound => {
                 tracing::warn!(%path, %source, "read a path of the Nix store");
             }
@@ -181,7 +213,7 @@ impl Checks {
         None
     }
 
-    /// A piece that fails its checksum has the whole path checked again.
+    /// A piece that is unreadable or fails its checksum has the whole path hashed.
     pub(super) fn piece(
         &self,
         catalog: &Catalog,
@@ -191,7 +223,7 @@ impl Checks {
         let piece = checked.archive.piece(number);
         if piece.is_none() && checked.archive.pieces().contains(&number) {
             self.state.lock().good.forget(checked.info.path.hash());
-            self.check(catalog, &checked.info);
+            self.check(catalog, &checked.info, Check::Hash);
         }
         piece
     }

@@ -10,7 +10,7 @@
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, FileType};
+use std::fs::{self, File, FileType, Metadata};
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
@@ -46,6 +46,13 @@ pub enum DumpError {
     Stopped,
 }
 
+impl DumpError {
+    pub(super) fn unread(path: &Path, source: io::Error) -> DumpError {
+        let path = path.to_owned();
+        DumpError::Read { path, source }
+    }
+}
+
 /// A tree whose NAR was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dumped {
@@ -75,15 +82,29 @@ pub fn dump_and_check(
     nar_size: Option<u64>,
     sink: impl FnMut(&[u8]) -> ControlFlow<()>,
 ) -> Result<Dumped, DumpError> {
-    dump_files(root, nar_size, sink, &mut |_, _| {})
+    walk(root, nar_size, sink, Contents::Read(vec![0; READ_LEN]))
 }
 
-/// Like [`dump_and_check`], and calls `contents` with a file and its length just before its bytes.
-pub(super) fn dump_files(
+/// Like [`dump`], but opens no file. In the place of a file's contents, it calls `skipped` with the
+/// file and its length.
+pub(super) fn dump_framing(
+    root: &Path,
+    nar_size: Option<u64>,
+    sink: &mut dyn FnMut(&[u8]),
+    skipped: &mut dyn FnMut(&Path, u64),
+) -> Result<u64, DumpError> {
+    let sink = |bytes: &[u8]| {
+        sink(bytes);
+        ControlFlow::Continue(())
+    };
+    Ok(walk(root, nar_size, sink, Contents::Skip(skipped))?.len)
+}
+
+fn walk(
     root: &Path,
     nar_size: Option<u64>,
     mut sink: impl FnMut(&[u8]) -> ControlFlow<()>,
-    contents: &mut dyn FnMut(&Path, u64),
+    contents: Contents<'_>,
 ) -> Result<Dumped, DumpError> {
     let stopped = Cell::new(false);
     let writer = NarWriter::new(|bytes: &[u8]| {
@@ -91,14 +112,12 @@ pub(super) fn dump_files(
             stopped.set(sink(bytes).is_break());
         }
     });
-    let buffer = vec![0; READ_LEN];
     Walk {
         writer,
         root,
         case_hack: nar_size.map_or(CaseHack::Off, |nar_size| CaseHack::Unknown { nar_size }),
         path: root.to_owned(),
         open: Vec::new(),
-        buffer,
         refused: None,
         stopped: &stopped,
         contents,
@@ -106,7 +125,7 @@ pub(super) fn dump_files(
     .run()
 }
 
-struct Walk<'a, S> {
+struct Walk<'a, 'c, S> {
     writer: NarWriter<S>,
     root: &'a Path,
     case_hack: CaseHack,
@@ -114,11 +133,17 @@ struct Walk<'a, S> {
     path: PathBuf,
     /// For each directory above it, the names not yet written.
     open: Vec<vec::IntoIter<OsString>>,
-    buffer: Vec<u8>,
     /// See [`Dumped::refused`].
     refused: Option<PathBuf>,
     stopped: &'a Cell<bool>,
-    contents: &'a mut dyn FnMut(&Path, u64),
+    contents: Contents<'c>,
+}
+
+/// What a walk does with the contents of files.
+enum Contents<'c> {
+    /// Through this buffer.
+    Read(Vec<u8>),
+    Skip(&'c mut dyn FnMut(&Path, u64)),
 }
 
 #[derive(Clone, Copy)]
@@ -131,7 +156,7 @@ enum CaseHack {
     On,
 }
 
-impl<S: FnMut(&[u8])> Walk<'_, S> {
+impl<S: FnMut(&[u8])> Walk<'_, '_, S> {
     fn run(mut self) -> Result<Dumped, DumpError> {
         self.node()?;
         while let Some(names) = self.open.last_mut() {
@@ -170,7 +195,7 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
             return self.directory();
         }
         if kind.is_file() {
-            self.file()?;
+            self.file(&metadata)?;
         } else if kind.is_symlink() {
             self.link()?;
         } else {
@@ -201,25 +226,31 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
         written.map_err(|source| self.unwritable(source))
     }
 
-    fn file(&mut self) -> Result<(), DumpError> {
-        let mut file = File::open(&self.path).map_err(|source| self.unread(source))?;
-        let metadata = file.metadata().map_err(|source| self.unread(source))?;
+    fn file(&mut self, metadata: &Metadata) -> Result<(), DumpError> {
+        let path = &self.path;
+        let unread = |source| DumpError::unread(path, source);
+        let unwritable = |source| DumpError::Unwritable(path.clone(), source);
         let is_executable = metadata.permissions().mode() & OWNER_EXECUTE != 0;
-        let begun = self.writer.regular(is_executable, metadata.len());
-        begun.map_err(|source| self.unwritable(source))?;
         let mut left = metadata.len();
-        if left > 0 {
-            (self.contents)(&self.path, left);
-        }
+        self.writer
+            .regular(is_executable, left)
+            .map_err(unwritable)?;
+        let buffer = match &mut self.contents {
+            Contents::Read(buffer) => buffer,
+            Contents::Skip(_) if left == 0 => return Ok(()),
+            Contents::Skip(skipped) => {
+                skipped(path, left);
+                return self.writer.skip_contents().map_err(unwritable);
+            }
+        };
+        let mut file = File::open(path).map_err(unread)?;
         loop {
-            let read = file.read(&mut self.buffer);
-            let len = match read.map_err(|source| self.unread(source))? {
+            let len = match file.read(buffer).map_err(unread)? {
                 0 if left == 0 => return Ok(()),
                 len if (1..=left).contains(&(len as u64)) => len,
-                _ => return Err(DumpError::Changed(self.path.clone())),
+                _ => return Err(DumpError::Changed(path.clone())),
             };
-            let written = self.writer.contents(&self.buffer[..len]);
-            written.map_err(|source| self.unwritable(source))?;
+            self.writer.contents(&buffer[..len]).map_err(unwritable)?;
             if self.stopped.get() {
                 return Err(DumpError::Stopped);
             }
@@ -228,8 +259,7 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
     }
 
     fn unread(&self, source: io::Error) -> DumpError {
-        let path = self.path.clone();
-        DumpError::Read { path, source }
+        DumpError::unread(&self.path, source)
     }
 
     fn unwritable(&self, source: NarWriteError) -> DumpError {
@@ -238,9 +268,9 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
 }
 
 impl CaseHack {
-    /// Reads the whole tree. The suffix is longer than a name's padding, so it changes the size.
+    /// Lists the whole tree. The suffix is longer than a name's padding, so it changes the size.
     fn of(root: &Path, nar_size: u64) -> Result<CaseHack, DumpError> {
-        if dump(root, None, |_| ControlFlow::Continue(()))? == nar_size {
+        if dump_framing(root, None, &mut |_| {}, &mut |_, _| {})? == nar_size {
             Ok(CaseHack::Off)
         } else {
             Ok(CaseHack::On)

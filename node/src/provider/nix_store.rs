@@ -21,7 +21,7 @@ use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::local::base::NoBase;
 use crate::nix_store::archive::piece_range;
-use crate::nix_store::checked::Outcome;
+use crate::nix_store::checked::{Check, Checked, Outcome};
 use crate::nix_store::filter::{PathSet, Summary};
 use crate::nix_store::rules::Scope;
 use crate::provider::deltas::DeltaEncoder;
@@ -136,6 +136,7 @@ struct PieceRequest {
     grant: Grant,
     nar: NarHash,
     number: u64,
+    check: Check,
     offer: Option<DeltaOffer>,
 }
 
@@ -143,6 +144,7 @@ struct PieceRequest {
 struct Piece {
     member: NodeId,
     plain: Bytes,
+    passed: Check,
     is_of_small_nar: bool,
 }
 
@@ -207,11 +209,13 @@ impl NixStoreProvider {
                 nar,
                 piece,
                 base,
+                check,
             } => {
                 let request = PieceRequest {
                     grant: (from, cache, hash),
                     nar,
                     number: piece,
+                    check,
                     offer: base.map(|(base, region)| DeltaOffer {
                         peer: from,
                         base,
@@ -226,9 +230,18 @@ impl NixStoreProvider {
                     cache,
                     hashes,
                 });
-                timeout(ANSWER_WITHIN, reply)
-                    .await
-                    .unwrap_or(StoreReply::Later)
+                or_later(reply).await
+            }
+            StoreQuery::Hash { cache, hash, nar } => {
+                let provider = Arc::clone(self);
+                let reply =
+                    blocking(
+                        move || match provider.open((from, cache, hash), nar, Check::Hash) {
+                            Ok(_) => StoreReply::Intact,
+                            Err(reply) => reply,
+                        },
+                    );
+                or_later(reply).await
             }
             query => {
                 let provider = Arc::clone(self);
@@ -238,11 +251,7 @@ impl NixStoreProvider {
     }
 
     async fn send_piece(self: &Arc<Self>, member: NodeId, request: PieceRequest) -> StoreReply {
-        let prepare = async {
-            // A long check goes on in its thread, while the member sees that this node is awake.
-            let reply = timeout(ANSWER_WITHIN, self.piece_reply(request)).await;
-            reply.unwrap_or(StoreReply::Later)
-        };
+        let prepare = or_later(self.piece_reply(request));
         let frame_len = |reply: &StoreReply| reply.frame().map_or(0, |frame| frame.len() as u64);
         let admitted = self.exchange.uploads().admit(prepare, frame_len).await;
         let reply = admitted.unwrap_or(StoreReply::Later);
@@ -284,22 +293,28 @@ impl NixStoreProvider {
     }
 
     /// The error is the reply. Blocks.
-    fn read_piece(&self, request: &PieceRequest) -> Result<Piece, StoreReply> {
-        let info = self.narinfos.granted(request.grant);
-        let Some(info) = info.filter(|info| info.nar_hash == request.nar) else {
+    fn open(&self, grant: Grant, nar: NarHash, check: Check) -> Result<Arc<Checked>, StoreReply> {
+        let info = self.narinfos.granted(grant);
+        let Some(info) = info.filter(|info| info.nar_hash == nar) else {
             return Err(StoreReply::Nothing);
         };
-        let checked = match self.local.nix_store.check(&info) {
-            Outcome::Good(checked) => checked,
-            Outcome::Later => return Err(StoreReply::Later),
-            Outcome::Unusable => return Err(StoreReply::Nothing),
-        };
+        match self.local.nix_store.check(&info, check) {
+            Outcome::Good(checked) => Ok(checked),
+            Outcome::Later => Err(StoreReply::Later),
+            Outcome::Unusable => Err(StoreReply::Nothing),
+        }
+    }
+
+    /// The error is the reply. Blocks.
+    fn read_piece(&self, request: &PieceRequest) -> Result<Piece, StoreReply> {
+        let checked = self.open(request.grant, request.nar, request.check)?;
         let plain = self.local.nix_store.piece(&checked, request.number);
         let (member, _, _) = request.grant;
         Ok(Piece {
             member,
             plain: plain.ok_or(StoreReply::Nothing)?.into(),
-            is_of_small_nar: info.nar_size <= SMALL_LEN_MAX,
+            passed: checked.passed(),
+            is_of_small_nar: checked.info.nar_size <= SMALL_LEN_MAX,
         })
     }
 
@@ -327,15 +342,19 @@ impl NixStoreProvider {
         let now = Instant::now();
         pace.prepared(asked_at, now);
         paces.keep(piece.member, pace, 1, now);
-        StoreReply::Bytes(frame.into())
+        match piece.passed {
+            Check::Size => StoreReply::Unhashed(frame.into()),
+            Check::Hash => StoreReply::Bytes(frame.into()),
+        }
     }
 
     /// Answers the queries that never get [`StoreReply::Later`]. Blocks.
     fn read(&self, from: NodeId, query: StoreQuery) -> Option<StoreReply> {
         Some(match query {
-            StoreQuery::Changed | StoreQuery::Nar { .. } | StoreQuery::Paths { .. } => {
-                StoreReply::Nothing
-            }
+            StoreQuery::Changed
+            | StoreQuery::Hash { .. }
+            | StoreQuery::Nar { .. }
+            | StoreQuery::Paths { .. } => StoreReply::Nothing,
             StoreQuery::Explain { cache, hash } => {
                 StoreReply::Explanation(self.explain(from, cache, hash))
             }
@@ -386,6 +405,13 @@ impl NixStoreProvider {
         });
         visible.map(|(scope, set)| (scope, set.clone())).collect()
     }
+}
+
+/// Long work goes on in its thread, while the member sees that this node is awake.
+async fn or_later(reply: impl Future<Output = StoreReply>) -> StoreReply {
+    timeout(ANSWER_WITHIN, reply)
+        .await
+        .unwrap_or(StoreReply::Later)
 }
 
 /// Makes up for a lost notification.

@@ -2,8 +2,8 @@
 //!
 //! **Trust**: a path must pass the rules of [`nix_store`](crate::nix_store) for signatures. Its bytes
 //! have no checksum but the NAR's hash, so a NAR of up to [`VERIFIED_FIRST_MAX`] is verified before
-//! its first byte is served, unless that takes over a minute. A member that alone has sent a wrong
-//! NAR is banned.
+//! its first byte is served, unless that takes over a minute. A larger one is hashed by its
+//! owner first. A member that has hashed a path, and alone has sent a wrong NAR of it, is banned.
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A
 //! lookup asks at most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with
@@ -38,6 +38,7 @@ use crate::download::spec::{DownloadSpec, Holdback, Key, NarEncoding};
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::metrics::Origin;
+use crate::nix_store::checked::Check;
 use crate::source::nix_stores::bases::PieceBases;
 use crate::source::nix_stores::link::StoreLink;
 use crate::source::nix_stores::member::MemberStore;
@@ -53,6 +54,7 @@ mod link;
 mod lookups;
 mod member;
 mod transfer;
+mod unhashed;
 mod window;
 
 pub(crate) struct NixStores {
@@ -423,9 +425,18 @@ pub(super) fn holdback(nar_size: u64) -> Holdback {
     }
 }
 
+/// What the owner checks before it sends a NAR. Nix cannot recover from wrong bytes, so one of the two
+/// ends hashes the NAR before Nix gets any.
+pub(super) fn first_check(nar_size: u64) -> Check {
+    match holdback(nar_size) {
+        Holdback::Everything => Check::Size,
+        Holdback::NarEnd | Holdback::RangeEnd => Check::Hash,
+    }
+}
+
 /// Up to this size, a wrong NAR is a clean miss, and another member can be tried.
 const VERIFIED_FIRST_MAX: u64 = 64 << 20;
-/// Each of them reads the whole NAR to check it.
+/// Each of them may read the whole NAR to check it.
 const MEMBERS_MAX: usize = 4;
 /// A member checks a large path before it sends it. Nix gives up after five minutes.
 pub(super) const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);

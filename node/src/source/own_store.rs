@@ -1,7 +1,7 @@
 //! This machine's Nix store, for clients that have another one: containers and virtual machines.
 //!
 //! **Trust**: the paths are those that members are offered, and each is checked against its NarHash
-//! before it is read. A damaged one is a miss, so the next source supplies it.
+//! before a client gets it. A damaged one is a miss, so the next source supplies it.
 //!
 //! **Limits**: NARs are never kept.
 
@@ -23,8 +23,8 @@ use crate::download::spec::{DownloadSpec, Key, NarEncoding};
 use crate::local::Local;
 use crate::metrics::Origin;
 use crate::nix_store::archive::PIECE_LEN;
-use crate::nix_store::checked::Outcome;
-use crate::source::nix_stores::{FIRST_BYTES_MAX, holdback};
+use crate::nix_store::checked::{Check, Outcome};
+use crate::source::nix_stores::{FIRST_BYTES_MAX, first_check, holdback};
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::task::blocking;
 
@@ -102,21 +102,30 @@ impl RemoteNar for OwnNar {
     }
 
     fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
-        Box::new(self)
+        Box::new(OwnTransfer {
+            check: first_check(self.info.nar_size),
+            nar: self,
+        })
     }
 }
 
-impl Transfer for Arc<OwnNar> {
+#[derive(Clone)]
+struct OwnTransfer {
+    nar: Arc<OwnNar>,
+    check: Check,
+}
+
+impl Transfer for OwnTransfer {
     fn run<'a>(
         &'a mut self,
         download: &'a Arc<Download>,
     ) -> BoxFuture<'a, Result<(), DownloadError>> {
         Box::pin(async move {
             let mut number = 0;
-            while number < self.info.nar_size.div_ceil(PIECE_LEN) {
-                let nar = Arc::clone(self);
+            while number < self.nar.info.nar_size.div_ceil(PIECE_LEN) {
+                let transfer = self.clone();
                 let buffers = Arc::clone(download);
-                match blocking(move || nar.read(number, &buffers)).await? {
+                match blocking(move || transfer.read(number, &buffers)).await? {
                     Some(block) => {
                         download.append(block).await;
                         number += 1;
@@ -127,13 +136,19 @@ impl Transfer for Arc<OwnNar> {
             Ok(())
         })
     }
+
+    /// A second run has the Nix store hash the path, and so note the damage.
+    fn failed(&mut self, error: &DownloadError) -> bool {
+        let check = std::mem::replace(&mut self.check, Check::Hash);
+        check == Check::Size && matches!(error, DownloadError::WrongNar)
+    }
 }
 
-impl OwnNar {
+impl OwnTransfer {
     /// `None` while other threads check paths. Blocks.
     fn read(&self, number: u64, download: &Download) -> Result<Option<Block>, DownloadError> {
-        let nix_store = &self.local.nix_store;
-        let plain = match nix_store.check(&self.info) {
+        let nix_store = &self.nar.local.nix_store;
+        let plain = match nix_store.check(&self.nar.info, self.check) {
             Outcome::Good(checked) => nix_store.piece(&checked, number),
             Outcome::Later => return Ok(None),
             Outcome::Unusable => None,

@@ -18,6 +18,7 @@ use crate::cluster::network::query::{Pull, Pulled, PulledChunk, Query, Reply, Si
 use crate::fuzz;
 use crate::http::condition::{Selection, select};
 use crate::http::host::AllowedHosts;
+use crate::nix_store::checked::Check;
 use crate::sys::tls::Certificate;
 
 /// Overwrites up to three bytes, and sometimes cuts the end off.
@@ -57,6 +58,7 @@ fn query() -> impl Strategy<Value = Query> {
                 hash,
                 nar,
                 piece: number,
+                check: Check::Size,
                 base: None,
             }),
             Query::Store(StoreQuery::Nar {
@@ -64,6 +66,7 @@ fn query() -> impl Strategy<Value = Query> {
                 hash,
                 nar,
                 piece: number,
+                check: Check::Hash,
                 base: Some((
                     BaseName { path: hash, nar },
                     Region {
@@ -73,6 +76,7 @@ fn query() -> impl Strategy<Value = Query> {
                 )),
             }),
             Query::Store(StoreQuery::Explain { cache, hash }),
+            Query::Store(StoreQuery::Hash { cache, hash, nar }),
             Query::Store(StoreQuery::Paths {
                 cache,
                 hashes: vec![hash],
@@ -213,6 +217,7 @@ fn a_query_for_a_piece_is_understood_across_versions() {
         hash,
         nar,
         piece: 7,
+        check: Check::Hash,
         base,
     };
     let released = Released::Nar(cache, hash, nar, 7);
@@ -220,5 +225,7 @@ fn a_query_for_a_piece_is_understood_across_versions() {
     assert_eq!(postcard::from_bytes(&old_bytes), Ok(query(None)));
     let base = (BaseName { path: hash, nar }, Region { offset: 1, len: 2 });
     let new_bytes = postcard::to_stdvec(&query(Some(base))).unwrap();
+    let without_check = postcard::to_stdvec(&(&released, Some(base))).unwrap();
+    assert_eq!(postcard::from_bytes(&without_check), Ok(query(Some(base))));
     assert_eq!(postcard::from_bytes(&new_bytes), Ok(released));
 }

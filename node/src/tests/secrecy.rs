@@ -29,6 +29,7 @@ use crate::cluster::network::query::{
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::Server;
 use crate::http::{Endpoint, Socket};
+use crate::nix_store::checked::Check;
 use crate::tests::deltas::first_chunk;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, path_info, until};
@@ -460,6 +461,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             hash,
             nar,
             piece: 0,
+            check: Check::Size,
             base: None,
         }),
         Query::Store(StoreQuery::Nar {
@@ -467,6 +469,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             hash,
             nar,
             piece: 0,
+            check: Check::Hash,
             base: Some((
                 secret.as_base(),
                 Region {
@@ -476,6 +479,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             )),
         }),
         Query::Store(StoreQuery::Explain { cache, hash }),
+        Query::Store(StoreQuery::Hash { cache, hash, nar }),
         Query::Renew {
             certificate: Bytes::new(),
         },

@@ -74,6 +74,16 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
+    /// Closes the open file as if its remaining bytes had been written. The sink does not get them.
+    pub fn skip_contents(&mut self) -> Result<(), NarWriteError> {
+        let Expect::Contents { left } = self.expect else {
+            return Err(OUT_OF_SEQUENCE);
+        };
+        self.len += left;
+        self.end_regular();
+        Ok(())
+    }
+
     /// Writes a symbolic link.
     pub fn symlink(&mut self, target: &[u8]) -> Result<(), NarWriteError> {
         self.wants(Expect::Node)?;

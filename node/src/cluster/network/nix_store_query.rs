@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::api::diagnosis::StoreOffer;
+use crate::nix_store::checked::Check;
 use crate::nix_store::filter::Summary;
 use crate::nix_store::rules::Scope;
 
@@ -28,9 +29,12 @@ pub(crate) enum StoreQuery {
         hash: StorePathHash,
         nar: NarHash,
         piece: u64,
-        /// Allows [`StoreReply::Delta`]. It stands last, where older versions ignore it.
-        #[serde(default, deserialize_with = "base_if_any")]
+        /// Allows [`StoreReply::Delta`]. Older versions ignore the fields from here on.
+        #[serde(default, deserialize_with = "or_default")]
         base: Option<(BaseName, Region)>,
+        /// [`Check::Size`] allows [`StoreReply::Unhashed`].
+        #[serde(default, deserialize_with = "or_default")]
+        check: Check,
     },
     /// Whether a path is offered, and why not.
     Explain { cache: CacheId, hash: StorePathHash },
@@ -39,6 +43,13 @@ pub(crate) enum StoreQuery {
     Paths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
+    },
+    /// Has the owner hash a path, and answer [`StoreReply::Intact`]. Only for a member that has sent
+    /// [`StoreReply::Unhashed`].
+    Hash {
+        cache: CacheId,
+        hash: StorePathHash,
+        nar: NarHash,
     },
 }
 
@@ -52,15 +63,21 @@ pub(crate) enum StoreReply {
     Explanation(StoreOffer),
     /// A piece of a NAR, as a delta against the query's region.
     Delta(Bytes),
+    /// A piece of a path that its owner has not hashed, as one zstd frame.
+    Unhashed(Bytes),
+    Intact,
 }
 
 impl StoreReply {
     /// The bytes of a piece, if this answers [`StoreQuery::Nar`] with one.
     pub(crate) fn frame(&self) -> Option<&Bytes> {
         match self {
-            StoreReply::Bytes(frame) | StoreReply::Delta(frame) => Some(frame),
+            StoreReply::Bytes(frame) | StoreReply::Delta(frame) | StoreReply::Unhashed(frame) => {
+                Some(frame)
+            }
             StoreReply::Nothing
             | StoreReply::Later
+            | StoreReply::Intact
             | StoreReply::Offer(_)
             | StoreReply::Explanation(_) => None,
         }
@@ -87,10 +104,10 @@ pub(crate) fn path_weight(info: &PathInfo) -> usize {
 }
 
 /// The query of an older version ends before this field.
-fn base_if_any<'de, D: Deserializer<'de>>(
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
-) -> Result<Option<(BaseName, Region)>, D::Error> {
-    Ok(Option::deserialize(deserializer).unwrap_or(None))
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 /// Of the JSON. It fits a reply even if it does not compress.

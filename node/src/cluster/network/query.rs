@@ -367,6 +367,7 @@ mod tests {
 
     use super::*;
     use crate::api::diagnosis::StoreOffer;
+    use crate::nix_store::checked::Check;
 
     #[test]
     fn questions_survive_the_wire_and_long_lists_do_not() {
@@ -517,6 +518,7 @@ mod tests {
             nar,
             piece: 5,
             base: None,
+            check: Check::Hash,
         };
         let paths = StoreQuery::Paths {
             cache,
@@ -531,12 +533,16 @@ mod tests {
                 Query::Store(StoreQuery::Path { cache, hash }),
                 format!("0d03{one}{two}"),
             ),
-            (Query::Store(piece), format!("0d04{one}{two}{three}0500")),
+            (Query::Store(piece), format!("0d04{one}{two}{three}050001")),
             (
                 Query::Store(StoreQuery::Explain { cache, hash }),
                 format!("0d05{one}{two}"),
             ),
             (Query::Store(paths), format!("0d06{one}01{two}")),
+            (
+                Query::Store(StoreQuery::Hash { cache, hash, nar }),
+                format!("0d07{one}{two}{three}"),
+            ),
             (Query::PathToSign([3; 32]), format!("0e{three}")),
             (Query::ClusterKey, "0f".into()),
             (Query::IsAdmin, "10".into()),
@@ -563,6 +569,11 @@ mod tests {
             (Reply::Store(StoreReply::Bytes(ab().into())), "0d03026162"),
             (Reply::Store(explanation), "0d0401"),
             (Reply::Store(StoreReply::Delta(ab().into())), "0d05026162"),
+            (
+                Reply::Store(StoreReply::Unhashed(ab().into())),
+                "0d06026162",
+            ),
+            (Reply::Store(StoreReply::Intact), "0d07"),
             (Reply::ClusterKey(Some(SecretText(ab()))), "0e01026162"),
             (Reply::IsAdmin(true), "0f01"),
             (Reply::Redeem(Ok(true)), "100001"),

@@ -270,6 +270,7 @@ impl Request for StoreQuery {
             StoreQuery::Changed
             | StoreQuery::Offer
             | StoreQuery::Filter { .. }
+            | StoreQuery::Hash { .. }
             | StoreQuery::Path { .. }
             | StoreQuery::Paths { .. } => Class::HIT,
         }

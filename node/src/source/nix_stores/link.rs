@@ -60,7 +60,7 @@ impl StoreLink {
         self.exchange.is_banned(&self.node)
     }
 
-    /// For a member that alone has sent a wrong NAR. It checks a path before it sends it, so damage is no excuse.
+    /// For a member that alone has sent a wrong NAR. It has hashed the path, so damage is no excuse.
     pub(super) fn ban(&self) {
         let why = "it sent a wrong NAR from its Nix store";
         self.exchange.ban(self.node, BanCause::WrongBytes, why);

@@ -32,7 +32,7 @@ struct State {
     is_refreshing: bool,
     is_stale: bool,
     penalty: MissPenalty,
-    /// A wrong NAR to which this member and others contributed.
+    /// The last wrong NAR that this member has sent with others, or without hashing it.
     suspected_of: Option<NarHash>,
 }
 
@@ -163,8 +163,8 @@ impl MemberStore {
         self.state.lock().suspected_of = Some(nar);
     }
 
-    pub(super) fn is_suspected_of(&self, nar: NarHash) -> bool {
-        self.state.lock().suspected_of == Some(nar)
+    pub(super) fn suspected_of(&self) -> Option<NarHash> {
+        self.state.lock().suspected_of
     }
 
     /// A member that offers paths repeats so while it is connected.

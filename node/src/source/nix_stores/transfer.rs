@@ -29,10 +29,13 @@ use crate::download::error::DownloadError;
 use crate::download::remote::Transfer;
 use crate::metrics::Origin;
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
+use crate::nix_store::checked::Check;
 use crate::source::Source;
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::PieceBases;
+use crate::source::nix_stores::first_check;
 use crate::source::nix_stores::member::MemberStore;
+use crate::source::nix_stores::unhashed::UnhashedSenders;
 use crate::source::nix_stores::window::{Permit, Piece, Precedence};
 use crate::sys::task::{blocking, joined, spawn};
 
@@ -45,9 +48,8 @@ pub(super) struct PieceTransfer {
     runs: usize,
     bases: Arc<PieceBases>,
     alternative: Option<Alternative>,
-    has_sought_base: bool,
-    /// Whether the current run has a base. Only the first has one.
-    has_base: bool,
+    /// That of the current run.
+    fetcher: Option<Arc<PieceFetcher>>,
 }
 
 /// The source that is tried next. Slow members are left only if it has the NAR.
@@ -73,8 +75,7 @@ impl PieceTransfer {
             runs: 0,
             bases,
             alternative,
-            has_sought_base: false,
-            has_base: false,
+            fetcher: None,
         }
     }
 
@@ -83,22 +84,28 @@ impl PieceTransfer {
         let is_suspect = self
             .members
             .iter()
-            .any(|member| member.is_suspected_of(nar));
+            .any(|member| member.suspected_of() == Some(nar));
+        // Only the first run takes a short cut, since nobody can be blamed for a wrong NAR then.
         let mut decoder = None;
-        if !std::mem::replace(&mut self.has_sought_base, true) {
+        let mut check = Check::Hash;
+        if self.fetcher.is_none() {
             decoder = self.bases.find(self.cache, &self.info, &self.members).await;
+            if decoder.is_none() {
+                check = first_check(self.info.nar_size);
+            }
         }
-        self.has_base = decoder.is_some();
         let ranked = Arc::clone(download);
         let fetcher = Arc::new(PieceFetcher {
             precedence: Precedence::new(move || ranked.urgency() == Urgency::Client),
             decoder: decoder.map(Arc::new),
+            unhashed: UnhashedSenders::new(self.cache, &self.info, check),
             download: Arc::clone(download),
             cache: self.cache,
             info: self.info.clone(),
             members: Mutex::new(self.members.clone()),
             width: if is_suspect { 1 } else { self.members.len() },
         });
+        self.fetcher = Some(Arc::clone(&fetcher));
         let alternative = self.alternative.clone();
         if fetcher.is_slow() && fetcher.is_at(alternative.as_ref()).await {
             return Err(too_slow());
@@ -110,7 +117,6 @@ impl PieceTransfer {
     }
 
     async fn append_pieces(&mut self, fetcher: &Arc<PieceFetcher>) -> Result<(), DownloadError> {
-        let started = Instant::now();
         // Tasks, so that a slow reader does not hold the permits of other downloads.
         let fetch = |number| AbortOnDropHandle::new(spawn(Arc::clone(fetcher).fetch(number)));
         let numbers = 0..self.info.nar_size.div_ceil(PIECE_LEN);
@@ -118,7 +124,10 @@ impl PieceTransfer {
         while let Some(piece) = pieces.next().await {
             let (sender, block) = joined(piece)?;
             self.senders.insert(sender.link.node, sender);
-            if started.elapsed() >= HOLDBACK_MAX {
+            if fetcher.unhashed.is_overdue() {
+                if !fetcher.unhashed.confirm().await {
+                    return Err(DownloadError::WrongNar);
+                }
                 fetcher.download.hold_back_only_the_end();
             }
             fetcher.download.append(block).await;
@@ -144,11 +153,11 @@ impl Transfer for PieceTransfer {
 
     /// The first wrong NAR may have several senders. Each later one rules a member out.
     fn failed(&mut self, error: &DownloadError) -> bool {
-        if !matches!(error, DownloadError::WrongNar) {
+        let (DownloadError::WrongNar, Some(fetcher)) = (error, &self.fetcher) else {
             return false;
-        }
-        if self.has_base {
-            // The fault may lie in the base here.
+        };
+        if fetcher.unhashed.suspect() || fetcher.decoder.is_some() {
+            // A sender's copy may be damaged, or the base here.
             self.runs = 0;
             return true;
         }
@@ -167,6 +176,7 @@ struct PieceFetcher {
     precedence: Arc<Precedence>,
     download: Arc<Download>,
     decoder: Option<Arc<DeltaDecoder>>,
+    unhashed: UnhashedSenders,
     cache: CacheId,
     info: PathInfo,
     /// The members that have not failed yet.
@@ -343,8 +353,12 @@ impl PieceFetcher {
             nar: self.info.nar_hash,
             piece,
             base,
+            check: self.unhashed.check_for(&peer),
         };
-        let reply = peer.link.fetch_piece(query, permit).await;
+        let mut reply = peer.link.fetch_piece(query, permit).await;
+        if matches!(reply, Some(StoreReply::Unhashed(_))) && !self.unhashed.admit(&peer).await {
+            reply = Some(StoreReply::Nothing);
+        }
         (peer, base.map(|(_, region)| region), reply)
     }
 
@@ -381,7 +395,7 @@ impl PieceFetcher {
         reply: Option<StoreReply>,
         len: u64,
     ) -> Option<Result<Block, DownloadError>> {
-        let StoreReply::Bytes(frame) = reply? else {
+        let (StoreReply::Bytes(frame) | StoreReply::Unhashed(frame)) = reply? else {
             return None;
         };
         let download = Arc::clone(&self.download);
@@ -416,7 +430,5 @@ const RETRIES_MAX: u32 = 3;
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
 /// Members that share a line differ by less than this factor.
 const HEDGE_SPEEDUP: u32 = 4;
-/// Nix gives a download up that brings nothing for five minutes.
-const HOLDBACK_MAX: Duration = Duration::from_secs(60);
 /// How long a member may put all pieces off. It ends before a client's wait for the first bytes.
 const STALL_MAX: Duration = Duration::from_secs(230);

@@ -1,22 +1,12 @@
 //! NARs on their way from a member's store, and chunks from a node's own.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-
 use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::program::{self, until};
 use testnet::served::Served;
 use testnet::sharing::SharingCluster;
 
-use super::{LONG_DEADLINE, noise};
-
-fn damage(sharing: &SharingCluster, owner: usize, path: &str) {
-    let file = File::options()
-        .write(true)
-        .open(sharing.stores[owner].physical(path));
-    file.unwrap().write_all_at(b"decay", 1000).unwrap();
-}
+use super::{LONG_DEADLINE, damage, noise};
 
 #[test]
 fn a_url_serves_ranges_outlasts_a_restart_and_takes_no_disk() {
@@ -46,7 +36,7 @@ fn a_url_serves_ranges_outlasts_a_restart_and_takes_no_disk() {
 }
 
 #[test]
-fn damage_is_refused_named_and_repaired_from_another_store() {
+fn damage_reaches_no_client_and_is_named_and_repaired_from_another_store() {
     let sharing = SharingCluster::new(&[LONG_DEADLINE; 3]);
     let contents = noise(3 << 20);
     let path = sharing.install(&[0, 1], "tool-1.0", &contents);
@@ -54,7 +44,7 @@ fn damage_is_refused_named_and_repaired_from_another_store() {
     damage(&sharing, 0, &path);
     sharing.nodes[2].read_whole(&path);
     sharing.await_status(0, |status| status.offer.damaged.len() == 1);
-    assert_eq!(sharing.status(0).served_bytes, 0);
+    assert!(!sharing.nodes[2].log().contains("peer banned"));
     let status = sharing.nodes[0].run(&["status"]).stdout;
     assert!(
         status.contains(&path) && status.contains("--repair-path"),
@@ -69,6 +59,20 @@ fn damage_is_refused_named_and_repaired_from_another_store() {
     (0..2).for_each(|owner| damage(&sharing, owner, &path));
     assert!(matches!(sharing.nodes[2].read(&path), Served::Absent));
     sharing.await_status(1, |status| status.offer.damaged.len() == 1);
+}
+
+#[test]
+fn damage_in_the_only_copy_is_a_miss_and_is_sent_only_if_the_nar_is_held_back() {
+    for (len, is_held_back) in [(2 << 20, true), (65 << 20, false)] {
+        let sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+        let path = sharing.install(&[0], "tool-1.0", &vec![7; len]);
+        sharing.await_offer(1, 1, &path);
+        damage(&sharing, 0, &path);
+        assert!(matches!(sharing.nodes[1].read(&path), Served::Absent));
+        sharing.await_status(0, |status| status.offer.damaged.len() == 1);
+        assert_eq!(sharing.status(0).served_bytes > 0, is_held_back);
+        assert!(!sharing.nodes[1].log().contains("peer banned"));
+    }
 }
 
 #[test]

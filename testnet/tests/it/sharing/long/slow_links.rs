@@ -8,7 +8,7 @@ use testnet::proxy::FaultProxy;
 use testnet::sharing::SharingCluster;
 use testnet::static_cache::StaticCache;
 
-use crate::sharing::{LONG_DEADLINE, noise};
+use crate::sharing::{LONG_DEADLINE, damage, noise};
 
 /// 0.5 Mbit/s.
 const SLOW: Option<u64> = Some(62_500);
@@ -83,4 +83,26 @@ fn a_slow_store_is_left_for_an_upstream() {
     sharing.nodes.network().limit(0, SLOW);
     let nar = sharing.nodes[1].read_whole(&path);
     assert!((1..nar.len() as u64).contains(&sharing.status(0).served_bytes));
+}
+
+/// The NARs would take minutes, and are held back for one.
+#[test]
+fn a_slow_nar_begins_before_it_is_verified_unless_its_owner_finds_damage() {
+    program::be_patient();
+    let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+    let contents = noise(32 << 20);
+    let paths = ["intact", "damaged"]
+        .map(|name| sharing.install(&[0], name, &[&contents, name.as_bytes()].concat()));
+    let [intact, damaged] = paths.each_ref().map(|path| sharing.await_offer(1, 1, path));
+    damage(&sharing, 0, &paths[1]);
+    sharing.nodes.network().limit(0, Some(250_000));
+    thread::scope(|scope| {
+        scope.spawn(|| assert_eq!(sharing.nodes[1].get(&damaged).status, 404));
+        let mut client = sharing.nodes[1].connect();
+        client.begin_download(&intact);
+        assert!(contents.starts_with(&client.read_body(2000).unwrap()[96..]));
+    });
+    let owner = sharing.status(0);
+    assert!(owner.served_bytes < contents.len() as u64);
+    assert_eq!(owner.offer.damaged.len(), 1);
 }
