@@ -1,5 +1,6 @@
 //! One member's Nix store as this node knows it: its filters, and how well they predict its answers.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,21 +39,27 @@ struct State {
 
 /// Limits the cost of a filter that claims every path to one query in 16 lookups.
 #[derive(Default)]
-struct MissPenalty(u32);
+struct MissPenalty {
+    points: u32,
+    /// These count once: an honest filter lists some paths wrongly, and a client may poll for one.
+    last_missed: VecDeque<StorePathHash>,
+}
 
 impl MissPenalty {
     /// Called once for each look-up.
     fn allows_query(&mut self) -> bool {
-        self.0 = self.0.saturating_sub(1);
-        self.0 < 64 * MISS_COST
+        self.points = self.points.saturating_sub(1);
+        self.points < 64 * MISS_COST
     }
 
-    fn answered(&mut self, had_path: bool) {
-        self.0 = if had_path {
-            self.0.saturating_sub(MISS_COST)
-        } else {
-            (self.0 + MISS_COST).min(128 * MISS_COST)
-        };
+    fn answered(&mut self, hash: StorePathHash, had_path: bool) {
+        if had_path {
+            self.points = self.points.saturating_sub(MISS_COST);
+        } else if !self.last_missed.contains(&hash) {
+            self.points = (self.points + MISS_COST).min(128 * MISS_COST);
+            self.last_missed.push_front(hash);
+            self.last_missed.truncate(LAST_MISSED_MAX);
+        }
     }
 }
 
@@ -90,7 +97,7 @@ impl MemberStore {
     ) -> Option<Arc<PathInfo>> {
         let answer = self.lookups.ask((cache, hash)).await.ok()?;
         let info = answer.filter(|info| is_good(info));
-        self.state.lock().penalty.answered(info.is_some());
+        self.state.lock().penalty.answered(hash, info.is_some());
         info
     }
 
@@ -176,6 +183,7 @@ impl MemberStore {
 }
 
 const MISS_COST: u32 = 16;
+const LAST_MISSED_MAX: usize = 32;
 /// About seven million paths.
 const FILTERS_LEN_MAX: u32 = 8 << 20;
 const SETS_MAX: usize = 64;
@@ -185,13 +193,17 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 mod tests {
     use super::*;
 
+    fn path(number: u32) -> StorePathHash {
+        format!("{number:032}").parse().unwrap()
+    }
+
     /// The queries that 25,600 misses cause, if a filter claims every `nth` of them.
     fn queries(nth: u32) -> u32 {
         let mut penalty = MissPenalty::default();
         let mut asked = 0;
         for miss in 0..25_600 {
             if penalty.allows_query() && miss % nth == 0 {
-                penalty.answered(false);
+                penalty.answered(path(miss), false);
                 asked += 1;
             }
         }
@@ -202,5 +214,14 @@ mod tests {
     fn a_lying_filter_is_mostly_ignored_and_an_honest_one_never() {
         assert!(queries(1) < 1700);
         assert_eq!(queries(256), 100);
+    }
+
+    #[test]
+    fn polling_for_a_few_paths_does_not_shut_a_member_out() {
+        let mut penalty = MissPenalty::default();
+        for poll in 0..1000 {
+            assert!(penalty.allows_query(), "{poll}");
+            penalty.answered(path(poll % 3), false);
+        }
     }
 }
