@@ -52,6 +52,7 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
 /// Verifies the store. With `repair`, fetches damaged NARs from the cluster.
 pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<VerifyReply, Failure> {
     let start = Instant::now();
+    services.store_downloads().await;
     let verify = move |services: &Arc<Services>| {
         let local = &services.local;
         let options = VerifyOptions { repair };
