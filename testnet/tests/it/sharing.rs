@@ -25,10 +25,12 @@ fn noise(len: usize) -> Vec<u8> {
     Seed::new(len as u64).bytes(len)
 }
 
-/// Changes bytes of a path, but not its size.
+/// Changes bytes in every piece of a path, since its owner may be asked for any one of them.
 fn damage(sharing: &SharingCluster, owner: usize, path: &str) {
-    let file = File::options()
-        .write(true)
-        .open(sharing.stores[owner].physical(path));
-    file.unwrap().write_all_at(b"decay", 1000).unwrap();
+    let location = sharing.stores[owner].physical(path);
+    let file = File::options().write(true).open(location).unwrap();
+    let last = file.metadata().unwrap().len() - 5;
+    for offset in (0..last).step_by(256 << 10).chain([last]) {
+        file.write_all_at(b"decay", offset).unwrap();
+    }
 }

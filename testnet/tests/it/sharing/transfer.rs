@@ -1,5 +1,7 @@
 //! NARs on their way from a member's store, and chunks from a node's own.
 
+use std::thread;
+
 use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::program::{self, until};
@@ -42,7 +44,15 @@ fn damage_reaches_no_client_and_is_named_and_repaired_from_another_store() {
     let path = sharing.install(&[0, 1], "tool-1.0", &contents);
     sharing.await_offer(2, 2, &path);
     damage(&sharing, 0, &path);
-    sharing.nodes[2].read_whole(&path);
+    // Or all pieces might come from the intact copy.
+    sharing.nodes[1].freeze();
+    thread::scope(|scope| {
+        scope.spawn(|| sharing.nodes[2].read_whole(&path));
+        until("damaged bytes to be sent", || {
+            sharing.status(0).served_bytes > 0
+        });
+        sharing.nodes[1].thaw();
+    });
     sharing.await_status(0, |status| status.offer.damaged.len() == 1);
     assert!(!sharing.nodes[2].log().contains("peer banned"));
     let status = sharing.nodes[0].run(&["status"]).stdout;
@@ -55,7 +65,7 @@ fn damage_reaches_no_client_and_is_named_and_repaired_from_another_store() {
     sharing.stores[0].run_ok("nix-store", &["--repair-path", &path]);
     sharing.await_status(0, |status| status.offer.damaged.is_empty());
 
-    // Node 1 has checked the path by now.
+    // Node 1 has hashed the path by now.
     (0..2).for_each(|owner| damage(&sharing, owner, &path));
     assert!(matches!(sharing.nodes[2].read(&path), Served::Absent));
     sharing.await_status(1, |status| status.offer.damaged.len() == 1);
