@@ -396,6 +396,7 @@ impl RemoteNar for NixStoreNar {
             members,
             bases,
             self.alternative.clone(),
+            first_check(self.info.nar_size),
         ))
     }
 

@@ -33,7 +33,6 @@ use crate::nix_store::checked::Check;
 use crate::source::Source;
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::PieceBases;
-use crate::source::nix_stores::first_check;
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::unhashed::UnhashedSenders;
 use crate::source::nix_stores::window::{Permit, Piece, Precedence};
@@ -48,6 +47,7 @@ pub(super) struct PieceTransfer {
     runs: usize,
     bases: Arc<PieceBases>,
     alternative: Option<Alternative>,
+    first_check: Check,
     /// That of the current run.
     fetcher: Option<Arc<PieceFetcher>>,
 }
@@ -66,6 +66,7 @@ impl PieceTransfer {
         members: Vec<Arc<MemberStore>>,
         bases: Arc<PieceBases>,
         alternative: Option<Alternative>,
+        first_check: Check,
     ) -> Self {
         PieceTransfer {
             cache,
@@ -75,6 +76,7 @@ impl PieceTransfer {
             runs: 0,
             bases,
             alternative,
+            first_check,
             fetcher: None,
         }
     }
@@ -91,7 +93,7 @@ impl PieceTransfer {
         if self.fetcher.is_none() {
             decoder = self.bases.find(self.cache, &self.info, &self.members).await;
             if decoder.is_none() {
-                check = first_check(self.info.nar_size);
+                check = self.first_check;
             }
         }
         let ranked = Arc::clone(download);
