@@ -139,7 +139,7 @@ struct Walk<'a, 'c, S> {
     contents: Contents<'c>,
 }
 
-/// What a walk does with the contents of files.
+/// A walk either reads the contents of files, or skips them.
 enum Contents<'c> {
     /// Through this buffer.
     Read(Vec<u8>),

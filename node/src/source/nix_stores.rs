@@ -426,7 +426,7 @@ pub(super) fn holdback(nar_size: u64) -> Holdback {
     }
 }
 
-/// What the owner checks before it sends a NAR. Nix cannot recover from wrong bytes, so one of the two
+/// The owner's check before it sends a NAR. Nix cannot recover from wrong bytes, so one of the two
 /// ends hashes the NAR before Nix gets any.
 pub(super) fn first_check(nar_size: u64) -> Check {
     match holdback(nar_size) {

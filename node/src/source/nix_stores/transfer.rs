@@ -48,7 +48,7 @@ pub(super) struct PieceTransfer {
     bases: Arc<PieceBases>,
     alternative: Option<Alternative>,
     first_check: Check,
-    /// That of the current run.
+    /// The fetcher of the current run.
     fetcher: Option<Arc<PieceFetcher>>,
 }
 

@@ -18,7 +18,7 @@ use crate::nix_store::checked::Check;
 use crate::source::nix_stores::member::MemberStore;
 use crate::sys::task::spawn;
 
-/// Those of one run of a transfer.
+/// The senders of unhashed pieces in one run of a transfer.
 pub(super) struct UnhashedSenders {
     nar: NarHash,
     query: StoreQuery,
