@@ -22,7 +22,7 @@ pub use crate::copies::roster::{Copies, LAPSE_AFTER, PRESENCE_EVERY, Roster, Vie
 pub use crate::copies::search::{Answer, Goal, Search};
 pub use crate::copies::shortfall::Shortfall;
 pub use crate::copies::state::{
-    Depth, Difference, Knowledge, PathState, Rejoined, Rival, StoredPath, Trigger,
+    Depth, Difference, Knowledge, PathState, Rejoined, Replacement, Rival, StoredPath, Trigger,
 };
 
 mod plan;

@@ -21,7 +21,9 @@
 use attic_store::PathInfo;
 
 use crate::copies::shortfall::Shortfall;
-use crate::copies::state::{Difference, Knowledge, PathState, Rejoined, StoredPath, Trigger};
+use crate::copies::state::{
+    Difference, Knowledge, PathState, Rejoined, Replacement, StoredPath, Trigger,
+};
 use crate::directory::Standing;
 use crate::ids::Dot;
 use crate::record::{Attachment, NarTag};
@@ -84,37 +86,41 @@ pub fn plan(path: &PathState) -> Vec<Action> {
 /// The rules for a stored path that differs from the directory. The first arm that fits decides.
 fn follow_directory(path: &PathState, stored: &StoredPath, difference: &Difference) -> Vec<Action> {
     let is_bound = stored.is_whole && (stored.is_promised || path.has_own_record);
-    match &difference.standing {
-        Standing::Alive(record) => vec![Action::TakeSignatures(Box::new(record.info.clone()))],
+    match *difference {
+        Difference::Signatures(ref info) => vec![Action::TakeSignatures(info.clone())],
         // The key or the certificate for its record may still arrive.
-        Standing::Unverified => vec![],
-        Standing::Unrecorded if difference.rejoined.is_some() => {
-            after_rejoining(path, stored, difference)
-        }
-        // Its record is in the outbox, or on its way from a peer, and has it planned again.
-        _ if difference.awaits_record => vec![],
-        // The next segment may bring a later push.
-        _ if is_bound && path.knowledge == Knowledge::CatchingUp => vec![Action::Wait],
-        // The member that let it expire had not seen this use or pin.
-        Standing::Expired if path.may_write && (difference.is_used || difference.is_pinned) => {
+        Difference::Unverified => vec![],
+        // The record has it planned again.
+        Difference::AwaitsRecord => vec![],
+        Difference::Rejoined { is_signed, .. } if path.may_write && is_signed => {
             vec![Action::Announce]
         }
-        // Neither a use nor a pin undoes `rm` or `quarantine`.
-        Standing::Removed | Standing::Expired => vec![Action::Delete(difference.standing.clone())],
-        Standing::Unrecorded => without_record(path, difference, is_bound),
-        Standing::Replaced(dot, rival) => {
-            let rival = (*dot, NarTag::of(&rival.info.nar_hash));
-            vec![beside_rival(path, difference, rival, is_bound)]
+        Difference::Rejoined { arrival, .. } => {
+            if stored.is_promised || arrival == Rejoined::PushedWhileAway {
+                vec![Action::Promise, Action::Wait]
+            } else {
+                vec![]
+            }
         }
+        // The next segment may bring a later push.
+        _ if is_bound && path.knowledge == Knowledge::CatchingUp => vec![Action::Wait],
+        // Neither a use nor a pin undoes `rm` or `quarantine`.
+        Difference::Removed => vec![Action::Delete(Standing::Removed)],
+        // The member that let it expire had not seen this use or pin.
+        Difference::Expired { is_needed } if path.may_write && is_needed => vec![Action::Announce],
+        Difference::Expired { .. } => vec![Action::Delete(Standing::Expired)],
+        Difference::Unrecorded {
+            is_used,
+            is_pinned,
+            is_doubtful,
+        } => without_record(path, is_pinned || (is_bound && is_used && !is_doubtful)),
+        Difference::Replaced(ref replacement) => vec![beside_rival(path, replacement, is_bound)],
     }
 }
 
 /// No log mentions the path. Its record was lost, or it has expired and a checkpoint has dropped
-/// the trace. So the retention period decides again. It is doubtful if this node was away for a
-/// year, after which the cluster forgets a removal.
-fn without_record(path: &PathState, difference: &Difference, is_bound: bool) -> Vec<Action> {
-    let is_needed =
-        difference.is_pinned || (is_bound && difference.is_used && !difference.is_doubtful);
+/// the trace. So the retention period decides again.
+fn without_record(path: &PathState, is_needed: bool) -> Vec<Action> {
     if path.knowledge != Knowledge::CaughtUp {
         vec![Action::Wait]
     } else if !is_needed {
@@ -126,31 +132,17 @@ fn without_record(path: &PathState, difference: &Difference, is_bound: bool) -> 
     }
 }
 
-/// This node had left the cluster for less than a year, and brings a path that no log mentions.
-fn after_rejoining(path: &PathState, stored: &StoredPath, difference: &Difference) -> Vec<Action> {
-    if path.may_write && difference.is_signed {
-        vec![Action::Announce]
-    } else if stored.is_promised || difference.rejoined == Some(Rejoined::PushedWhileAway) {
-        vec![Action::Promise, Action::Wait]
-    } else {
-        vec![]
-    }
-}
-
 /// The members settle on another build of the path, the rival. A bound copy makes way only when
 /// that costs the path no copy. A rival is kept if anybody has it, on or off.
-fn beside_rival(
-    path: &PathState,
-    difference: &Difference,
-    (dot, nar): (Dot, NarTag),
-    is_bound: bool,
-) -> Action {
-    let rival = difference.rival;
+fn beside_rival(path: &PathState, replacement: &Replacement, is_bound: bool) -> Action {
+    let Replacement {
+        dot, record, rival, ..
+    } = replacement;
     let may_overrule = is_bound && path.may_write && path.knowledge == Knowledge::CaughtUp;
     if !rival.is_kept && may_overrule {
-        if difference.is_build_announced {
-            Action::RemoveRival(dot)
-        } else if difference.is_signed {
+        if replacement.is_announced {
+            Action::RemoveRival(*dot)
+        } else if replacement.is_signed {
             Action::Announce
         } else {
             Action::Wait
@@ -158,9 +150,9 @@ fn beside_rival(
     } else if !rival.is_in_reach {
         Action::Wait
     } else if rival.has_copies && (!is_bound || path.trigger == Trigger::NoRoom) {
-        Action::Delete(difference.standing.clone())
+        Action::Delete(Standing::Replaced(*dot, record.clone()))
     } else {
-        Action::FetchRival(nar)
+        Action::FetchRival(NarTag::of(&record.info.nar_hash))
     }
 }
 

@@ -7,9 +7,10 @@ use attic_store::{PathInfo, StorePathHash};
 use crate::copies::roster::Roster;
 use crate::copies::shortfall::Shortfall;
 use crate::directory::{Directory, Standing};
+use crate::ids::Dot;
 use crate::log::{Log, LogError};
 use crate::membership::time::UnixTime;
-use crate::record::{Attachment, BuildTag, CopyPolicy, NarTag, PathOrigin, Record};
+use crate::record::{Attachment, BuildTag, CopyPolicy, NarTag, PathOrigin, PathRecord, Record};
 
 /// All that one node knows of one path.
 #[derive(Clone, Debug)]
@@ -78,27 +79,57 @@ pub struct StoredPath {
     pub difference: Option<Difference>,
 }
 
-/// The facts about a stored path that differs from the directory. Some are costly to find.
+/// How a stored path differs from the directory, by its [`Standing`].
+///
+/// Some facts are costly to find, so each variant has only those that its rules use.
 #[derive(Clone, Debug)]
-pub struct Difference {
-    /// See [`Roster::compare`].
-    pub standing: Standing,
-    /// Whether a record is on its way: from this node's outbox, or from the member that sent the path.
-    pub awaits_record: bool,
-    /// Whether the stored build has a record beside the rival's.
-    pub is_build_announced: bool,
-    /// Whether it has a valid signature of the cache, without which its record would not count.
-    pub is_signed: bool,
-    /// Whether this node knows of a use within the retention period. True if there is no period.
-    pub is_used: bool,
-    /// Whether a pin needs it.
-    pub is_pinned: bool,
-    /// Whether the cluster may have removed it and forgotten that, while this node was away.
-    pub is_doubtful: bool,
-    /// Set when this node has just joined again, unless it was away long enough for such doubt.
-    pub rejoined: Option<Rejoined>,
-    /// The build that replaces it, if one does.
+pub enum Difference {
+    /// Its record has other signatures.
+    Signatures(Box<PathInfo>),
+    /// Its record cannot be verified yet.
+    Unverified,
+    /// A record is on its way: from this node's outbox, or from the member that sent the path.
+    AwaitsRecord,
+    /// It was removed on request.
+    Removed,
+    /// A member has let it expire.
+    Expired {
+        /// Whether this node knows of a pin, or of a use within the retention period.
+        is_needed: bool,
+    },
+    /// No log mentions it.
+    Unrecorded {
+        /// Whether this node knows of a use within the retention period. True if there is no period.
+        is_used: bool,
+        /// Whether a pin needs it.
+        is_pinned: bool,
+        /// Whether the cluster may have removed it and forgotten that, while this node was away.
+        is_doubtful: bool,
+    },
+    /// No log mentions it, and this node has just joined again after less than a year.
+    Rejoined {
+        /// How the path came to this node.
+        arrival: Rejoined,
+        /// Whether it has a valid signature of the cache, without which its record would not count.
+        is_signed: bool,
+    },
+    /// The members settle on another build.
+    Replaced(Replacement),
+}
+
+/// The facts about a stored build that has lost to a rival.
+#[derive(Clone, Debug)]
+pub struct Replacement {
+    /// Where the rival's record is.
+    pub dot: Dot,
+    /// That record.
+    pub record: Box<PathRecord>,
+    /// The rival's copies.
     pub rival: Rival,
+    /// Whether the stored build has a record beside the rival's.
+    pub is_announced: bool,
+    /// Whether the stored build has a valid signature of the cache.
+    pub is_signed: bool,
 }
 
 /// How a path came to a node that has left its cluster and joined again.
@@ -122,7 +153,7 @@ pub enum Knowledge {
 }
 
 /// The build on which the members settle, as a holder of another sees it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rival {
     /// Whether anybody has it, on or off.
     pub is_kept: bool,

@@ -1,8 +1,8 @@
 //! When a member takes a copy, and when it lets go of one.
 
 use attic_p2p::copies::{
-    Action, Answer, Difference, Holding, Knowledge, PathState, Rejoined, Request, Rival, Shortfall,
-    Step, StoredPath, Trigger, plan,
+    Action, Answer, Difference, Holding, Knowledge, PathState, Rejoined, Replacement, Request,
+    Rival, Shortfall, Step, StoredPath, Trigger, plan,
 };
 use attic_p2p::directory::Standing;
 use attic_p2p::record::{Attachment, NarTag};
@@ -330,23 +330,34 @@ fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
 
 fn difference(standing: &Standing, facts: &[Fact]) -> Difference {
     let is = |fact| facts.contains(&fact);
-    Difference {
-        standing: standing.clone(),
-        awaits_record: is(Fact::AwaitsRecord),
-        is_build_announced: !is(Fact::Unannounced),
-        is_signed: !is(Fact::Unsigned),
-        is_used: !is(Fact::Unused),
-        is_pinned: is(Fact::Pinned),
-        is_doubtful: is(Fact::Doubtful),
-        rejoined: facts.iter().find_map(|fact| match fact {
-            Fact::Rejoined(rejoined) => Some(*rejoined),
-            _ => None,
-        }),
-        rival: Rival {
-            is_kept: !is(Fact::RivalLost),
-            is_in_reach: !is(Fact::RivalLost) && !is(Fact::RivalOff),
-            has_copies: is(Fact::RivalCopied),
+    let is_signed = !is(Fact::Unsigned);
+    match (standing.clone(), facts.first()) {
+        (Standing::Alive(record), _) => Difference::Signatures(Box::new(record.info)),
+        (Standing::Unverified, _) => Difference::Unverified,
+        (Standing::Unrecorded, Some(&Fact::Rejoined(arrival))) => {
+            Difference::Rejoined { arrival, is_signed }
+        }
+        _ if is(Fact::AwaitsRecord) => Difference::AwaitsRecord,
+        (Standing::Removed, _) => Difference::Removed,
+        (Standing::Expired, _) => Difference::Expired {
+            is_needed: !is(Fact::Unused) || is(Fact::Pinned),
         },
+        (Standing::Unrecorded, _) => Difference::Unrecorded {
+            is_used: !is(Fact::Unused),
+            is_pinned: is(Fact::Pinned),
+            is_doubtful: is(Fact::Doubtful),
+        },
+        (Standing::Replaced(dot, record), _) => Difference::Replaced(Replacement {
+            rival: Rival {
+                is_kept: !is(Fact::RivalLost),
+                is_in_reach: !is(Fact::RivalLost) && !is(Fact::RivalOff),
+                has_copies: is(Fact::RivalCopied),
+            },
+            is_announced: !is(Fact::Unannounced),
+            dot,
+            record,
+            is_signed,
+        }),
     }
 }
 

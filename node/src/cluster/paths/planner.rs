@@ -26,9 +26,10 @@ use crate::cluster::paths::expected::ExpectedRecords;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::retention::{Needed, Retention};
 use crate::cluster::paths::survey::Survey;
-use crate::cluster::replica::share_error::{ShareError, log_failure};
+use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::local::rows::each_page;
+use crate::sys::log::chain;
 
 /// Its methods block.
 pub(crate) struct Planner {
@@ -44,6 +45,12 @@ pub(crate) struct Planner {
 
 /// The actions that are left for a job.
 pub(crate) type Remaining = Vec<(StorePathHash, Action)>;
+
+/// The paths of a batch whose plan has failed, and the last error.
+pub(crate) struct PlanFailure {
+    pub(crate) paths: Vec<StorePathHash>,
+    pub(crate) error: ShareError,
+}
 
 impl Planner {
     pub(crate) fn new(
@@ -132,25 +139,53 @@ impl Planner {
         Ok(())
     }
 
-    /// Plans paths, and carries out what needs no other member. A path that fails has to wait.
+    /// Like [`try_act`](Self::try_act), for callers that have a failed path planned again.
     pub(crate) fn act(&self, id: CacheId, hashes: &[StorePathHash], trigger: Trigger) -> Remaining {
+        let (remaining, failure) = self.try_act(id, hashes, trigger);
+        if let Some(PlanFailure { error, .. }) = failure {
+            tracing::error!(cause = chain(&error), "plan a path");
+        }
+        remaining
+    }
+
+    /// Plans paths, and carries out what needs no other member. A path that fails has to wait.
+    pub(crate) fn try_act(
+        &self,
+        id: CacheId,
+        hashes: &[StorePathHash],
+        trigger: Trigger,
+    ) -> (Remaining, Option<PlanFailure>) {
         let mut remaining = Remaining::new();
         if hashes.is_empty() {
-            return remaining;
+            return (remaining, None);
         }
         let Some(cache) = self.cache_to_plan(id) else {
             self.unrecorded.lock().retain(|(cache, _)| *cache != id);
-            return remaining;
+            return (remaining, None);
         };
         let survey = self.survey(&cache, trigger);
+        let mut paths = Vec::new();
+        let mut last_error = None;
         for &hash in hashes {
-            match log_failure(self.act_on(&survey, hash)) {
-                Some(actions) => remaining.extend(actions),
-                None => remaining.push((hash, Action::Wait)),
+            match self.act_on(&survey, hash) {
+                Ok(actions) => remaining.extend(actions),
+                Err(error) => {
+                    remaining.push((hash, Action::Wait));
+                    paths.push(hash);
+                    last_error = Some(error);
+                }
             }
         }
-        log_failure(self.announce(&cache, &mut remaining));
-        remaining
+        match self.announce(&cache, &mut remaining) {
+            // The other members are away, which is no fault of this node.
+            Ok(()) | Err(ShareError::OutOfTouch) => {}
+            Err(error) => {
+                paths.extend(to_announce(&remaining));
+                last_error = Some(error);
+            }
+        }
+        let failure = last_error.map(|error| PlanFailure { paths, error });
+        (remaining, failure)
     }
 
     /// Evicts paths whose promise was handed over, unless they are pinned or bound again.
@@ -245,18 +280,25 @@ impl Planner {
                 }
             }
             (Action::DeleteAttachments, _) => local.store.detach(&cache.name, &[hash])?,
-            (action, _) => return Ok(Some(action)),
+            (Action::Promise | Action::Delete(_), None) => {}
+            (
+                action @ (Action::Announce
+                | Action::AskForCopies(_)
+                | Action::FetchRival(_)
+                | Action::HandOver(_)
+                | Action::AnnounceAttachments
+                | Action::FetchAttachments(_)
+                | Action::HandOverAttachments
+                | Action::Wait),
+                _,
+            ) => return Ok(Some(action)),
         }
         Ok(None)
     }
 
     /// Carries out the announcements among `actions` together, since each write of the outbox is synced.
     fn announce(&self, cache: &SharedCache, actions: &mut Remaining) -> Result<(), ShareError> {
-        let hashes: Vec<StorePathHash> = actions
-            .iter()
-            .filter(|(_, action)| *action == Action::Announce)
-            .map(|(hash, _)| *hash)
-            .collect();
+        let hashes = to_announce(actions);
         if !hashes.is_empty() {
             self.announcer.repeat(cache, &hashes)?;
             actions.retain(|(_, action)| *action != Action::Announce);
@@ -273,6 +315,14 @@ impl Planner {
             }
         }
     }
+}
+
+fn to_announce(actions: &Remaining) -> Vec<StorePathHash> {
+    actions
+        .iter()
+        .filter(|(_, action)| *action == Action::Announce)
+        .map(|(hash, _)| *hash)
+        .collect()
 }
 
 impl Writes for Planner {

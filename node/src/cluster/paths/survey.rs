@@ -1,6 +1,6 @@
 //! Gathers what this node knows of a path, for [`attic_p2p::copies::plan()`]. Blocks, and changes nothing.
 
-use attic_p2p::copies::{Difference, PathState, Rejoined, Rival, StoredPath, Trigger};
+use attic_p2p::copies::{Difference, PathState, Rejoined, Replacement, StoredPath, Trigger};
 use attic_p2p::directory::{Directory, Standing};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::record::PathRow;
@@ -88,46 +88,42 @@ impl Survey<'_> {
         })
     }
 
-    /// Finds the costly facts only for the standings whose rules ask for them.
     fn difference(&self, row: &PathRow, standing: Standing) -> Result<Difference, StoreError> {
         let cache = self.cache;
         let Build { hash, nar } = Build::of(&row.info);
         let is_needed = |needed| self.retention.is_needed_here(cache, &hash, needed);
-        let mut difference = Difference {
-            awaits_record: self.announcer.is_noted(cache.id, &hash)
-                || self.expected.contains((cache.id, hash)),
-            is_build_announced: false,
-            is_signed: false,
-            is_used: false,
-            is_pinned: false,
-            is_doubtful: false,
-            rejoined: self.rejoined(row),
-            rival: Rival::default(),
-            standing,
-        };
-        match &difference.standing {
-            Standing::Unrecorded if difference.rejoined.is_some() => {
-                difference.is_signed = is_signed(cache, &row.info);
-            }
-            _ if difference.awaits_record => {}
-            Standing::Replaced(_, record) => {
-                difference.rival = self.announcer.promises.rival(record);
-                difference.is_build_announced =
-                    self.context().view.build(cache.id, &hash, nar).is_some();
-                difference.is_signed = is_signed(cache, &row.info);
-            }
+        let awaits_record =
+            self.announcer.is_noted(cache.id, &hash) || self.expected.contains((cache.id, hash));
+        Ok(match (standing, self.rejoined(row)) {
+            (Standing::Alive(record), _) => Difference::Signatures(Box::new(record.info)),
+            (Standing::Unverified, _) => Difference::Unverified,
+            (Standing::Unrecorded, Some(arrival)) => Difference::Rejoined {
+                arrival,
+                is_signed: is_signed(cache, &row.info),
+            },
+            _ if awaits_record => Difference::AwaitsRecord,
+            (Standing::Removed, _) => Difference::Removed,
             // A pin counts as a use here.
-            Standing::Expired => difference.is_used = is_needed(Needed::ByUse)?,
-            Standing::Unrecorded => {
+            (Standing::Expired, _) => Difference::Expired {
+                is_needed: is_needed(Needed::ByUse)?,
+            },
+            (Standing::Unrecorded, None) => {
                 let files = &self.announcer.writer.keys.members.files;
-                difference.is_used =
-                    self.retention.is_read_elsewhere(cache, &hash) || is_needed(Needed::ByUse)?;
-                difference.is_pinned = is_needed(Needed::ByPins)?;
-                difference.is_doubtful = files.absent_until() >= Some(row.pushed_at);
+                Difference::Unrecorded {
+                    is_used: self.retention.is_read_elsewhere(cache, &hash)
+                        || is_needed(Needed::ByUse)?,
+                    is_pinned: is_needed(Needed::ByPins)?,
+                    is_doubtful: files.absent_until() >= Some(row.pushed_at),
+                }
             }
-            Standing::Alive(_) | Standing::Unverified | Standing::Removed => {}
-        }
-        Ok(difference)
+            (Standing::Replaced(dot, record), _) => Difference::Replaced(Replacement {
+                rival: self.announcer.promises.rival(&record),
+                is_announced: self.context().view.build(cache.id, &hash, nar).is_some(),
+                is_signed: is_signed(cache, &row.info),
+                dot,
+                record,
+            }),
+        })
     }
 
     fn rejoined(&self, row: &PathRow) -> Option<Rejoined> {

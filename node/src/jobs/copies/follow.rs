@@ -1,20 +1,20 @@
 //! Plans the paths of the queue, and carries out the actions that need other members.
 
-use std::collections::BTreeMap;
-use std::convert::Infallible;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::copies::{Action, Answer, Depth, Goal, Trigger};
 use attic_p2p::ids::CacheId;
 use attic_store::{Backoff, StorePathHash};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::planner::{Planner, Remaining};
-use crate::cluster::replica::share_error::log_failure;
+use crate::cluster::paths::planner::{PlanFailure, Planner, Remaining};
+use crate::cluster::replica::share_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::attachments::AttachmentCopier;
@@ -29,19 +29,22 @@ pub(super) struct PathFollower {
     peers_changed: Subscription,
     /// The shortest pause before a retry, so that many waiting paths take a small share of the time.
     rest: Duration,
+    /// The paths whose last plan has failed. `status` shows `last_error` until none is left.
+    failing: BTreeSet<PathKey>,
+    last_error: Option<Arc<ShareError>>,
 }
 
 /// The paths that have to be planned again, each with its pauses.
 type Retries = BTreeMap<StorePathHash, &'static Backoff>;
 
 impl Worker for PathFollower {
-    type Error = Infallible;
+    type Error = Arc<ShareError>;
 
     fn name(&self) -> &'static str {
         "planner of paths"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, Arc<ShareError>> {
         let queue = &self.planner.promises.queue;
         let mut due = BTreeMap::<CacheId, BTreeMap<StorePathHash, u32>>::new();
         for ((id, hash), failures) in queue.paths.take_due(HASHES_MAX) {
@@ -50,8 +53,16 @@ impl Worker for PathFollower {
         for (id, failures) in due {
             let begun = Instant::now();
             let hashes: Vec<StorePathHash> = failures.keys().copied().collect();
-            let act = move |planner: &Planner| planner.act(id, &hashes, Trigger::Queue);
-            let remaining = self.planner.blocking(act).await;
+            for hash in &hashes {
+                self.failing.remove(&(id, *hash));
+            }
+            let act = move |planner: &Planner| planner.try_act(id, &hashes, Trigger::Queue);
+            let (remaining, failure) = self.planner.blocking(act).await;
+            if let Some(PlanFailure { paths, error }) = failure {
+                self.failing
+                    .extend(paths.into_iter().map(|hash| (id, hash)));
+                self.last_error = Some(Arc::new(error));
+            }
             self.planner
                 .context
                 .events
@@ -74,13 +85,19 @@ impl Worker for PathFollower {
         }
         if queue.paths.len() == 0 {
             self.rest = Duration::ZERO;
+            self.failing.clear();
         }
-        Ok(queue.paths.until_due().unwrap_or(UNTIL_WOKEN))
+        match &self.last_error {
+            Some(error) if !self.failing.is_empty() => Err(Arc::clone(error)),
+            Some(_) | None => Ok(UNTIL_WOKEN),
+        }
     }
 
+    /// The queue sets the time, so that the pause after an error delays no other path.
     async fn woken(&mut self) {
         let paths = &self.planner.promises.queue.paths;
         tokio::select! {
+            () = sleep(paths.until_due().unwrap_or(UNTIL_WOKEN)) => {}
             () = paths.changed() => {}
             () = self.peers_changed.next() => {
                 paths.retry_at(Instant::now() + SOON.first.max(self.rest));
@@ -101,6 +118,8 @@ impl PathFollower {
             promiser: Arc::clone(promiser),
             copier: Arc::clone(copier),
             rest: Duration::ZERO,
+            failing: BTreeSet::new(),
+            last_error: None,
         }
     }
 
@@ -122,8 +141,15 @@ impl PathFollower {
                         .entry(hash)
                         .or_insert(if has_started { &SELDOM } else { &SOON });
                 }
-                // It has to wait, or an action of the planner has failed.
-                _ => _ = retries.insert(hash, &SOON),
+                // The planner carries out all but the first, and leaves those that fail.
+                Action::Wait
+                | Action::Announce
+                | Action::TakeSignatures(_)
+                | Action::Promise
+                | Action::Report
+                | Action::RemoveRival(_)
+                | Action::Delete(_)
+                | Action::DeleteAttachments => _ = retries.insert(hash, &SOON),
             }
         }
         for hash in self.ask_members(id, batch).await {

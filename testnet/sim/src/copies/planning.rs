@@ -1,8 +1,8 @@
 //! Runs the node's [`plan`] on changed paths, from the queue and in sweeps, and carries it out.
 
 use attic_p2p::copies::{
-    Action, Answer, Depth, Difference, Goal, Knowledge, PathState, Rejoined, Rival, StoredPath,
-    Trigger, plan,
+    Action, Answer, Depth, Difference, Goal, Knowledge, PathState, Rejoined, Replacement,
+    StoredPath, Trigger, plan,
 };
 use attic_p2p::directory::Standing;
 use attic_p2p::record::{Del, DelReason, PathOrigin, Record};
@@ -29,7 +29,16 @@ impl World {
                     }
                     Action::FetchRival(nar) => self.fetch_rival(at, Build { path, nar }),
                     Action::HandOver(nar) => self.begin_handover(at, Build { path, nar }),
-                    _ => {}
+                    Action::Wait | Action::Report => {}
+                    Action::TakeSignatures(_)
+                    | Action::Announce
+                    | Action::Promise
+                    | Action::RemoveRival(_)
+                    | Action::Delete(_) => unreachable!("`carry_out` has done {action:?}"),
+                    Action::AnnounceAttachments
+                    | Action::FetchAttachments(_)
+                    | Action::HandOverAttachments
+                    | Action::DeleteAttachments => unreachable!("attachments are not simulated"),
                 }
                 self.members[at].queue.insert(path);
             }
@@ -113,7 +122,15 @@ impl World {
                 }
                 self.members[at].delete(path);
             }
-            action => return Some(action),
+            Action::AskForCopies(_)
+            | Action::FetchRival(_)
+            | Action::HandOver(_)
+            | Action::AnnounceAttachments
+            | Action::FetchAttachments(_)
+            | Action::HandOverAttachments
+            | Action::DeleteAttachments
+            | Action::Report
+            | Action::Wait => return Some(action),
         }
         None
     }
@@ -163,23 +180,9 @@ impl World {
         let build = path.build(&row.record);
         let push = (&row.record.info, row.pushed_at);
         let standing = roster.compare(directory, log, push, trigger.depth());
-        let difference = standing.expect(IN_MEMORY).map(|standing| Difference {
-            awaits_record: member.expected.contains(&path),
-            is_build_announced: member.find_build(build).is_some(),
-            is_signed: member.is_signed(path, &row.record),
-            is_used: self.is_within_period(path, row.record.used_at),
-            is_pinned: member.is_pinned(path),
-            // Nobody is away for a year, or takes pushes meanwhile.
-            is_doubtful: false,
-            rejoined: (trigger == Trigger::Rejoin).then_some(Rejoined::StoredBefore),
-            rival: match &standing {
-                Standing::Replaced(_, rival) => {
-                    roster.rival(directory, path.hash, path.build(rival).nar)
-                }
-                _ => Rival::default(),
-            },
-            standing,
-        });
+        let difference = standing
+            .expect(IN_MEMORY)
+            .map(|standing| self.difference(at, build, standing, trigger));
         StoredPath {
             nar: build.nar,
             // The member does not know of damage until it checks the path, and then deletes it.
@@ -187,6 +190,51 @@ impl World {
             is_promised: member.is_promised(build),
             is_unwanted: roster.is_unwanted(directory, log, path.hash),
             difference,
+        }
+    }
+
+    fn difference(
+        &self,
+        at: usize,
+        build: Build,
+        standing: Standing,
+        trigger: Trigger,
+    ) -> Difference {
+        let path = build.path;
+        let member = &self.members[at];
+        let stored = &member.rows[&path].record;
+        let is_signed = member.is_signed(path, stored);
+        let is_used = self.is_within_period(path, stored.used_at);
+        let is_pinned = member.is_pinned(path) && !self.is(Mutant::IgnoresPins);
+        match standing {
+            Standing::Alive(record) => Difference::Signatures(Box::new(record.info)),
+            Standing::Unverified => Difference::Unverified,
+            // Nobody takes pushes while away.
+            Standing::Unrecorded if trigger == Trigger::Rejoin => Difference::Rejoined {
+                arrival: Rejoined::StoredBefore,
+                is_signed,
+            },
+            _ if member.expected.contains(&path) => Difference::AwaitsRecord,
+            Standing::Removed => Difference::Removed,
+            Standing::Expired => Difference::Expired {
+                is_needed: is_pinned || (is_used && !self.is(Mutant::IgnoresReads)),
+            },
+            // Nobody is away for a year.
+            Standing::Unrecorded => Difference::Unrecorded {
+                is_used,
+                is_pinned,
+                is_doubtful: false,
+            },
+            Standing::Replaced(dot, record) => {
+                let roster = self.roster(at, path);
+                Difference::Replaced(Replacement {
+                    rival: roster.rival(member.directory(), path.hash, path.build(&record).nar),
+                    is_announced: member.find_build(build).is_some(),
+                    is_signed,
+                    dot,
+                    record,
+                })
+            }
         }
     }
 }
@@ -206,17 +254,17 @@ impl Mutant {
         let Some(difference) = &mut stored.difference else {
             return;
         };
-        match (self, &difference.standing) {
-            (Mutant::DropsLosingBuild, Standing::Replaced(..)) => {
+        match (self, difference) {
+            (Mutant::DropsLosingBuild, Difference::Replaced(loser)) => {
                 state.trigger = Trigger::NoRoom;
-                difference.rival.has_copies = true;
+                loser.rival.has_copies = true;
             }
-            (Mutant::KeepsLosingBuild, _) => difference.rival.is_in_reach = false,
-            (Mutant::WaitsForLostBuild, _) => difference.rival.is_kept = true,
-            (Mutant::DropsUnrecorded, Standing::Unrecorded) => stored.is_whole = false,
-            (Mutant::IgnoresReads, Standing::Expired) => difference.is_used = false,
-            (Mutant::IgnoresPins, _) => difference.is_pinned = false,
-            (Mutant::UndoesExpiry, _) => difference.is_used = true,
+            (Mutant::KeepsLosingBuild, Difference::Replaced(loser)) => {
+                loser.rival.is_in_reach = false;
+            }
+            (Mutant::WaitsForLostBuild, Difference::Replaced(loser)) => loser.rival.is_kept = true,
+            (Mutant::DropsUnrecorded, Difference::Unrecorded { .. }) => stored.is_whole = false,
+            (Mutant::UndoesExpiry, Difference::Expired { is_needed }) => *is_needed = true,
             _ => {}
         }
     }
