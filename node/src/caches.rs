@@ -1,7 +1,8 @@
 //! The caches of a node: their settings, their keys, and changes to both.
 //!
 //! A cache exists when its settings file exists. Readers see an immutable snapshot and never wait;
-//! changes go through one writer, are durable before they are visible, and replace the snapshot.
+//! changes go through one writer, and replace the snapshot. They are durable before they are visible,
+//! except for those that come from the cluster.
 //!
 //! All changes block on disk; call them on a blocking thread.
 
@@ -61,6 +62,8 @@ pub(crate) struct Caches {
     pub(crate) private_history: PrivateHistory,
     /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
+    /// The shared caches whose settings are ahead of their files.
+    unsaved: Mutex<BTreeSet<CacheId>>,
     next_serial: AtomicU32,
     generation: AtomicU64,
 }
@@ -84,6 +87,7 @@ impl Caches {
             ended_keys: EndedKeys::load(&dir)?,
             private_history: PrivateHistory::load(&dir)?,
             writer: Mutex::default(),
+            unsaved: Mutex::default(),
             next_serial: AtomicU32::new(0),
             generation: AtomicU64::new(0),
             dir,
@@ -246,7 +250,8 @@ impl Caches {
         if gone.is_empty() {
             return Ok((old, gone));
         }
-        self.ended_keys.note(name, &gone)?;
+        self.ended_keys.add(name, &gone);
+        self.ended_keys.save()?;
         settings.old_public_keys.retain(|key| !gone.contains(key));
         self.write_settings(name, &settings)?;
         let next = successor(&old, settings, old.secret.clone());

@@ -2,6 +2,7 @@
 //!
 //! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -10,6 +11,7 @@ use std::time::Duration;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::DelReason;
+use attic_store::record::Pin;
 use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
@@ -302,6 +304,21 @@ impl Services {
         self.shared(cache).is_some_and(|(shared, cluster)| {
             cluster.view.removal_reason(shared.id, hash) == Some(DelReason::Quarantine)
         })
+    }
+
+    /// The pins of a cache, or those of one name. The logs decide, since the store's copy lags behind
+    /// them, and for long if the disk is full. Blocks.
+    pub(crate) fn pins(&self, cache: &Cache, name: Option<&str>) -> Result<Vec<Pin>, StoreError> {
+        let cluster = self.cluster.get();
+        let logged = cluster.and_then(|cluster| cluster.owners.retention.logged_pins(cache, name));
+        match (logged, name) {
+            (Some(mut pins), _) => {
+                pins.sort_by_key(|pin| (pin.name.clone(), Reverse(pin.created_at)));
+                Ok(pins)
+            }
+            (None, Some(name)) => self.local.store.pins_named(&cache.name, name),
+            (None, None) => self.local.store.pins(&cache.name),
+        }
     }
 
     /// A path from the store, or else from the cluster's directory.

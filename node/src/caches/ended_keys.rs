@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use attic_store::{CacheName, PublicKey};
-use parking_lot::{RwLock, RwLockUpgradableReadGuard};
+use parking_lot::{Mutex, RwLock};
 
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
@@ -15,6 +15,8 @@ use crate::sys::log::chain;
 pub(crate) struct EndedKeys {
     file: PathBuf,
     keys: RwLock<Vec<EndedKey>>,
+    /// What the file has. Held while writing.
+    saved: Mutex<Vec<EndedKey>>,
 }
 
 /// A key, and the cache in which it has ended.
@@ -26,9 +28,11 @@ pub(super) struct EndedKey {
 
 impl EndedKeys {
     pub(super) fn load(dir: &DataDir) -> Result<EndedKeys, FileError> {
+        let keys = read(dir)?;
         Ok(EndedKeys {
             file: dir.ended_keys(),
-            keys: RwLock::new(read(dir)?),
+            saved: Mutex::new(keys.clone()),
+            keys: RwLock::new(keys),
         })
     }
 
@@ -54,40 +58,40 @@ impl EndedKeys {
             .any(|ended| ended.cache == *name && ended.key.as_bytes() == key.as_bytes())
     }
 
-    /// Records the end of keys. Call it before the settings lose them, so that a crash forgets none.
-    pub(crate) fn note(&self, name: &CacheName, keys: &[PublicKey]) -> Result<(), FileError> {
-        self.change(|all| {
-            for key in keys {
-                let ended = EndedKey {
-                    cache: name.clone(),
-                    key: key.clone(),
-                };
-                if !all.contains(&ended) {
-                    all.push(ended);
-                }
+    /// Records the end of keys in memory.
+    pub(crate) fn add(&self, name: &CacheName, keys: &[PublicKey]) {
+        let mut all = self.keys.write();
+        for key in keys {
+            let ended = EndedKey {
+                cache: name.clone(),
+                key: key.clone(),
+            };
+            if !all.contains(&ended) {
+                all.push(ended);
             }
-        })
+        }
     }
 
     pub(super) fn rename(&self, from: &CacheName, to: &CacheName) -> Result<(), FileError> {
-        self.change(|all| {
-            for ended in all.iter_mut().filter(|ended| ended.cache == *from) {
+        for ended in self.keys.write().iter_mut() {
+            if ended.cache == *from {
                 ended.cache = to.clone();
             }
-        })
+        }
+        self.save()
     }
 
-    fn change(&self, change: impl FnOnce(&mut Vec<EndedKey>)) -> Result<(), FileError> {
-        let all = self.keys.upgradable_read();
-        let mut next = all.clone();
-        change(&mut next);
-        if next != *all {
-            let text: String = next
+    /// Call it before the settings file loses a key, so that a crash forgets none.
+    pub(crate) fn save(&self) -> Result<(), FileError> {
+        let mut saved = self.saved.lock();
+        let all = self.all();
+        if all != *saved {
+            let text: String = all
                 .iter()
                 .map(|ended| format!("{} {}\n", ended.cache, ended.key))
                 .collect();
             replace_file(&self.file, &text, Secrecy::Public)?;
-            *RwLockUpgradableReadGuard::upgrade(all) = next;
+            *saved = all;
         }
         Ok(())
     }

@@ -22,6 +22,8 @@ impl Caches {
     /// Creates or updates the local side of a shared cache, leaving its key unchanged. A new cache
     /// takes `name`, or the first free name in `others`. Other caches are untouched.
     ///
+    /// An update counts at once, as an ended key must on a full disk too. [`Caches::save_adopted`] writes it.
+    ///
     /// **Errors**: [`CacheError::Exists`] when all names belong to other caches; file errors.
     pub(crate) fn adopt(
         &self,
@@ -31,26 +33,47 @@ impl Caches {
     ) -> Changed {
         let _writer = self.writer.lock();
         let old = self.find_shared(&id);
-        let (name, mut settings, before) = match &old {
-            Some(old) => (old.name.clone(), old.settings.clone(), &old.old_secrets[..]),
+        let (name, mut settings) = match &old {
+            Some(old) => (old.name.clone(), old.settings.clone()),
             None => {
                 let mut names = std::iter::once(name.clone()).chain(others);
                 let free = names
                     .find(|name| self.is_free(name))
                     .ok_or_else(|| CacheError::Exists(name.clone()))?;
-                (free, Settings::default(), &[][..])
+                (free, Settings::default())
             }
         };
         settings.shared_as = Some(id);
         change(&name, &mut settings);
         let cache = match &old {
             Some(old) if old.settings == settings => return Ok(Arc::clone(old)),
-            Some(old) => successor(old, settings, old.secret.clone()),
-            None => self.new_cache(&name, settings, (None, Vec::new())),
+            Some(old) => {
+                self.unsaved.lock().insert(id);
+                successor(old, settings, old.secret.clone())
+            }
+            None => {
+                self.write_settings(&name, &settings)?;
+                self.new_cache(&name, settings, (None, Vec::new()))
+            }
         };
-        self.write_settings(&name, &cache.settings)?;
-        self.write_old_secrets(before, &cache)?;
         Ok(self.insert(cache))
+    }
+
+    /// Writes the settings that [`Caches::adopt`] has changed, and the keys that have ended.
+    ///
+    /// **Errors**: file errors; the next call writes the rest.
+    pub(crate) fn save_adopted(&self) -> Result<(), CacheError> {
+        let _writer = self.writer.lock();
+        self.ended_keys.save()?;
+        let mut unsaved = self.unsaved.lock();
+        while let Some(id) = unsaved.first() {
+            if let Some(cache) = self.find_shared(id) {
+                self.write_settings(&cache.name, &cache.settings)?;
+                self.write_old_secrets(&self.read_old_secrets(&cache.name), &cache)?;
+            }
+            unsaved.pop_first();
+        }
+        Ok(())
     }
 
     /// Whether neither a cache nor a key file has this name. After a restart, a leftover key would

@@ -284,6 +284,7 @@ fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox)
         members: Arc::clone(&members),
         keyring: RwLock::new(keyring),
         given: Mutex::default(),
+        unsaved: Mutex::default(),
     };
     let outbox = Outbox::open(&files.path("outbox"), view.log_end());
     Ok((keys, outbox.map_err(ClusterError::Log)?))

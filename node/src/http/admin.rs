@@ -363,7 +363,7 @@ async fn pins(
 ) -> Reply<Vec<PinView>> {
     let cache = server.cache(&name)?;
     let may_read = cache.settings.public || server.services.rights(&caller, &name).pull;
-    let mut pins = try_blocking(move || Ok(server.local.store.pins(&cache.name)?)).await?;
+    let mut pins = try_blocking(move || Ok(server.services.pins(&cache, None)?)).await?;
     if caller != Caller::Admin {
         pins.retain(|pin| may_read && pin.published);
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::cluster::caches::apply::follow::StepRepeater;
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::Names;
@@ -29,6 +30,7 @@ pub(crate) fn start(
     names: &Arc<Names>,
 ) {
     let records = &owners.member_records;
+    tasks.start(StepRepeater(Arc::clone(&owners.applier)));
     tasks.start(MemberSaver::new(owners, addresses));
     tasks.start(NameSaver::new(records, context, names));
     tasks.start(BacklogAnnouncer::new(owners));

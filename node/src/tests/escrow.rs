@@ -12,6 +12,7 @@ use attic_store::{SecretKey, StoreDir};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
+use crate::cluster::caches::steps::Step;
 use crate::tests::bucket::{Keeper, fetch};
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
@@ -127,9 +128,10 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     assert!(refused.contains("`cluster rebuild`"), "{refused}");
 
     let configs = Arc::clone(&cluster.owners.configs);
+    let applier = Arc::clone(&cluster.owners.applier);
     let started = spawn_blocking(move || {
         configs.members.files.write_owner_seed(&id, &seed).unwrap();
-        configs.grant_to_all().unwrap();
+        applier.follow(&[Step::Grants]).unwrap();
     });
     started.await.unwrap();
     // The key reaches the journal with the next write.

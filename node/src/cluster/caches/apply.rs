@@ -1,14 +1,17 @@
-//! Applies the directory to this node: its caches and their keys.
+//! Applies the directory to this node: its caches, their keys and their pins.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::CacheConfig;
-use attic_store::SecretKey;
+use attic_store::{PublicKey, SecretKey};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::caches::steps::{Step, Steps};
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::Members;
 use crate::cluster::paths::planner::Planner;
@@ -17,6 +20,7 @@ use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::local::{Local, period};
 
 mod adopt;
+pub(crate) mod follow;
 mod keys;
 mod private;
 mod rejoin;
@@ -35,6 +39,11 @@ pub(crate) struct Applier {
     /// Whether the cluster's caches are adopted. Their names here are permanent, so a newcomer must
     /// first know all of them, and free the names that its own caches have.
     is_settled: AtomicBool,
+    /// The keys that have left the settings, and whose signatures the stored paths may still have.
+    retired: Mutex<BTreeMap<CacheId, Vec<PublicKey>>>,
+    /// The steps that have failed, or have to wait.
+    due: Mutex<Steps>,
+    became_due: Notify,
 }
 
 impl Applier {
@@ -48,6 +57,9 @@ impl Applier {
             configs,
             adopting: Mutex::new(()),
             is_settled: AtomicBool::new(false),
+            retired: Mutex::default(),
+            due: Mutex::default(),
+            became_due: Notify::new(),
         }
     }
 
@@ -63,8 +75,7 @@ impl Applier {
         // The cache, or an earlier change, may have been announced just now.
         self.writer.barrier().wait()?;
         self.configs.announce_change(id, secret, change)?.wait()?;
-        self.adopt_caches()?;
-        self.take_keys().map(drop)
+        self.follow(&[Step::Caches, Step::SigningKeys])
     }
 
     /// Publishes the retention period of each owned cache if the cluster has another value, because

@@ -4,7 +4,8 @@
 //! keys from the owner seed, grant the newest to every member with read or write scope, and
 //! rotate it when a recipient loses access. Members find their grants in the log, sealed to them.
 //!
-//! Each key is written to disk before use, so that records can be unsealed after a restart.
+//! A key counts at once, so that a full disk hides no private path. It is then saved, so that records
+//! can be unsealed after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,6 +38,8 @@ pub(crate) struct PrivateKeys {
     pub(crate) keyring: RwLock<Arc<Keyring>>,
     /// Recipients of grants since startup, by cache and epoch. The log may not have them yet.
     pub(crate) given: Mutex<BTreeMap<(CacheId, u32), BTreeSet<NodeId>>>,
+    /// The caches whose newest key is not on disk yet.
+    pub(crate) unsaved: Mutex<BTreeSet<CacheId>>,
 }
 
 impl PrivateKeys {
@@ -66,7 +69,21 @@ impl PrivateKeys {
     /// Makes the first key of a cache that this node founds.
     pub(crate) fn found(&self, cache: CacheId, seed: &[u8; 32]) -> Result<(), PrivateKeyError> {
         let first = EpochKey::derive(seed, 1).ok_or(PrivateKeyError::UsedUp(cache))?;
-        self.take(cache, first).map(drop)
+        self.take(cache, first)?;
+        self.save()
+    }
+
+    /// Writes the keys that were installed. After an error the next call writes the rest.
+    pub(crate) fn save(&self) -> Result<(), PrivateKeyError> {
+        let keyring = self.keyring.upgradable_read();
+        let mut unsaved = self.unsaved.lock();
+        while let Some(cache) = unsaved.first() {
+            if let Some(key) = keyring.newest(*cache) {
+                self.members.files.write_epoch_key(cache, key)?;
+            }
+            unsaved.pop_first();
+        }
+        Ok(())
     }
 
     /// Installs the keys granted to this node. Returns whether they unsealed any records.
@@ -155,8 +172,8 @@ impl PrivateKeys {
             .iter()
             .find(|(epoch, node)| is_signed(*epoch, *node))
             .map(|(epoch, _)| *epoch);
-        let on_disk = self.keyring.read().newest(cache).map(EpochKey::epoch);
-        let epoch = logged.max(on_disk).unwrap_or(1);
+        let installed = self.keyring.read().newest(cache).map(EpochKey::epoch);
+        let epoch = logged.max(installed).unwrap_or(1);
         let lost = self.given(cache, epoch).into_iter().any(is_excluded)
             || grantees
                 .iter()
@@ -170,14 +187,14 @@ impl PrivateKeys {
         Ok(key)
     }
 
-    /// Stores a key if it is new. Returns whether it unsealed any records.
+    /// Installs a key if it is new. Returns whether it unsealed any records.
     fn take(&self, cache: CacheId, key: EpochKey) -> Result<bool, PrivateKeyError> {
         let current = self.keyring.upgradable_read();
         let mut next = Keyring::clone(&current);
-        if !next.insert(cache, key.clone()) {
+        if !next.insert(cache, key) {
             return Ok(false);
         }
-        self.members.files.write_epoch_key(&cache, &key)?;
+        self.unsaved.lock().insert(cache);
         let mut current = RwLockUpgradableReadGuard::upgrade(current);
         *current = Arc::new(next);
         Ok(!self.view.replica().set_keys(current.clone())?.is_empty())

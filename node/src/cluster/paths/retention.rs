@@ -1,6 +1,6 @@
 //! How long the cluster's paths stay: [`pins`], and the [`uses`] by which they expire.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -25,6 +25,9 @@ pub(crate) struct Retention {
     announcer: Arc<PathAnnouncer>,
     /// Serializes expiry and pinning, so that a path cannot expire while it is being pinned.
     lifetimes: Mutex<()>,
+    /// The caches whose pins could not be copied to the store. Held while copying, so that an older
+    /// list does not replace a newer one.
+    lagging_pins: Mutex<BTreeSet<CacheId>>,
     unused: Mutex<BTreeMap<(CacheId, Needed), Snapshot>>,
     /// Uses that are not announced yet, of paths that were evicted or never stored.
     pub(crate) unstored: Mutex<BTreeMap<PathKey, u64>>,
@@ -44,6 +47,7 @@ impl Retention {
             view,
             announcer,
             lifetimes: Mutex::new(()),
+            lagging_pins: Mutex::default(),
             unused: Mutex::default(),
             unstored: Mutex::default(),
             read: Notify::new(),

@@ -6,7 +6,6 @@ use std::time::Duration;
 use attic_p2p::Multiaddr;
 use tokio::time::sleep;
 
-use crate::cluster::caches::apply::Applier;
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
 use crate::cluster::network::addresses::AddressBook;
@@ -22,7 +21,6 @@ use crate::sys::worker::Worker;
 
 pub(super) struct MemberSaver {
     records: Arc<MemberRecords>,
-    applier: Arc<Applier>,
     addresses: Arc<AddressBook>,
     saved: Vec<Multiaddr>,
     has_begun: bool,
@@ -32,7 +30,6 @@ impl MemberSaver {
     pub(super) fn new(owners: &Owners, addresses: &Arc<AddressBook>) -> MemberSaver {
         MemberSaver {
             records: Arc::clone(&owners.member_records),
-            applier: Arc::clone(&owners.applier),
             addresses: Arc::clone(addresses),
             saved: Vec::new(),
             has_begun: false,
@@ -66,7 +63,6 @@ impl Worker for MemberSaver {
         }
         let saved = self.save_addresses().await;
         let updated = self.records.blocking(update_records).await;
-        self.applier.blocking(Applier::finish_rejoining).await?;
         saved?;
         updated?;
         Ok(SAVE_EVERY)

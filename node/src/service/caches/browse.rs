@@ -180,7 +180,7 @@ pub(crate) fn report(
             .into_iter()
             .map(|node| cluster.name_of(node))
     });
-    let pins = store.pins(&cache.name)?.into_iter();
+    let pins = services.pins(cache, None)?.into_iter();
     let pins =
         pins.filter(|pin| pin.path == root.path && (pin.published || *caller == Caller::Admin));
     let sizes = closure.iter().map(|path| path.nar_size);

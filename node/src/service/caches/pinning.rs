@@ -159,13 +159,7 @@ pub(crate) fn published_path(
 
 /// The revisions of a pin, the newest first. Blocks.
 fn revisions(services: &Services, cache: &Cache, name: &str) -> Result<Vec<Pin>, StoreError> {
-    // The store's copy lags behind the logs, and for long if the disk is full.
-    let cluster = services.cluster.get();
-    let mut pins =
-        match cluster.and_then(|cluster| cluster.owners.retention.logged_pins(cache, Some(name))) {
-            Some(pins) => pins,
-            None => services.local.store.pins_named(&cache.name, name)?,
-        };
+    let mut pins = services.pins(cache, Some(name))?;
     // The hash makes all members choose the same of two concurrent revisions.
     pins.sort_by_key(|pin| Reverse((pin.created_at, *pin.path.hash())));
     Ok(pins)

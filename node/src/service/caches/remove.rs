@@ -188,7 +188,7 @@ fn pinned_paths(
 ) -> Result<BTreeMap<StorePathHash, String>, StoreError> {
     let mut pinned = BTreeMap::new();
     let may_read = cache.settings.public || services.rights(caller, cache.name.as_str()).pull;
-    let mut pins = services.local.store.pins(&cache.name)?;
+    let mut pins = services.pins(cache, None)?;
     // Of several pins of a path, one that can be named comes first.
     pins.sort_by_key(|pin| !pin.published);
     for mut pin in pins {

@@ -7,6 +7,7 @@ use attic_p2p::directory::{Change, fallback_names};
 use crate::api::cluster::RenamedCache;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
+use crate::cluster::caches::steps::Step;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::reactor::apply_changes;
@@ -24,9 +25,7 @@ pub(crate) async fn settle(
         cluster.view.sync_logs().map_err(Failure::internal)?;
         let changes = make_room(services, &cluster)?;
         applier.settle();
-        applier.adopt_caches()?;
-        applier.finish_rejoining()?;
-        applier.take_keys()?;
+        applier.follow(&[Step::Caches, Step::SigningKeys, Step::Rejoin])?;
         cluster.members.files.finish_joining()?;
         // The reactor has passed over the records of caches that were not adopted yet.
         apply_changes(&cluster, vec![Change::Everything]);

@@ -12,6 +12,7 @@ use crate::api::ErrorKind;
 use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
+use crate::cluster::caches::steps::Step;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::members::founder;
@@ -186,11 +187,10 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         members.withdraw_tickets_of_revoked()
     });
     let withdrawn = withdrawn.await;
-    let configs = Arc::clone(&cluster.owners.configs);
-    let announced = blocking(move || {
-        let commit = configs.writer.append(vec![Record::Revoke(revocation)]);
+    let announced = cluster.owners.applier.blocking(move |applier| {
+        let commit = applier.writer().append(vec![Record::Revoke(revocation)]);
         // Seal future pushes under keys the revoked node does not receive.
-        configs.grant_to_all().map(|()| commit)
+        applier.follow(&[Step::Grants]).map(|()| commit)
     });
     let commit = announced.await?;
     cluster.context.ban_revoked(node).await;

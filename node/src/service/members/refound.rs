@@ -9,7 +9,7 @@ use crate::api::ErrorKind;
 use crate::api::admins::{RefoundReply, RefoundRequest};
 use crate::api::failure::Failure;
 use crate::caches::CacheError;
-use crate::cluster::paths::retention::Retention;
+use crate::cluster::caches::steps::Step;
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::retire::retire_local;
@@ -35,20 +35,15 @@ pub(crate) async fn refound(
         );
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
-    old.owners
-        .retention
-        .blocking(Retention::follow_all_pins)
+    let shared = old.context.local.caches.shared();
+    let pins: Vec<Step> = shared.iter().map(|cache| Step::Pins(cache.id)).collect();
+    let applier = &old.owners.applier;
+    applier
+        .blocking(move |applier| applier.follow(&pins))
         .await?;
     drop(step);
     let _step = services.progress.begin("Signing all paths");
-    let caches: BTreeSet<_> = old
-        .context
-        .local
-        .caches
-        .shared()
-        .into_iter()
-        .map(|cache| cache.name.clone())
-        .collect();
+    let caches: BTreeSet<_> = shared.iter().map(|cache| cache.name.clone()).collect();
     let name = old.name.clone();
     let signing = caches.clone();
     let sharing = caches.clone();

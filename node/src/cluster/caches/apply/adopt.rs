@@ -9,13 +9,10 @@ use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::caches::settings::{Retiring, Settings};
-use crate::caches::{Cache, CacheError};
+use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::apply::Applier;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::replica::share_error::ShareError;
-
-/// An existing local cache before and after an update from the directory.
-type Adopted = (Arc<Cache>, Arc<Cache>);
 
 impl Applier {
     /// Updates the local caches to match the directory.
@@ -23,16 +20,23 @@ impl Applier {
     /// A cache whose name is taken locally gets a permanent distinct name ([`fallback_names`]). A cache
     /// that was detached when this node left the cluster is reattached.
     ///
-    /// **Errors**: [`ShareError`]; earlier changes remain.
-    pub(crate) fn adopt_caches(&self) -> Result<(), ShareError> {
-        self.destroy_gone()?;
-        let mut changed = Vec::new();
-        let adopted = self.adopt_all(&mut changed);
-        // Not under the lock: this reads all paths.
-        for (before, now) in changed {
-            self.drop_retired_keys(&before, &now)?;
+    /// **Errors**: the first, after all caches were tried. Changed settings count even if they are not saved.
+    pub(super) fn adopt_caches(&self) -> Result<(), ShareError> {
+        let adopting = self.adopting.lock();
+        let mut outcome = Ok(());
+        for cache in self.local.caches.shared() {
+            outcome = outcome.and(self.destroy_if_gone(&cache));
         }
-        adopted
+        for (id, name, _) in self.readable_caches() {
+            outcome = outcome.and(self.follow_cache(id, &name));
+        }
+        let saved = self.local.caches.save_adopted();
+        // Not under the lock: this reads all paths.
+        drop(adopting);
+        let dropped = self.drop_retired_keys();
+        outcome?;
+        saved?;
+        dropped
     }
 
     /// Runs `change` of the local settings, which no update from an older directory then undoes.
@@ -41,65 +45,59 @@ impl Applier {
         change()
     }
 
-    /// Destroys the local side of deleted caches, freeing their names.
-    fn destroy_gone(&self) -> Result<(), CacheError> {
-        let _adopting = self.adopting.lock();
-        for cache in self.local.caches.shared() {
-            if self.view.is_gone(cache.id) {
-                match self.local.caches.destroy(&cache.name, &self.local.store) {
-                    // The caller that requested the deletion got there first.
-                    Err(CacheError::Absent(_)) => {}
-                    destroyed => drop(destroyed?),
-                }
-            }
+    /// Destroys the local side of a deleted cache, freeing its name.
+    fn destroy_if_gone(&self, cache: &SharedCache) -> Result<(), ShareError> {
+        if !self.view.is_gone(cache.id) {
+            return Ok(());
         }
-        Ok(())
+        match self.local.caches.destroy(&cache.name, &self.local.store) {
+            // The caller that requested the deletion got there first.
+            Ok(_) | Err(CacheError::Absent(_)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
-    /// Applies the directory's settings to the local caches. Appends the old and new state of each
-    /// existing cache to `changed`.
-    fn adopt_all(&self, changed: &mut Vec<Adopted>) -> Result<(), ShareError> {
-        let _adopting = self.adopting.lock();
-        for (id, name, _) in self.readable_caches() {
-            let is_changing = self.configs.is_changing(id);
-            // Read afterwards, so that it has the last change by this node.
-            let Some(mut config) = self.view.cache(id) else {
-                continue;
-            };
-            config.required = self.view.directory().required_keys(id).cloned();
-            let known = self.local.caches.find_shared(&id);
-            let is_left_alone = match &known {
-                Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
-                None => !self.is_settled.load(Ordering::Relaxed),
-            };
-            if is_left_alone {
-                continue;
+    /// Applies the directory's settings to the local side of a cache.
+    fn follow_cache(&self, id: CacheId, name: &CacheName) -> Result<(), ShareError> {
+        let is_changing = self.configs.is_changing(id);
+        // Read afterwards, so that it has the last change by this node.
+        let Some(mut config) = self.view.cache(id) else {
+            return Ok(());
+        };
+        config.required = self.view.directory().required_keys(id).cloned();
+        let known = self.local.caches.find_shared(&id);
+        let is_left_alone = match &known {
+            Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
+            None => !self.is_settled.load(Ordering::Relaxed),
+        };
+        if is_left_alone {
+            return Ok(());
+        }
+        match (known, self.left_behind(id, &config)?) {
+            (None, Some(left)) => {
+                let config = self.follow_key_ends(&left, &config);
+                self.local
+                    .caches
+                    .ended_keys
+                    .save()
+                    .map_err(CacheError::from)?;
+                let now = self.reattach(&left, &config)?;
+                self.note_retired_keys(id, &left, &now);
             }
-            match (known, self.left_behind(id, &config)?) {
-                (None, Some(left)) => {
-                    let config = self.follow_key_ends(&left, &config)?;
-                    let now = self.reattach(&left, &config)?;
-                    changed.push((left, now));
+            (Some(known), _) => {
+                let config = self.follow_key_ends(&known, &config);
+                if let Some(now) = self.adopt(id, name, &config)? {
+                    self.note_retired_keys(id, &known, &now);
                 }
-                (Some(known), _) => {
-                    let config = self.follow_key_ends(&known, &config)?;
-                    if let Some(now) = self.adopt(id, &name, &config)? {
-                        changed.push((Arc::clone(&known), now));
-                    }
-                }
-                (None, None) => drop(self.adopt(id, &name, &config)?),
             }
+            (None, None) => drop(self.adopt(id, name, &config)?),
         }
         Ok(())
     }
 
     /// Records which keys of a cache have ended in the cluster. Returns the configuration without
     /// any key that has ended.
-    fn follow_key_ends(
-        &self,
-        cache: &Cache,
-        config: &CacheConfig,
-    ) -> Result<CacheConfig, CacheError> {
+    fn follow_key_ends(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut ended = cache.own_keys.keys().to_vec();
         if config.has_history() {
             // A key can also be missing until concurrent rotations are merged.
@@ -109,8 +107,8 @@ impl Applier {
         } else {
             ended.clear();
         }
-        self.local.caches.ended_keys.note(&cache.name, &ended)?;
-        Ok(self.configs.without_ended_keys(cache, config))
+        self.local.caches.ended_keys.add(&cache.name, &ended);
+        self.configs.without_ended_keys(cache, config)
     }
 
     /// The live caches that this node may read, with their cluster-wide names.

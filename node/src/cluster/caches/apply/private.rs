@@ -8,36 +8,45 @@ use attic_p2p::directory::Change;
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
+use crate::caches::CacheError;
 use crate::caches::audience::PrivateCache;
 use crate::caches::private_history::Contents;
 use crate::cluster::caches::apply::Applier;
-use crate::sys::data_dir::FileError;
 
 impl Applier {
-    /// **Errors**: the history cannot be written; it has all in memory even so.
-    pub(crate) fn remember_private(&self, changes: &[Change]) -> Result<(), FileError> {
-        let directory = self.view.directory();
-        let private: Vec<_> = directory
-            .private_caches()
-            .map(|(id, config)| (id, config.clone()))
-            .collect();
-        drop(directory);
+    pub(super) fn remember_private_caches(&self) -> Result<(), CacheError> {
+        self.remember_private(|id| self.view.directory().paths_ever(id))
+    }
+
+    pub(super) fn remember_private_paths(&self, changes: &[Change]) -> Result<(), CacheError> {
         let mut changed = BTreeMap::<CacheId, Vec<StorePathHash>>::new();
         for change in changes {
             if let Change::Path { cache, hash } = change {
                 changed.entry(*cache).or_default().push(*hash);
             }
         }
+        self.remember_private(|id| {
+            let mut paths = changed.remove(&id).unwrap_or_default();
+            paths.retain(|hash| self.view.directory().has_or_had(id, *hash));
+            paths
+        })
+    }
+
+    /// **Errors**: the history cannot be written; it has all in memory even so.
+    fn remember_private(
+        &self,
+        mut paths_of: impl FnMut(CacheId) -> Vec<StorePathHash>,
+    ) -> Result<(), CacheError> {
+        let directory = self.view.directory();
+        let private: Vec<_> = directory
+            .private_caches()
+            .map(|(id, config)| (id, config.clone()))
+            .collect();
+        drop(directory);
         let mut written = Ok(());
         for (id, config) in private {
-            let mut paths = changed.remove(&id).unwrap_or_default();
-            if changes.contains(&Change::Everything) || changes.contains(&Change::Cache(id)) {
-                paths = self.view.directory().paths_ever(id);
-            } else {
-                paths.retain(|hash| self.view.directory().has_or_had(id, *hash));
-            }
             let contents = Contents {
-                paths: &paths,
+                paths: &paths_of(id),
                 keys: &config.public_keys,
                 has_stored_paths: false,
             };
@@ -45,6 +54,6 @@ impl Applier {
             // A write that succeeds includes those that have failed before.
             written = history.remember(&PrivateCache::logged(id, &config), contents);
         }
-        written
+        Ok(written?)
     }
 }

@@ -7,16 +7,19 @@ use crate::cluster::replica::share_error::ShareError;
 
 impl Applier {
     /// Reconciles reattached caches once this node has caught up with a member: deletes removed
-    /// paths and announces unknown ones. After an error the next attempt begins again.
-    pub(crate) fn finish_rejoining(&self) -> Result<(), ShareError> {
+    /// paths and announces unknown ones. Returns false if that has to wait. After an error the next
+    /// attempt begins again.
+    pub(super) fn finish_rejoining(&self) -> Result<bool, ShareError> {
         let mut back = self.local.caches.shared();
         back.retain(|cache| is_rejoining(cache));
         if back.is_empty() || !self.view.has_caught_up() {
-            return Ok(());
+            return Ok(back.is_empty());
         }
+        let mut is_done = true;
         for cache in &back {
             let id = cache.id;
             let Some(config) = self.view.cache(id) else {
+                is_done = false;
                 continue;
             };
             let mut mine = config.clone();
@@ -31,8 +34,10 @@ impl Applier {
                 self.members.files.note_absence(at)?;
             }
             self.planner.rejoin(cache)?;
+            self.configs.retention.follow_pins(id)?;
             tracing::info!(cache = %cache.name, "reconciled a reattached cache");
         }
-        Ok(self.planner.announcer.announce_holdings()?)
+        self.planner.announcer.announce_holdings()?;
+        Ok(is_done)
     }
 }

@@ -22,7 +22,7 @@ use crate::cluster::replica::writer::Commit;
 impl CacheConfigs {
     /// Merges concurrent changes, takes out ended keys that an older version has brought back, and
     /// adds the history of keys to caches that such a version made here. Does not wait for the log.
-    pub(crate) fn merge_configs(&self) -> Result<(), ShareError> {
+    pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), ShareError> {
         for cache in self.local.caches.shared() {
             let Some(config) = self.view.cache(cache.id) else {
                 continue;

@@ -16,7 +16,7 @@ use crate::sys::random::random;
 impl CacheConfigs {
     /// Issues missing grants for owned caches: signing keys to writers, private cache keys to
     /// readers, and both to the holder of the cluster key (see [`escrow`](super::escrow)).
-    pub(crate) fn grant_to_all(&self) -> Result<(), ShareError> {
+    pub(in crate::cluster::caches) fn grant_to_all(&self) -> Result<(), ShareError> {
         for cache in self.local.caches.shared() {
             // A cache that is not in the log yet got its grants when it was shared.
             if let Some(seed) = self.owner_seed(&cache.id)?
@@ -26,7 +26,8 @@ impl CacheConfigs {
                 self.give_keys(&cache, &config, &seed)?;
             }
         }
-        self.grant_destroyed()
+        self.grant_destroyed()?;
+        Ok(self.writer.keys.save()?)
     }
 
     /// Grants the read keys of destroyed private caches. Without them, a new member would take

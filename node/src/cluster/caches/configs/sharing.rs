@@ -63,8 +63,8 @@ impl CacheConfigs {
     }
 
     /// Announces again, with all their paths, caches that this node created but that a crash kept
-    /// out of the log. After an error the next start resumes the work.
-    pub(crate) fn reannounce_caches(&self) -> Result<(), ShareError> {
+    /// out of the log. After an error the next attempt resumes the work.
+    pub(in crate::cluster::caches) fn reannounce_caches(&self) -> Result<(), ShareError> {
         for cache in self.local.caches.shared() {
             let Some(seed) = self.members.files.owner_seed(&cache.id)? else {
                 continue;

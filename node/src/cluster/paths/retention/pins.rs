@@ -79,10 +79,13 @@ impl Retention {
         let Some(local) = self.local.caches.find_shared(&id) else {
             return Ok(());
         };
+        let mut lagging = self.lagging_pins.lock();
         if let Some(pins) = self.logged_pins(&local, None) {
+            lagging.insert(id);
             self.local.store.set_pins(&local.name, &pins)?;
             self.forget_unused();
         }
+        lagging.remove(&id);
         Ok(())
     }
 
@@ -115,11 +118,6 @@ impl Retention {
             }
         }
         Some(pins.into_values().collect())
-    }
-
-    pub(crate) fn follow_all_pins(&self) -> Result<(), StoreError> {
-        let mut shared = self.local.caches.shared().into_iter();
-        shared.try_for_each(|cache| self.follow_pins(cache.id))
     }
 
     /// Announces local pins that never appeared in a log, because the cache was not shared when

@@ -197,6 +197,10 @@ impl Retention {
         hash: &StorePathHash,
         needed: Needed,
     ) -> Result<bool, StoreError> {
+        let are_pins_lagging = self.lagging_pins.lock().contains(&cache.id);
+        if are_pins_lagging {
+            self.follow_pins(cache.id)?;
+        }
         if needed == Needed::ByPins && self.local.store.pins(&cache.name)?.is_empty() {
             return Ok(false);
         }

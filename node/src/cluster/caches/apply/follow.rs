@@ -1,0 +1,190 @@
+//! Runs the [steps](crate::cluster::caches::steps) that follow the logs, and repeats those that fail.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::copies::Depth;
+use attic_p2p::directory::Change;
+use thiserror::Error;
+
+use crate::cluster::caches::apply::Applier;
+use crate::cluster::caches::steps::{Step, Steps, steps_for};
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::Writes;
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
+
+/// Repeats the steps that are still due.
+pub(crate) struct StepRepeater(pub(crate) Arc<Applier>);
+
+#[derive(Debug, Error)]
+#[error("{step}")]
+pub(crate) struct StepError {
+    step: Step,
+    source: Box<ShareError>,
+}
+
+/// One pass over some steps, and over those that they make due.
+#[derive(Default)]
+struct Pass {
+    /// The steps that have not run yet.
+    ahead: Steps,
+    /// The steps that have run.
+    done: Steps,
+    /// Those of them that have failed, or have to wait.
+    left: Steps,
+    errors: Vec<StepError>,
+}
+
+impl Worker for StepRepeater {
+    type Error = StepError;
+
+    fn name(&self) -> &'static str {
+        "follower of the logs"
+    }
+
+    async fn step(&mut self) -> Result<Duration, StepError> {
+        self.0.blocking(Applier::follow_due).await
+    }
+
+    async fn woken(&mut self) {
+        self.0.became_due.notified().await;
+    }
+}
+
+impl Applier {
+    /// Runs these steps for a command.
+    ///
+    /// **Errors**: the first of these steps that has failed. It stays due, and the others have run.
+    pub(crate) fn follow(&self, steps: &[Step]) -> Result<(), ShareError> {
+        let pass = self.run_pass(steps.iter().copied().collect());
+        self.keep_due(pass.left);
+        let mut errors = pass.errors.into_iter();
+        match errors.find(|error| steps.contains(&error.step)) {
+            Some(error) => Err(*error.source),
+            None => Ok(()),
+        }
+    }
+
+    /// Runs these steps, and leaves their failures to the [`StepRepeater`]. Returns all that have run.
+    pub(crate) fn follow_or_repeat(&self, steps: Steps) -> Steps {
+        let pass = self.run_pass(steps);
+        self.keep_due(pass.left);
+        pass.done
+    }
+
+    /// Like [`follow_or_repeat`](Self::follow_or_repeat), with the steps that these changes make due.
+    pub(crate) fn follow_changes(&self, changes: &[Change]) -> Steps {
+        let done = self.follow_or_repeat(changes.iter().flat_map(steps_for).collect());
+        if self.remember_private_paths(changes).is_err() {
+            self.keep_due(Steps::from([Step::PrivateHistory]));
+        }
+        done
+    }
+
+    /// Returns the time until it has to be called again.
+    fn follow_due(&self) -> Result<Duration, StepError> {
+        let due = std::mem::take(&mut *self.due.lock());
+        let pass = self.run_pass(due);
+        let rest = if pass.left.is_empty() {
+            UNTIL_WOKEN
+        } else {
+            LOOK_EVERY
+        };
+        self.due.lock().extend(pass.left);
+        match pass.errors.into_iter().next() {
+            Some(error) => Err(error),
+            None => Ok(rest),
+        }
+    }
+
+    fn keep_due(&self, steps: Steps) {
+        let mut due = self.due.lock();
+        for step in steps {
+            if due.insert(step) {
+                self.became_due.notify_one();
+            }
+        }
+    }
+
+    fn run_pass(&self, steps: Steps) -> Pass {
+        let mut pass = Pass {
+            ahead: steps,
+            ..Pass::default()
+        };
+        while let Some(step) = pass.ahead.pop_first() {
+            pass.done.insert(step);
+            if let Err(error) = self.run(step, &mut pass) {
+                let source = Box::new(error);
+                pass.left.insert(step);
+                pass.errors.push(StepError { step, source });
+            }
+        }
+        pass
+    }
+
+    /// A step takes effect in memory as far as it can, so it makes later ones due even if it fails.
+    fn run(&self, step: Step, pass: &mut Pass) -> Result<(), ShareError> {
+        let events = &self.planner.context.events;
+        let retention = &self.configs.retention;
+        match step {
+            Step::SyncLogs => self.view.sync_logs()?,
+            Step::Members => {
+                self.members.follow(&self.view.directory());
+                events.send(ClusterEvent::PeersChanged);
+            }
+            Step::ReaderKeys => {
+                if self.writer.keys.take_granted()? {
+                    pass.ahead
+                        .extend(steps_for(&Change::Everything).range(Step::Caches..));
+                }
+                self.writer.keys.save()?;
+            }
+            Step::AnnounceCaches => self.configs.reannounce_caches()?,
+            Step::Caches => {
+                let generation = self.local.caches.generation();
+                let adopted = self.adopt_caches();
+                if self.local.caches.generation() != generation {
+                    pass.ahead
+                        .extend([Step::SigningKeys, Step::AllPins, Step::Rejoin]);
+                }
+                retention.forget_unused();
+                self.local.period_changed.notify_one();
+                adopted?;
+            }
+            Step::SigningKeys => {
+                let generation = self.local.caches.generation();
+                let taken = self.take_keys();
+                if self.local.caches.generation() != generation {
+                    pass.ahead.extend([Step::MergeConfigs, Step::Grants]);
+                }
+                taken?;
+            }
+            Step::MergeConfigs => self.configs.merge_configs()?,
+            Step::Grants => self.configs.grant_to_all()?,
+            Step::PrivateHistory => self.remember_private_caches()?,
+            Step::AllPins => {
+                let caches = self.local.caches.shared();
+                pass.ahead
+                    .extend(caches.iter().map(|cache| Step::Pins(cache.id)));
+            }
+            Step::Pins(cache) => retention.follow_pins(cache)?,
+            Step::AllPaths => {
+                events.send(ClusterEvent::HoldersChanged);
+                self.planner.promises.queue.request_sweep(Depth::Records);
+                if self.view.is_writable() {
+                    self.planner.announcer.retry_due.notify_one();
+                }
+            }
+            Step::Rejoin => {
+                if !self.finish_rejoining()? {
+                    pass.left.insert(Step::Rejoin);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// While a step waits for this node to catch up, which no event reports.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
