@@ -33,6 +33,7 @@
 //! # }
 //! ```
 
+pub mod buffered_log;
 pub mod builds;
 pub mod bulk;
 mod circuits;

@@ -30,6 +30,16 @@ pub trait Log {
     /// **Errors**: nothing was stored.
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
 
+    /// Like `append`, and may take the space that a nearly full disk keeps for this node's own log.
+    fn append_from_reserve(
+        &mut self,
+        node: NodeId,
+        seq: u64,
+        bytes: Bytes,
+    ) -> Result<(), LogError> {
+        self.append(node, seq, bytes)
+    }
+
     /// Prepares the `append` of a segment that this node has just signed. If it `relies_on_others`,
     /// all logs become durable first.
     ///

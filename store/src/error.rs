@@ -146,7 +146,7 @@ impl From<sled::Error> for StoreError {
 }
 
 /// Whether a write failed for lack of space.
-fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge

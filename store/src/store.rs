@@ -47,6 +47,7 @@ mod rows;
 mod sequence;
 mod size;
 pub(crate) mod timeline;
+mod withheld;
 
 /// A store of chunks, manifests and paths in one directory.
 #[derive(Clone)]
@@ -85,6 +86,7 @@ impl Store {
             leases: Arc::default(),
             nars: NarCache::default(),
             damaged: RwLock::default(),
+            withheld: RwLock::default(),
             losses: AtomicU64::new(0),
             seq: Sequence::open(dir)?,
             timeline: Timeline::open(dir),

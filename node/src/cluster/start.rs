@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use attic_p2p::Multiaddr;
+use attic_p2p::buffered_log::BufferedLog;
 use attic_p2p::bulk::BulkStream;
 use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::sealing::OpeningKey;
@@ -19,6 +20,7 @@ use crate::cluster::caches::apply::Applier;
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::directory::events::Events;
 use crate::cluster::directory::log::LogFiles;
+use crate::cluster::directory::log::reserve::Reserve;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
@@ -254,7 +256,8 @@ fn network_options(config: &ClusterConfig, topic: &Topic, is_temporary: bool) ->
 fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox), ClusterError> {
     let identity = &local.identity();
     let files = ClusterFiles::new(&local.data);
-    let log = LogFiles::open(&files.log(), identity.node_id()).map_err(ClusterError::Log)?;
+    let mut log = LogFiles::open(&files.log(), identity.node_id()).map_err(ClusterError::Log)?;
+    log.reserve = Reserve::beside(&local.store);
     let mut keyring = Keyring::new(credentials.genesis.cluster_id());
     for (cache, key) in files.epoch_keys()? {
         keyring.insert(cache, key);
@@ -265,7 +268,7 @@ fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox)
         genesis: credentials.genesis.clone(),
         certificate: credentials.certificate.clone(),
         unseal: keyring.clone(),
-        log,
+        log: BufferedLog::new(log, identity.node_id()),
         log_len_max: local.config.cluster.log_max,
         seed: u64::from_le_bytes(random()),
     });

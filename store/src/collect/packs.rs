@@ -188,9 +188,8 @@ impl Inner {
 
     /// Whether there is room below the cap to copy a pack's live records.
     ///
-    /// An oversized pack predates the cap, and there may never be room for it. It is rewritten
-    /// anyway, temporarily exceeding the cap; otherwise removing it would require evicting all its
-    /// live data.
+    /// An oversized pack or store predates the cap, and there may never be room below it. The pack
+    /// is rewritten anyway, even in the disk's reserve, since that frees more than it takes.
     fn may_copy_from(&self, victim: &PackUsage) -> bool {
         if victim.live_bytes == 0 {
             return true;
@@ -198,9 +197,11 @@ impl Inner {
         let Some(pressure) = self.pressure() else {
             return true;
         };
-        let is_older = victim.len > 2 * self.options.pack_len_target;
-        self.size.total() + victim.live_bytes <= pressure.cap
-            || (is_older && self.check_free_space(victim.live_bytes).is_ok())
+        let total = self.size.total();
+        let predates_cap = victim.len > 2 * self.options.pack_len_target
+            || self.options.size_cap.is_some_and(|cap| total > cap);
+        total + victim.live_bytes <= pressure.cap
+            || (predates_cap && self.fits_into_reserve(victim.live_bytes))
     }
 
     /// The sealed packs worth rewriting, those with the least to copy first.

@@ -3,14 +3,15 @@
 //! Opening the index and removing data both need a little space. On a full disk the ballast file is
 //! deleted to provide it, and recreated when there is room.
 
-use std::fs;
+use std::fmt::Display;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::error::{Result, StoreError};
+use crate::error::{Result, StoreError, is_full};
 
 /// A ballast file of up to `len` bytes.
 pub(crate) struct Ballast {
@@ -52,9 +53,11 @@ impl Ballast {
         else {
             return;
         };
+        // Other programs take what is left free, so small steps make the ballast last for more releases.
+        let step = LEN_MIN.max(self.len / 32);
         let mut len = self.len;
         while len >= LEN_MIN && fallocate(&file, FallocateFlags::empty(), 0, len).is_err() {
-            len /= 2;
+            len = len.saturating_sub(step);
         }
         self.short.store(len < self.len, Ordering::Relaxed);
     }
@@ -66,12 +69,29 @@ impl Ballast {
 
     /// Runs `work`. If it runs out of space, deletes the ballast, retries, and restores as much
     /// ballast as fits.
-    pub(crate) fn with_release<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(crate) fn with_release<T>(&self, work: impl FnMut() -> Result<T>) -> Result<T> {
+        self.retry_if(work, |error| matches!(error, StoreError::NoSpace { .. }))
+    }
+
+    /// Like [`Ballast::with_release`], for a file outside the store.
+    pub(super) fn with_release_for_file<T>(
+        &self,
+        write: impl FnMut() -> io::Result<T>,
+    ) -> io::Result<T> {
+        self.retry_if(write, is_full)
+    }
+
+    fn retry_if<T, E: Display>(
+        &self,
+        mut work: impl FnMut() -> Result<T, E>,
+        lacks_space: impl Fn(&E) -> bool,
+    ) -> Result<T, E> {
         let mut outcome = work();
-        if let Err(StoreError::NoSpace { what, .. }) = &outcome
+        if let Err(error) = &outcome
+            && lacks_space(error)
             && fs::remove_file(&self.path).is_ok()
         {
-            tracing::warn!(what, "no space left; releasing the ballast");
+            tracing::warn!(%error, "no space left; releasing the ballast");
             outcome = work();
             self.grow();
         }

@@ -1,9 +1,9 @@
 //! Measures disk usage and enforces the size cap.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
+use std::{fs, io};
 
 use rustix::fs::statvfs;
 
@@ -83,9 +83,13 @@ impl Store {
 
     /// The size of the store's file system and its free space, in bytes.
     pub fn disk_space(&self) -> Result<(u64, u64)> {
-        let root = self.inner.packs.root();
-        let disk = statvfs(root).context("stat", root)?;
-        Ok((disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
+        self.inner.disk_space()
+    }
+
+    /// Runs a small `write` to a file on the store's disk, which a removal needs. If the disk is
+    /// full, it runs again with the store's emergency space.
+    pub fn with_ballast<T>(&self, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        self.inner.ballast.with_release_for_file(write)
     }
 
     /// Current storage statistics. Cheap.
@@ -163,14 +167,25 @@ impl Inner {
 
     /// Refuses chunks before the disk is completely full, leaving room for rows and removals.
     pub(crate) fn check_free_space(&self, len: u64) -> Result<()> {
-        let root = self.packs.root();
-        let disk = statvfs(root).context("stat", root)?;
-        let reserve = RESERVE_MAX.min(disk.f_blocks * disk.f_frsize / 8);
-        if len.saturating_add(reserve) <= disk.f_bavail * disk.f_frsize {
+        let (disk, free) = self.disk_space()?;
+        let reserve = RESERVE_MAX.min(disk / 8);
+        if len.saturating_add(reserve) <= free {
             self.ballast.grow_if_short();
             return Ok(());
         }
-        Err(StoreError::disk_full(root, reserve))
+        Err(StoreError::disk_full(self.packs.root(), reserve))
+    }
+
+    /// Whether `len` bytes fit on the disk if the reserve and the ballast are used too.
+    pub(crate) fn fits_into_reserve(&self, len: u64) -> bool {
+        self.disk_space()
+            .is_ok_and(|(_, free)| len <= free + self.ballast.bytes())
+    }
+
+    fn disk_space(&self) -> Result<(u64, u64)> {
+        let root = self.packs.root();
+        let disk = statvfs(root).context("stat", root)?;
+        Ok((disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
     }
 }
 

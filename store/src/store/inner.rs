@@ -1,6 +1,6 @@
 //! The parts of an open store, and the look-ups that its operations have in common.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,6 +42,8 @@ pub(crate) struct Inner {
     pub(crate) nars: NarCache,
     /// In-memory copy of the index's set of damaged NARs.
     pub(crate) damaged: RwLock<HashSet<NarHash>>,
+    /// For each cache, the NAR of each path that is [withheld](super::Store::withhold).
+    pub(super) withheld: RwLock<BTreeMap<CacheName, BTreeMap<StorePathHash, NarHash>>>,
     /// How often NARs were found damaged or paths have expired.
     pub(super) losses: AtomicU64,
     /// Packs with needed data that had vanished when the store was opened.

@@ -72,17 +72,21 @@ impl Store {
         self.inner.commit(changes)?;
         for row in &rows {
             self.inner.evicted.forget(&row.cache, row.info.path.hash());
+            self.stop_withholding(&row.cache, row.info.path.hash());
         }
         Ok(())
     }
 
-    /// The path of a cache with this hash; `None` also while its NAR cannot be served.
+    /// The path of a cache with this hash; `None` also while it is withheld, or its NAR cannot be served.
     pub fn path(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<PathRow>> {
         let row = self.listed_path(cache, hash)?;
+        if self.is_withheld(cache, hash) {
+            return Ok(None);
+        }
         Ok(row.filter(|row| !self.inner.is_damaged(&row.info.nar_hash)))
     }
 
-    /// Like [`Store::path`], but also finds a path whose NAR is damaged.
+    /// Like [`Store::path`], but also finds a path that is withheld or damaged.
     pub fn listed_path(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<PathRow>> {
         self.inner.index()?.path(cache, hash)
     }
@@ -161,6 +165,9 @@ impl Store {
         let count = changes.len();
         changes.extend(self.detachments(cache, hashes)?);
         self.commit_removals(&changes)?;
+        for hash in hashes {
+            self.stop_withholding(cache, hash);
+        }
         Ok(count)
     }
 
@@ -204,6 +211,7 @@ impl Store {
     pub fn purge_cache(&self, cache: &CacheName) -> Result<()> {
         self.commit_removals(&[Change::PurgeCache(cache.clone())])?;
         self.inner.evicted.forget_cache(cache);
+        self.inner.withheld.write().remove(cache);
         Ok(())
     }
 
@@ -252,7 +260,7 @@ impl Store {
     /// Whether a path in the cache has this NAR, making it readable through the cache. Does not
     /// check that the NAR is stored.
     pub fn shows_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool> {
-        self.inner.index()?.shows_nar(cache, nar)
+        Ok(self.inner.index()?.shows_nar(cache, nar)? && !self.is_nar_withheld(cache, nar))
     }
 
     /// The upload with this file name, if it is readable through the cache: a path in the cache has

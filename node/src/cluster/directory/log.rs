@@ -21,13 +21,15 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::{Log, LogError};
-use attic_p2p::segment::Segment;
+use attic_p2p::segment::{Segment, SegmentKind};
 use bytes::Bytes;
 
 use crate::cluster::directory::log::file::{COPY_EXTENSION, LogFile};
+use crate::cluster::directory::log::reserve::Reserve;
 use crate::sys::recent::{Bounds, Recent};
 
 mod file;
+pub(crate) mod reserve;
 mod sync;
 
 /// All logs. Calls read and write files, but only `open` and `sync` wait for a sync.
@@ -35,6 +37,7 @@ pub(crate) struct LogFiles {
     dir: PathBuf,
     /// This node.
     own: NodeId,
+    pub(crate) reserve: Reserve,
     logs: BTreeMap<NodeId, LogFile>,
     /// The other node whose file is open, until the next sync. Folding a segment reads its log back,
     /// and must not fail halfway for want of a file descriptor.
@@ -95,6 +98,7 @@ impl LogFiles {
         Ok(LogFiles {
             dir: dir.to_owned(),
             own,
+            reserve: Reserve::default(),
             open: None,
             changes: 0,
             unsynced: others.map(|node| (*node, 0)).collect(),
@@ -197,10 +201,23 @@ fn at(node: NodeId, seq: u64) -> impl Fn(io::Error) -> LogError {
 
 impl Log for LogFiles {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
+        if node != self.own {
+            self.reserve.spare(bytes.len()).map_err(at(node, seq))?;
+        }
+        self.append_from_reserve(node, seq, bytes)
+    }
+
+    fn append_from_reserve(
+        &mut self,
+        node: NodeId,
+        seq: u64,
+        bytes: Bytes,
+    ) -> Result<(), LogError> {
         self.decoded.get_mut().forget(&(node, seq));
         let was_staged = self.is_ahead(&bytes);
-        self.of(node)
-            .and_then(|log| log.append(seq, &bytes))
+        let reserve = self.reserve.clone();
+        reserve
+            .take(|| self.of(node)?.append(seq, &bytes))
             .map_err(at(node, seq))?;
         if node != self.own {
             self.note_change(node);
@@ -220,8 +237,13 @@ impl Log for LogFiles {
         {
             return Poll::Ready(outcome);
         }
+        let seq = segment.head().seq;
+        // A checkpoint can wait for room.
+        if segment.head().kind != SegmentKind::Append {
+            self.reserve.spare(bytes.len()).map_err(at(self.own, seq))?;
+        }
         self.staged = Some(StagedWrite {
-            seq: segment.head().seq,
+            seq,
             bytes: bytes.clone(),
             relies_on_others,
             outcome: None,

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Deref, RangeInclusive};
 use std::sync::{Arc, OnceLock};
 
+use attic_p2p::buffered_log::BufferedLog;
 use attic_p2p::collector::Liveness;
 use attic_p2p::copies::Knowledge;
 use attic_p2p::directory::{Directory, Involvement, PathUse, StaleRenewal, Standing};
@@ -34,7 +35,7 @@ use crate::sys::log::chain;
 /// A handle for querying the directory.
 #[derive(Clone)]
 pub(crate) struct DirectoryView {
-    replica: Arc<Mutex<Replica<LogFiles>>>,
+    replica: Arc<Mutex<Replica<Logs>>>,
     /// Held while the logs are synced.
     syncing: Arc<Mutex<()>>,
     /// Set on a member that has one.
@@ -42,8 +43,11 @@ pub(crate) struct DirectoryView {
     pub(crate) me: NodeId,
 }
 
+/// The logs on disk, and the segments that a full disk has left in memory.
+pub(crate) type Logs = BufferedLog<LogFiles>;
+
 /// The locked directory. The lock is not reentrant: use no [`DirectoryView`] while this lives.
-pub(crate) struct Locked<'a>(MutexGuard<'a, Replica<LogFiles>>);
+pub(crate) struct Locked<'a>(MutexGuard<'a, Replica<Logs>>);
 
 impl Deref for Locked<'_> {
     type Target = Directory;
@@ -54,7 +58,7 @@ impl Deref for Locked<'_> {
 }
 
 impl DirectoryView {
-    pub(crate) fn new(replica: Replica<LogFiles>, me: NodeId) -> DirectoryView {
+    pub(crate) fn new(replica: Replica<Logs>, me: NodeId) -> DirectoryView {
         let replica = Arc::new(Mutex::new(replica));
         DirectoryView {
             replica,
@@ -64,7 +68,7 @@ impl DirectoryView {
         }
     }
 
-    pub(crate) fn replica(&self) -> MutexGuard<'_, Replica<LogFiles>> {
+    pub(crate) fn replica(&self) -> MutexGuard<'_, Replica<Logs>> {
         self.replica.lock()
     }
 
@@ -77,13 +81,14 @@ impl DirectoryView {
     }
 
     /// For queries that read records back from the logs.
-    pub(crate) fn read<T>(&self, query: impl FnOnce(&Directory, &LogFiles) -> T) -> T {
+    pub(crate) fn read<T>(&self, query: impl FnOnce(&Directory, &Logs) -> T) -> T {
         let replica = self.replica();
         query(replica.directory(), replica.log())
     }
 
     /// Puts all that the directory knows on disk, without holding up its readers.
     pub(crate) fn sync_logs(&self) -> Result<(), LogError> {
+        self.replica().log_mut().write_back()?;
         if self.logs().is_synced() {
             return Ok(());
         }
@@ -100,7 +105,7 @@ impl DirectoryView {
     }
 
     fn logs(&self) -> MappedMutexGuard<'_, LogFiles> {
-        MutexGuard::map(self.replica(), Replica::log_mut)
+        MutexGuard::map(self.replica(), |replica| &mut replica.log_mut().disk)
     }
 
     /// Looks up a path by hash part. An unreadable log yields `None`.
@@ -858,7 +863,13 @@ impl DirectoryView {
 
     /// Sizes of the state, segments and bytes of the logs.
     pub(crate) fn sizes(&self) -> (attic_p2p::directory::Stats, u64, u64) {
-        self.read(|directory, log| (directory.stats(), log.count(), log.total_len_bytes()))
+        self.read(|directory, log| {
+            (
+                directory.stats(),
+                log.disk.count(),
+                log.disk.total_len_bytes(),
+            )
+        })
     }
 }
 

@@ -242,7 +242,17 @@ impl Planner {
     fn act_on(&self, survey: &Survey<'_>, hash: StorePathHash) -> Result<Remaining, ShareError> {
         let cache = survey.cache;
         let row = self.context.local.store.listed_path(&cache.name, &hash)?;
-        let actions = plan(&survey.state(hash, row.as_ref())?);
+        let state = survey.state(hash, row.as_ref())?;
+        if let Some(stored) = &state.stored
+            && stored.difference.is_none()
+        {
+            // It may have been pushed again while its removal was failing.
+            self.context
+                .local
+                .store
+                .stop_withholding(&cache.name, &hash);
+        }
+        let actions = plan(&state);
         if !actions.contains(&Action::Report) {
             self.unrecorded.lock().remove(&(cache.id, hash));
         }

@@ -197,7 +197,7 @@ impl Promises {
         cache: &SharedCache,
         builds: &[Build],
     ) -> Result<(Vec<Build>, Settled), StoreError> {
-        // The bytes are of no use after a loss of power that takes their records.
+        // The bytes are of no use after a restart that loses their records.
         if builds.is_empty() || log_failure(self.context.view.sync_logs()).is_none() {
             return Ok((Vec::new(), Box::pin(async { Ok(()) })));
         }

@@ -312,7 +312,7 @@ impl Runtime {
                 actions.extend(replica.handle(now, event));
             }
             let unwritten = replica.backlog().outbox_bytes;
-            let is_sync_due = replica.log().is_sync_due();
+            let is_sync_due = replica.log().disk.is_sync_due();
             (
                 actions,
                 replica.is_starting(),

@@ -8,7 +8,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
 use crate::caches::SharedCache;
-use crate::cluster::directory::log::LogFiles;
+use crate::cluster::directory::view::Logs;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::eviction::{is_safe_elsewhere, is_upstream};
 use crate::cluster::paths::promises::{Census, Promises};
@@ -127,7 +127,7 @@ fn examine(
     promises: &Promises,
     census: &Census<'_>,
     directory: &Directory,
-    log: &LogFiles,
+    log: &Logs,
     build: Build,
 ) -> Option<Found> {
     let me = promises.context.me;

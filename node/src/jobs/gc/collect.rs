@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::{CollectOptions, CollectReport, Store, StoreError};
+use attic_store::{Backoff, CollectOptions, CollectReport, Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
@@ -24,7 +24,7 @@ use crate::jobs::gc::retention::{
 use crate::jobs::state::Jobs;
 use crate::local::Local;
 use crate::sys::task::blocking;
-use crate::sys::worker::Worker;
+use crate::sys::worker::{Pace, Worker};
 
 /// Expires paths, then collects garbage. Also returns the paths that expired, or would.
 ///
@@ -132,13 +132,19 @@ pub(crate) struct Collector {
     due: Instant,
     /// Bytes above the high-water mark after the last run. Another run only helps after growth.
     left: u64,
+    /// Runs in a row that have left the store above its cap.
+    runs_above_cap: u32,
 }
 
 impl Collector {
     pub(crate) fn new(jobs: Arc<Jobs>) -> Collector {
         let due = Instant::now() + jobs.local.config.gc.interval;
-        let left = 0;
-        Collector { jobs, due, left }
+        Collector {
+            jobs,
+            due,
+            left: 0,
+            runs_above_cap: 0,
+        }
     }
 }
 
@@ -152,6 +158,7 @@ impl Worker for Collector {
     async fn step(&mut self) -> Result<Duration, ExpireError> {
         let excess = || bytes_above(&self.jobs.local.store, HIGH_WATER_PERCENT);
         if Instant::now() >= self.due || excess() > self.left {
+            let begun = Instant::now();
             let (reply, _) = run(&self.jobs, CollectOptions::default(), true).await?;
             tracing::info!(
                 expired_paths = reply.expired.iter().map(|cache| cache.paths).sum::<u64>(),
@@ -161,7 +168,16 @@ impl Worker for Collector {
                 "collected garbage"
             );
             self.left = excess();
-            self.due = Instant::now() + self.jobs.local.config.gc.interval;
+            let mut pause = self.jobs.local.config.gc.interval;
+            // A cap was lowered, and paths become evictable only as members and the bucket answer.
+            if bytes_above(&self.jobs.local.store, 100) > 0 {
+                let rest = Pace::Unhurried.rest(begun.elapsed());
+                pause = pause.min(ABOVE_CAP.pause(self.runs_above_cap).max(rest));
+                self.runs_above_cap = self.runs_above_cap.saturating_add(1);
+            } else {
+                self.runs_above_cap = 0;
+            }
+            self.due = Instant::now() + pause;
         }
         let rest = self.due.saturating_duration_since(Instant::now());
         self.jobs.history.set_next(rest);
@@ -222,4 +238,8 @@ impl Worker for Maintainer {
 
 pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(30);
 const GONE_WITHIN: Duration = Duration::from_secs(5);
+const ABOVE_CAP: Backoff = Backoff {
+    first: Duration::from_secs(2),
+    max: Duration::from_secs(10 * 60),
+};
 const HIGH_WATER_PERCENT: u64 = 95;

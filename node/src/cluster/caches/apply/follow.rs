@@ -76,6 +76,9 @@ impl Applier {
     /// Like [`follow_or_repeat`](Self::follow_or_repeat), with the steps that these changes make due.
     pub(crate) fn follow_changes(&self, changes: &[Change]) -> Steps {
         let done = self.follow_or_repeat(changes.iter().flat_map(steps_for).collect());
+        if self.view.replica().log().has_unwritten() {
+            self.keep_due(Steps::from([Step::SyncLogs]));
+        }
         if self.remember_private_paths(changes).is_err() {
             self.keep_due(Steps::from([Step::PrivateHistory]));
         }

@@ -71,7 +71,8 @@ fn write_own<G: DerefMut<Target = LogFiles>>(
 ) -> Result<(), LogError> {
     let mut logs = lock();
     let own = logs.own;
-    let file = logs.of(own).and_then(|log| log.write_ahead(seq, bytes));
+    let reserve = logs.reserve.clone();
+    let file = reserve.take(|| logs.of(own)?.write_ahead(seq, bytes));
     // A new or rewritten file needs its name synced too.
     let has_other_changes = logs.unsynced.contains_key(&own);
     drop(logs);

@@ -125,8 +125,12 @@ impl PathAnnouncer {
         {
             return Ok(false);
         }
-        self.local.store.remove(&cache.name, &[*hash])?;
+        let removed = self.local.store.remove(&cache.name, &[*hash]);
+        if removed.is_err() && *standing == Standing::Removed {
+            self.local.store.withhold(&stored);
+        }
         self.local.narinfos.forget(&(cache.serial, *hash));
+        removed?;
         drop(outbox);
         drop(locks);
         self.promises

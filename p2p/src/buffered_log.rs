@@ -1,0 +1,228 @@
+//! Keeps the segments of other nodes in memory while the disk cannot take them.
+//!
+//! So removals, revocations and private paths take effect on a full disk. Nothing may rely on such
+//! a segment: [`Log::sync`] fails until it is written, and after a restart it is fetched again.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io::ErrorKind;
+use std::task::Poll;
+
+use bytes::Bytes;
+
+use crate::directory::needs;
+use crate::ids::NodeId;
+use crate::log::{Log, LogError, MemoryLog};
+use crate::segment::Segment;
+
+/// The logs on a disk, and the later segments that it has refused.
+///
+/// **Memory**: up to 256 MiB. Beyond that, `append` fails as the disk does.
+#[derive(Clone, Debug)]
+pub struct BufferedLog<L> {
+    /// The logs as a restart finds them.
+    pub disk: L,
+    own: NodeId,
+    unwritten: MemoryLog,
+    /// The unwritten segments as they have arrived. One may depend on those before it, in any log.
+    order: VecDeque<(NodeId, u64)>,
+    unwritten_bytes: usize,
+}
+
+impl<L: Log> BufferedLog<L> {
+    /// The logs of the node `own`, whose segments are never kept in memory alone.
+    pub fn new(disk: L, own: NodeId) -> BufferedLog<L> {
+        BufferedLog {
+            disk,
+            own,
+            unwritten: MemoryLog::default(),
+            order: VecDeque::new(),
+            unwritten_bytes: 0,
+        }
+    }
+
+    /// Whether any segment is only in memory.
+    pub fn has_unwritten(&self) -> bool {
+        !self.order.is_empty()
+    }
+
+    /// Appends the unwritten segments to the disk, without syncing it.
+    ///
+    /// **Errors**: the rest stays in memory.
+    pub fn write_back(&mut self) -> Result<(), LogError> {
+        self.write_first(self.order.len(), L::append)
+    }
+
+    fn write_first(&mut self, count: usize, append: Append<L>) -> Result<(), LogError> {
+        for _ in 0..count {
+            let (node, seq) = self.order[0];
+            if let Some(bytes) = self.unwritten.read(node, seq)? {
+                let len = bytes.len();
+                append(&mut self.disk, node, seq, bytes)?;
+                self.unwritten.forget_before(node, seq + 1)?;
+                self.unwritten_bytes -= len;
+            }
+            self.order.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Writes the segments that one of this node's own depends on. A removal needs few, so it gets
+    /// them written even if more news waits than the disk has room for.
+    fn write_needed(&mut self, segment: &Segment) -> Result<(), LogError> {
+        if segment.head().kind.begins_checkpoint() {
+            return self.write_back();
+        }
+        let mut needs = needs(segment);
+        needs.retain(|node, need| self.disk.last_seq(*node) < need.received.max(need.folded));
+        let mut count = 0;
+        let mut len = 0;
+        let mut len_so_far = 0;
+        for (place, (node, seq)) in self.order.iter().enumerate() {
+            if needs.is_empty() {
+                break;
+            }
+            len_so_far += self
+                .unwritten
+                .read(*node, *seq)?
+                .map_or(0, |bytes| bytes.len());
+            if needs
+                .get(node)
+                .is_some_and(|need| *seq >= need.received.max(need.folded))
+            {
+                needs.remove(node);
+                count = place + 1;
+                len = len_so_far;
+            }
+        }
+        if len <= FROM_RESERVE_MAX {
+            self.write_first(count, L::append_from_reserve)
+        } else {
+            self.write_first(count, L::append)
+        }
+    }
+
+    fn is_unwritten(&self, node: NodeId, seq: u64) -> bool {
+        self.unwritten.first_from(node, seq) == Some(seq)
+    }
+
+    fn recount(&mut self) {
+        let logs = self.unwritten.nodes().into_iter();
+        self.unwritten_bytes = logs
+            .map(|node| self.unwritten.len_bytes(node) as usize)
+            .sum();
+    }
+}
+
+type Append<L> = fn(&mut L, NodeId, u64, Bytes) -> Result<(), LogError>;
+
+impl<L: Log> Log for BufferedLog<L> {
+    fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
+        if node == self.own {
+            return self.disk.append(node, seq, bytes);
+        }
+        let written = self
+            .write_back()
+            .and_then(|()| self.disk.append(node, seq, bytes.clone()));
+        let Err(error) = written else {
+            return Ok(());
+        };
+        let len = bytes.len();
+        let is_invalid =
+            error.source.kind() == ErrorKind::InvalidInput || seq <= self.last_seq(node);
+        if is_invalid || self.unwritten_bytes + len > UNWRITTEN_MAX {
+            return Err(error);
+        }
+        self.unwritten.append(node, seq, bytes)?;
+        self.order.push_back((node, seq));
+        self.unwritten_bytes += len;
+        Ok(())
+    }
+
+    fn stage(&mut self, segment: &Segment, relies_on_others: bool) -> Poll<Result<(), LogError>> {
+        if relies_on_others && self.has_unwritten() {
+            self.write_needed(segment)?;
+        }
+        self.disk.stage(segment, relies_on_others)
+    }
+
+    fn sync(&mut self) -> Result<(), LogError> {
+        self.write_back()?;
+        self.disk.sync()
+    }
+
+    fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError> {
+        if self.is_unwritten(node, seq) {
+            self.unwritten.read(node, seq)
+        } else {
+            self.disk.read(node, seq)
+        }
+    }
+
+    fn segment(&self, node: NodeId, seq: u64) -> Result<Option<Segment>, LogError> {
+        if self.is_unwritten(node, seq) {
+            self.unwritten.segment(node, seq)
+        } else {
+            self.disk.segment(node, seq)
+        }
+    }
+
+    fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
+        if !self.is_unwritten(node, seq) {
+            return self.disk.repair(node, seq, bytes);
+        }
+        self.unwritten.repair(node, seq, bytes)?;
+        self.recount();
+        Ok(())
+    }
+
+    /// The checkpoint that replaces them may be among the unwritten segments, or depend on one.
+    fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
+        if self.has_unwritten() {
+            return Ok(());
+        }
+        self.disk.forget_before(node, seq)
+    }
+
+    fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
+        self.unwritten.forget_after(node, seq)?;
+        self.order
+            .retain(|(of, number)| *of != node || *number <= seq);
+        self.recount();
+        self.disk.forget_after(node, seq)
+    }
+
+    /// While segments are unwritten, the log stays until the next start.
+    fn forget(&mut self, node: NodeId) -> Result<(), LogError> {
+        if self.has_unwritten() {
+            return Ok(());
+        }
+        self.disk.forget(node)
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        let mut nodes: BTreeSet<NodeId> = self.disk.nodes().into_iter().collect();
+        nodes.extend(self.unwritten.nodes());
+        nodes.into_iter().collect()
+    }
+
+    fn range(&self, node: NodeId) -> Option<(u64, u64)> {
+        match (self.disk.range(node), self.unwritten.range(node)) {
+            (Some((first, _)), Some((_, last))) => Some((first, last)),
+            (written, unwritten) => written.or(unwritten),
+        }
+    }
+
+    fn first_from(&self, node: NodeId, seq: u64) -> Option<u64> {
+        let written = self.disk.first_from(node, seq);
+        written.or_else(|| self.unwritten.first_from(node, seq))
+    }
+
+    fn len_bytes(&self, node: NodeId) -> u64 {
+        self.disk.len_bytes(node) + self.unwritten.len_bytes(node)
+    }
+}
+
+/// The records of about 400,000 paths.
+const UNWRITTEN_MAX: usize = 256 << 20;
+/// More would leave nothing of the reserve for the removal itself.
+const FROM_RESERVE_MAX: usize = 256 << 10;
