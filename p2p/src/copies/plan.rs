@@ -48,8 +48,8 @@ pub enum Action {
     Delete(Standing),
     /// Ask the connected members, this node among them, until this build has its copies.
     AskForCopies(NarTag),
-    /// Ask other members to keep this build. Once a writer has confirmed its promise, withdraw this
-    /// node's and evict the path, unless it is pinned. Until then it stays.
+    /// Ask other members to keep this build. Once they have all its copies, and a writer has
+    /// confirmed its promise, withdraw this node's and evict the path, unless it is pinned.
     HandOver(NarTag),
     /// Write records for the stored attachments that have none.
     AnnounceAttachments,
@@ -173,7 +173,7 @@ fn copies(path: &PathState) -> Vec<Action> {
         && stored.is_promised
         && stored.is_unwanted
     {
-        actions.push(if path.has_successor {
+        actions.push(if stored.has_successors {
             Action::HandOver(stored.nar)
         } else {
             Action::Wait

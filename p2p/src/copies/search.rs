@@ -43,7 +43,7 @@ impl Roster {
         Search {
             goal,
             wanted: match goal {
-                Goal::Repair => self.wanted(),
+                Goal::Repair | Goal::Yield => self.wanted(),
                 Goal::Evict => self.replicas.min(others).max(1),
                 Goal::Leave => 1,
             },
@@ -132,8 +132,11 @@ impl Push {
 pub enum Goal {
     /// The path lacks copies.
     Repair,
-    /// The member needs the room.
+    /// The member needs the room. If nobody else has any, the path goes on with fewer copies, so
+    /// that pushes do too.
     Evict,
+    /// The member has room, and does not want the path. It keeps it until the others have all copies.
+    Yield,
     /// The member leaves. Its successor makes the other copies.
     Leave,
 }
@@ -232,7 +235,7 @@ impl Search {
         self.promises() >= self.wanted
     }
 
-    /// A member that has confirmed its promise, so that the asker may withdraw its own.
+    /// A member that has confirmed its promise, and that the asker can rely on.
     pub fn successor(&self) -> Option<NodeId> {
         let has_promised = |node: &&NodeId| self.answers.get(node) == Some(&Answer::Promised);
         let trusted = self.trusted.iter().find(has_promised);
@@ -247,6 +250,14 @@ impl Search {
                 .copied();
         }
         trusted.copied()
+    }
+
+    /// The [`successor`](Self::successor), if the asker may withdraw its promise now.
+    pub fn successor_of_handover(&self) -> Option<NodeId> {
+        if self.has(Answer::Working) || (self.goal == Goal::Yield && !self.is_complete()) {
+            return None;
+        }
+        self.successor()
     }
 
     /// Whether a member would be the successor if it could write the cache.

@@ -4,7 +4,7 @@
 use attic_store::pusher::Pusher;
 use attic_store::{PathInfo, StorePathHash};
 
-use crate::copies::roster::Roster;
+use crate::copies::roster::{Copies, Roster};
 use crate::copies::shortfall::Shortfall;
 use crate::directory::{Directory, Standing};
 use crate::ids::Dot;
@@ -19,8 +19,6 @@ pub struct PathState {
     pub knows_cache: bool,
     /// Whether this node may write that cache.
     pub may_write: bool,
-    /// See [`Roster::has_successor`].
-    pub has_successor: bool,
     /// How complete the directory is.
     pub knowledge: Knowledge,
     /// Why the path is planned now.
@@ -75,6 +73,8 @@ pub struct StoredPath {
     pub is_promised: bool,
     /// See [`Roster::is_unwanted`].
     pub is_unwanted: bool,
+    /// See [`Roster::has_successors`].
+    pub has_successors: bool,
     /// `None` if it agrees with the directory, as nearly all paths do.
     pub difference: Option<Difference>,
 }
@@ -243,14 +243,15 @@ impl Roster {
             && (pushers.iter().count() == 1 || pushers.iter().any(needed_signer))
     }
 
-    /// Whether a member is connected that could take over a promise of this node.
-    pub fn has_successor(&self) -> bool {
-        self.members.keys().any(|&node| {
-            node != self.me
-                && self.is_connected(node)
-                && self.policy(node) != CopyPolicy::Own
-                && (!self.may_write || self.both_write(node))
-        })
+    /// Whether other members could keep all copies of a build, and one that could take over this
+    /// node's promise is connected.
+    pub fn has_successors(&self, copies: &Copies) -> bool {
+        let others = || self.members.keys().copied().filter(|node| *node != self.me);
+        let may_take =
+            |node: NodeId| self.is_connected(node) && self.policy(node) != CopyPolicy::Own;
+        let keepers = others().filter(|node| may_take(*node) || copies.promised_by.contains(node));
+        keepers.count() >= self.wanted()
+            && others().any(|node| may_take(node) && (!self.may_write || self.both_write(node)))
     }
 
     /// The state of the build `nar`, which wins over the one that this node stores.

@@ -291,7 +291,6 @@ fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
     let mut path = PathState {
         knows_cache: !is(Fact::UnknownCache),
         may_write: !is(Fact::Reader),
-        has_successor: !is(Fact::OthersOff),
         knowledge: Knowledge::CaughtUp,
         trigger: Trigger::Change,
         is_announced: !is(Fact::Unannounced),
@@ -301,6 +300,7 @@ fn state(standing: Option<&Standing>, facts: &[Fact]) -> PathState {
             is_whole: !is(Fact::Damaged),
             is_promised: !is(Fact::Fetched),
             is_unwanted: is(Fact::Unwanted),
+            has_successors: !is(Fact::OthersOff),
             difference: standing.map(|standing| difference(standing, facts)),
         }),
         shortfalls: Vec::new(),

@@ -58,7 +58,6 @@ impl Survey<'_> {
         Ok(PathState {
             knows_cache: self.knows_cache,
             may_write: self.may_write,
-            has_successor: self.census.roster.has_successor(),
             knowledge: view.knowledge(),
             trigger: self.trigger,
             is_announced: !dots.is_empty(),
@@ -79,7 +78,9 @@ impl Survey<'_> {
             .read(|directory, log| roster.compare(directory, log, push, self.trigger.depth()))?
             .map(|standing| self.difference(row, standing))
             .transpose()?;
+        let copies = self.census.copies(&view.directory(), Build { hash, nar });
         Ok(StoredPath {
+            has_successors: roster.has_successors(&copies),
             is_whole: !local.store.is_damaged(&row.info.nar_hash),
             is_promised: self.announcer.promises.has_given(self.cache.id, row),
             is_unwanted: view.read(|directory, log| roster.is_unwanted(directory, log, hash)),

@@ -18,7 +18,7 @@ use crate::cluster::replica::share_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::attachments::AttachmentCopier;
-use crate::jobs::copies::handover::{hand_over_batch, successor};
+use crate::jobs::copies::handover::hand_over_batch;
 use crate::jobs::copies::promiser::Promiser;
 use crate::sys::worker::{Pace, UNTIL_WOKEN, Worker};
 
@@ -191,11 +191,13 @@ impl PathFollower {
     async fn hand_over(&self, id: CacheId, builds: Vec<Build>) -> Retries {
         let mut retries: Retries = builds.iter().map(|build| (build.hash, &SOON)).collect();
         let mut taken = Vec::new();
-        for (build, search) in hand_over_batch(&self.promiser, id, builds).await {
-            if successor(&search).is_some() {
+        for (build, search) in hand_over_batch(&self.promiser, id, builds, Goal::Yield).await {
+            if search.successor_of_handover().is_some() {
                 taken.push(build.hash);
             } else if search.has(Answer::Working) {
                 retries.insert(build.hash, &WHILE_MOVING);
+            } else if search.successor().is_some() {
+                retries.insert(build.hash, &SELDOM);
             }
         }
         if !taken.is_empty() {
@@ -227,7 +229,7 @@ const WHILE_MOVING: Backoff = Backoff {
     max: Duration::from_secs(2),
     ..SOON
 };
-/// For attachments, since each attempt asks every connected member.
+/// For attempts that ask every connected member, or have a successor check its copy in vain.
 const SELDOM: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(10 * 60),

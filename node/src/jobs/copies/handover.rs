@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal, Search};
-use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, CollectOptions, StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
@@ -185,8 +185,8 @@ async fn hand_over(promiser: &Arc<Promiser>, paths: Vec<Promised>, excess: u64) 
         }
         for (id, lens) in batch {
             let builds = lens.keys().copied().collect();
-            for (build, search) in hand_over_batch(promiser, id, builds).await {
-                if successor(&search).is_some() {
+            for (build, search) in hand_over_batch(promiser, id, builds, Goal::Evict).await {
+                if search.successor_of_handover().is_some() {
                     round.freed += lens[&build];
                 } else if search.has(Answer::Working) {
                     round.moving += lens[&build];
@@ -203,31 +203,24 @@ pub(super) async fn hand_over_batch(
     promiser: &Arc<Promiser>,
     id: CacheId,
     builds: Vec<Build>,
+    goal: Goal,
 ) -> Vec<(Build, Search)> {
     let promises = &promiser.promises;
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return Vec::new();
     };
     let builds = promises.begin_handover(id, builds);
-    let searches = Asker::new(Arc::clone(promiser), id, Goal::Evict)
+    let searches = Asker::new(Arc::clone(promiser), id, goal)
         .search(&builds)
         .await;
     let searched: Vec<(Build, Search)> = builds.into_iter().zip(searches).collect();
     let successors: Vec<_> = searched
         .iter()
-        .map(|(build, search)| (*build, successor(search)))
+        .map(|(build, search)| (*build, search.successor_of_handover()))
         .collect();
     let withdrawn = promises.blocking(move |promises| promises.end_handover(&cache, &successors));
     log_failure(withdrawn.await.await);
     searched
-}
-
-/// If nobody else has room, the path goes on with fewer copies, so that pushes do too.
-pub(super) fn successor(search: &Search) -> Option<NodeId> {
-    if search.has(Answer::Working) {
-        return None;
-    }
-    search.successor()
 }
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -114,6 +114,24 @@ fn a_paused_member_is_asked_last_unless_it_keeps_all() {
     }
 }
 
+#[test]
+fn a_member_with_room_keeps_its_copy_until_the_others_have_all() {
+    let mut office = Office::new();
+    for (goal, copies, may_withdraw) in [
+        (Goal::Evict, 1, true),
+        (Goal::Yield, 1, false),
+        (Goal::Yield, 2, true),
+    ] {
+        let mut search = office.push(0, goal);
+        for _ in 0..copies {
+            search.answered(search.to_ask()[0], Answer::Promised);
+        }
+        ask_all(&mut search, Answer::NoRoom);
+        let successor = search.successor_of_handover();
+        assert_eq!(successor.is_some(), may_withdraw, "{goal:?}, {copies}");
+    }
+}
+
 /// A pusher and four more writers, all connected.
 struct Office {
     fold: Fold,

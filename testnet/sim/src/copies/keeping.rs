@@ -41,14 +41,14 @@ impl World {
                 return;
             }
             let build = builds.swap_remove(self.random.below(builds.len() as u64) as usize);
-            self.begin_handover(at, build);
+            self.begin_handover(at, build, Goal::Evict);
         }
     }
 
-    pub(super) fn begin_handover(&mut self, at: usize, build: Build) {
+    pub(super) fn begin_handover(&mut self, at: usize, build: Build, goal: Goal) {
         if let Entry::Vacant(entry) = self.members[at].handovers.entry(build.path) {
             entry.insert(Handover::restored(true)).request();
-            self.begin(at, build, Goal::Evict);
+            self.begin(at, build, goal);
         }
     }
 
@@ -155,13 +155,12 @@ impl World {
         let is_moving = errand.search.has(Answer::Working);
         match errand.goal {
             Goal::Repair => {}
-            Goal::Evict if is_moving => {
-                self.end_handover(at, build, None);
-                if self.is(Mutant::EvictsUnconfirmed) {
+            Goal::Evict | Goal::Yield => {
+                self.end_handover(at, build, errand.search.successor_of_handover());
+                if is_moving && self.is(Mutant::EvictsUnconfirmed) {
                     self.members[at].delete(path);
                 }
             }
-            Goal::Evict => self.end_handover(at, build, successor),
             Goal::Leave if successor.is_some() => {
                 if let Some(duties) = &mut self.members[at].duties {
                     duties.remove(&path);

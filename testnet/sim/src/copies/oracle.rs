@@ -148,11 +148,11 @@ impl World {
             >= REPLICAS
     }
 
-    /// A signer needs a writer with room to take the path. And only its record tells that the push
+    /// A signer needs members with room for all copies, and a writer among them. And only its record tells that the push
     /// was not its own, so it also keeps a path that was removed and pushed again meanwhile.
     fn may_keep_signed(&self, member: &Member, path: Path) -> bool {
         member.signed_paths.contains(&path)
-            && (self.members[OWNER].cap.is_some() || member.own_record(path).is_none())
+            && (!self.has_room() || member.own_record(path).is_none())
     }
 
     fn check_one_build(&self, winner: Build) -> Checked {

@@ -28,7 +28,9 @@ impl World {
                         continue;
                     }
                     Action::FetchRival(nar) => self.fetch_rival(at, Build { path, nar }),
-                    Action::HandOver(nar) => self.begin_handover(at, Build { path, nar }),
+                    Action::HandOver(nar) => {
+                        self.begin_handover(at, Build { path, nar }, Goal::Yield)
+                    }
                     Action::Wait | Action::Report => {}
                     Action::TakeSignatures(_)
                     | Action::Announce
@@ -160,7 +162,6 @@ impl World {
         PathState {
             knows_cache: member.directory().cache(path.cache).is_some(),
             may_write: member.may_write(),
-            has_successor: self.roster(at, path).has_successor(),
             knowledge: member.knowledge,
             is_announced: !dots.is_empty(),
             has_own_record: dots.iter().any(|dot| dot.node == member.logs.id),
@@ -188,6 +189,7 @@ impl World {
             // The member does not know of damage until it checks the path, and then deletes it.
             is_whole: !row.is_damaged || difference.is_none(),
             is_promised: member.is_promised(build),
+            has_successors: roster.has_successors(&self.census(at, build).1),
             is_unwanted: roster.is_unwanted(directory, log, path.hash),
             difference,
         }
