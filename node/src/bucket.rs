@@ -9,8 +9,8 @@ use crate::sys::recent::recent;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
@@ -23,7 +23,6 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
-use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -35,6 +34,7 @@ use crate::sys::task::{blocking, joined, spawn};
 
 pub(crate) mod chunks;
 pub(crate) mod clock;
+pub(crate) mod confirm;
 pub(crate) mod damage;
 pub(crate) mod examine;
 pub(crate) mod journals;
@@ -43,6 +43,7 @@ pub mod objects;
 pub(crate) mod outage;
 pub(crate) mod prefixed;
 pub(crate) mod refresh;
+mod runs;
 pub(crate) mod s3;
 
 /// A bucket and its local index.
@@ -58,9 +59,6 @@ pub(crate) struct SharedBucket {
     pub(crate) own_entry: Mutex<Option<String>>,
     /// For each keeper, the entry of its journal up to which all packs are indexed.
     read: Mutex<BTreeMap<NodeId, String>>,
-    /// When an eviction may probe again.
-    probe_at: Mutex<Instant>,
-    runtime: Handle,
     dir: PathBuf,
     damage: Mutex<Damage>,
     /// Notified when damage is found or suspected.
@@ -113,8 +111,6 @@ impl SharedBucket {
             index,
             outage: Outage::default(),
             read: Mutex::default(),
-            probe_at: Mutex::new(Instant::now()),
-            runtime: Handle::current(),
             dir: dir.to_owned(),
             damage: Mutex::new(Damage::new()),
             damage_found: Notify::new(),
@@ -158,28 +154,26 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Notices a bucket that was just emptied. Blocks for [`PROBE_MAX`] at most, since a node that is
-    /// offline must free its disk too.
-    pub(crate) fn probe_before_eviction(self: &Arc<Self>) {
-        let mut probe_at = self.probe_at.lock();
-        if Instant::now() < *probe_at || !self.is_reachable() {
-            return;
-        }
-        let (answer, answered) = mpsc::channel();
-        let shared = Arc::clone(self);
-        self.runtime
-            .spawn(async move { answer.send(shared.probe().await.is_ok()) });
-        let pause = match answered.recv_timeout(PROBE_MAX) {
-            Ok(true) => PROBE_EVERY,
-            Ok(false) | Err(_) => PROBE_FAILED_PAUSE,
-        };
-        *probe_at = Instant::now() + pause;
-    }
-
     /// An entry of a journal is gone, or a path that a keeper has just made durable.
     pub(crate) async fn note_loss(self: &Arc<Self>) {
         self.blocking(|shared| shared.losses.note_sign()).await;
         self.refresh_due.notify_one();
+    }
+
+    /// Drops a pack from the index. A keeper may have collected it, so this raises no alarm: the
+    /// jobs first look whether a path lacks it.
+    fn note_vanished(&self, pack: PackId) {
+        tracing::debug!(%pack, "a pack is not in the bucket any more");
+        self.index.forget(pack);
+        self.losses.note_vanished();
+        self.refresh_due.notify_one();
+        self.damage_found.notify_one();
+    }
+
+    /// Like `note_vanished`, and has a keeper look at it, which may not list the packs for a while.
+    fn report_vanished(&self, pack: PackId) {
+        self.suspect(pack);
+        self.note_vanished(pack);
     }
 
     /// Whether the bucket can be read, as far as recent requests tell.
@@ -270,9 +264,7 @@ impl SharedBucket {
         match self.remote.get_range(&pack.object_key(), range).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(BucketError::NotFound { .. }) => {
-                // A keeper may have collected it. If it was lost, the next collection reports that.
-                tracing::debug!(%pack, "a pack is not in the bucket any more");
-                self.index.forget(*pack);
+                self.report_vanished(*pack);
                 Ok(None)
             }
             Err(BucketError::Truncated { .. } | BucketError::Archived { .. }) => Ok(None),
@@ -395,9 +387,6 @@ pub(crate) async fn read_entry(
 const REQUESTS_MAX: usize = 16;
 /// The next start takes a request for each pack that the index had only in memory.
 const UNSAVED_PACKS_MAX: u64 = 32;
-const PROBE_MAX: Duration = Duration::from_secs(2);
-const PROBE_EVERY: Duration = Duration::from_secs(1);
-const PROBE_FAILED_PAUSE: Duration = Duration::from_secs(30);
 /// A key that is never written.
 const NO_OBJECT: &str = "check/none";
 /// An entry with its signature.

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::jobs::attach::Attacher;
-use crate::jobs::copies::handover::must_stay;
 use crate::jobs::gc::collect::{Collector, Maintainer, Toucher};
 use crate::jobs::keys::resign::Resigner;
 use crate::jobs::keys::retire::KeyRetirer;
@@ -18,6 +17,7 @@ use crate::sys::worker::Workers;
 pub(crate) mod attach;
 pub(crate) mod copies;
 pub(crate) mod gc;
+pub(crate) mod guard;
 pub(crate) mod history;
 pub(crate) mod keys;
 pub(crate) mod member;
@@ -41,24 +41,5 @@ pub(crate) fn start(jobs: &Arc<Jobs>, workers: &mut Workers) {
     workers.spawn(Resigner {
         jobs: Arc::clone(jobs),
         scans: Default::default(),
-    });
-}
-
-/// Keeps the store from evicting last copies, and remembers the use of the paths that it evicts.
-pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
-    let weak = Arc::downgrade(jobs);
-    jobs.local.store.guard_eviction(move |cache, hash| {
-        let Some(jobs) = weak.upgrade() else {
-            return true;
-        };
-        let cluster = jobs.cluster.get();
-        if let Some(bucket) = cluster.as_ref().and_then(|cluster| cluster.bucket.as_ref()) {
-            bucket.probe_before_eviction();
-        }
-        let must_keep = must_stay(&jobs.local, cluster.as_deref(), cache, hash);
-        if !must_keep && let Some(cluster) = cluster {
-            cluster.owners.retention.note_use(cache, hash);
-        }
-        must_keep
     });
 }

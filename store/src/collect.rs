@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 
 use crate::cache_name::CacheName;
 use crate::error::{Result, StoreError};
+use crate::guard::{Clearance, Guard, PathList};
 use crate::hash::NarHash;
 use crate::index::{Index, NarRow};
 use crate::liveness::{Candidate, Candidates, LastUse, eviction_order};
@@ -135,13 +136,20 @@ impl Store {
         *self.inner.collect_progress.lock()
     }
 
-    /// Installs a callback that protects paths from eviction. It runs during eviction and must not
-    /// publish, remove or pin anything. Only the first call has an effect.
+    /// Installs callbacks that protect paths from eviction. Only the first call has an effect.
+    ///
+    /// `clearance` runs during eviction, and must be quick. `confirm` gets the unconfirmed paths
+    /// that are next in line, and may take seconds: paths are served and published meanwhile.
+    /// Neither may publish, remove or pin anything.
     pub fn guard_eviction(
         &self,
-        must_keep: impl Fn(&CacheName, &StorePathHash) -> bool + Send + Sync + 'static,
+        clearance: impl Fn(&CacheName, &StorePathHash) -> Clearance + Send + Sync + 'static,
+        confirm: impl Fn(Vec<(CacheName, StorePathHash)>) + Send + Sync + 'static,
     ) {
-        let _ = self.inner.guard.set(Box::new(must_keep));
+        let _ = self.inner.guard.set(Guard {
+            clearance: Box::new(clearance),
+            confirm: Box::new(confirm),
+        });
     }
 
     /// The least recently used paths accepted by `may` whose files add up to `bytes`, with their
@@ -157,7 +165,7 @@ impl Store {
     /// Evicts those of these paths that the eviction guard lets go, pinned or not. Their attachments stay.
     pub fn evict_paths(&self, cache: &CacheName, mut hashes: Vec<StorePathHash>) -> Result<()> {
         let _alone = self.inner.publishing.write();
-        hashes.retain(|hash| !self.inner.must_keep(cache, hash));
+        hashes.retain(|hash| self.inner.clearance(cache, hash) == Clearance::Granted);
         self.inner.remove_evicted(cache, hashes)
     }
 
@@ -210,7 +218,9 @@ impl Inner {
             let left = self.size.total().saturating_sub(report.freed_bytes);
             let wanted = pressure.wanted(left, 0, held_back);
             if left > pressure.start && wanted > 0 {
-                let removed = &self.eviction_plan(wanted)? | without;
+                let (granted, unconfirmed) = self.eviction_plan(wanted)?;
+                let mut removed = without.clone();
+                removed.extend(granted.into_iter().chain(unconfirmed));
                 let dropped = self.unreferenced_nars(&removed)?;
                 report = new_report(&dropped);
                 report.evicted_paths = (removed.len() - without.len()) as u64;
@@ -333,10 +343,22 @@ impl Inner {
 
     /// Removes the least recently used paths whose files add up to `excess` bytes.
     fn evict(&self, excess: u64) -> Result<u64> {
-        // Block publishing and pinning, so a stale plan cannot evict their paths.
-        let _alone = self.publishing.write();
+        let mut confirmations = 0;
+        let (_alone, granted) = loop {
+            // Block publishing and pinning, so a stale plan cannot evict their paths.
+            let alone = self.publishing.write();
+            let (granted, unconfirmed) = self.eviction_plan(excess)?;
+            if unconfirmed.is_empty() || confirmations == CONFIRMATIONS_MAX {
+                break (alone, granted);
+            }
+            drop(alone);
+            if let Some(guard) = self.guard.get() {
+                (guard.confirm)(unconfirmed);
+            }
+            confirmations += 1;
+        };
         let mut gone: BTreeMap<CacheName, Vec<StorePathHash>> = BTreeMap::new();
-        for (cache, hash) in self.eviction_plan(excess)? {
+        for (cache, hash) in granted {
             gone.entry(cache).or_default().push(hash);
         }
         if gone.is_empty() {
@@ -363,11 +385,20 @@ impl Inner {
         Ok(())
     }
 
-    /// The least recently used unprotected paths whose files add up to `excess` bytes.
-    fn eviction_plan(&self, excess: u64) -> Result<PathSet> {
-        let order = self.evictable(excess, |cache, hash, _| !self.must_keep(cache, hash))?;
-        let paths = order.into_iter().map(|(cache, hash, _)| (cache, hash));
-        Ok(paths.collect())
+    /// The least recently used unprotected paths whose files add up to `excess` bytes: those that
+    /// may be evicted, and those that are unconfirmed.
+    fn eviction_plan(&self, excess: u64) -> Result<(PathList, PathList)> {
+        let mut granted = Vec::new();
+        let mut unconfirmed = Vec::new();
+        self.evictable(excess, |cache, hash, _| {
+            match self.clearance(cache, hash) {
+                Clearance::Granted => granted.push((cache.clone(), *hash)),
+                Clearance::Unconfirmed => unconfirmed.push((cache.clone(), *hash)),
+                Clearance::Refused => return false,
+            }
+            true
+        })?;
+        Ok((granted, unconfirmed))
     }
 
     /// The least recently used paths accepted by `may` whose files add up to `excess` bytes. Skips
@@ -398,8 +429,11 @@ impl Inner {
         Ok(order)
     }
 
-    fn must_keep(&self, cache: &CacheName, hash: &StorePathHash) -> bool {
-        self.guard.get().is_some_and(|guard| guard(cache, hash))
+    fn clearance(&self, cache: &CacheName, hash: &StorePathHash) -> Clearance {
+        match self.guard.get() {
+            Some(guard) => (guard.clearance)(cache, hash),
+            None => Clearance::Granted,
+        }
     }
 
     /// All evictable paths of all caches, least recently used first. A path whose NAR is `held` is
@@ -446,7 +480,7 @@ impl Inner {
         let evictable: PathSet = self
             .eviction_order(|_| false)?
             .into_iter()
-            .filter(|(cache, hash, _)| !self.must_keep(cache, hash))
+            .filter(|(cache, hash, _)| self.clearance(cache, hash) != Clearance::Refused)
             .map(|(cache, hash, _)| (cache, hash))
             .collect();
         let index = self.index()?;
@@ -566,5 +600,7 @@ const DROPPED_LEN: u64 = 16 << 10;
 const UNMEASURED_MAX: u64 = 1 << 20;
 /// The first round frees nearly everything, the second the records that the first merged.
 const FULL_ROUNDS_MAX: usize = 4;
+/// Each takes the paths that come next, in place of those that the one before has refused.
+const CONFIRMATIONS_MAX: usize = 3;
 /// Eviction overestimates the space freed when chunks are shared; extra rounds compensate.
 const EVICTION_ROUNDS_MAX: usize = 16;

@@ -98,6 +98,8 @@ mod error;
 #[cfg(feature = "backends")]
 mod evicted;
 #[cfg(feature = "backends")]
+mod guard;
+#[cfg(feature = "backends")]
 mod import;
 #[cfg(feature = "backends")]
 mod index;
@@ -137,6 +139,7 @@ pub use crate::locator::probe::LocatorProbe;
 pub use crate::{
     collect::{CollectOptions, CollectReport},
     error::{ImportError, StoreError},
+    guard::Clearance,
     import::{Assembled, Imported},
     index::{CacheTotals, FAMILY_NAR_LEN_MIN, NarRow},
     lease::Lease,

@@ -5,13 +5,11 @@
 
 use crate::sys::recent::recent;
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::{ChunkRange, Have, Layout, Object, SegmentSet};
-use attic_store::PackId;
 use attic_store::bucket::pack::Place;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
@@ -19,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+use crate::bucket::runs::{Run, runs};
 use crate::bucket::{ReadError, SharedBucket};
 use crate::exchange::link::Caller;
 use crate::exchange::link::{
@@ -49,13 +48,6 @@ struct Located {
     have: Have,
     places: Vec<Option<Place>>,
     at: Instant,
-}
-
-/// Nearby chunks that are read with one request.
-struct Run {
-    pack: PackId,
-    range: Range<u64>,
-    chunks: Vec<(u32, Place)>,
 }
 
 impl BucketChunks {
@@ -133,22 +125,25 @@ impl BucketChunks {
     }
 
     /// Reads one run and hands on its chunks.
-    async fn read(&self, run: Run, located: &Located, reply: &Caller) -> Result<(), ReadError> {
+    async fn read(
+        &self,
+        run: Run<u32>,
+        located: &Located,
+        reply: &Caller,
+    ) -> Result<(), ReadError> {
         let Ok(_read) = self.reads.acquire().await else {
             return Ok(());
         };
         let units =
-            ((run.range.end - run.range.start) as usize / MEMORY_UNIT + run.chunks.len()) as u32;
+            ((run.range.end - run.range.start) as usize / MEMORY_UNIT + run.items.len()) as u32;
         let Ok(mut memory) = Arc::clone(&self.memory).acquire_many_owned(units).await else {
             return Ok(());
         };
         let bytes = self.shared.read(&run.pack, run.range.clone()).await?;
         let mut missing = Vec::new();
-        for (chunk, place) in run.chunks {
+        for &(chunk, place) in &run.items {
             let entry = &located.manifest.chunks()[chunk as usize];
-            let start = (u64::from(place.offset) - run.range.start) as usize;
-            let cut = |bytes: &Bytes| bytes.slice(start..start + place.len as usize);
-            let frame = bytes.as_ref().map(cut);
+            let frame = bytes.as_ref().map(|bytes| run.cut(bytes, &place));
             let Some(frame) = frame.filter(|frame| matches_entry(frame, entry)) else {
                 self.shared.avoid_copy(entry.id.as_bytes(), &place);
                 missing.push(chunk);
@@ -233,89 +228,10 @@ fn have(manifest: &Manifest, places: &[Option<Place>]) -> Option<Have> {
     })
 }
 
-/// Groups nearby chunks into runs, ordered by each run's first chunk.
-fn runs(chunks: Vec<(u32, Place)>) -> Vec<Run> {
-    let mut runs: Vec<Run> = Vec::new();
-    for (chunk, place) in chunks {
-        let range = place.range();
-        let near = runs.iter_mut().rev().take(RUNS_LOOKED_AT).find(|run| {
-            run.pack == place.pack
-                && range.start >= run.range.end
-                && range.start - run.range.end <= GAP_MAX
-                && range.end - run.range.start <= RUN_LEN_MAX
-        });
-        match near {
-            Some(run) => {
-                run.range.end = range.end;
-                run.chunks.push((chunk, place));
-            }
-            None => runs.push(Run {
-                pack: place.pack,
-                range,
-                chunks: vec![(chunk, place)],
-            }),
-        }
-    }
-    runs
-}
-
 /// Maximum chunk requests in flight.
 const READS_MAX: usize = 48;
-/// Largest gap between chunks, in bytes, that one request spans.
-const GAP_MAX: u64 = 128 << 10;
-/// Bytes of one request.
-const RUN_LEN_MAX: u64 = 4 << 20;
-/// Runs that a chunk may continue: chunks of a few packs may alternate.
-const RUNS_LOOKED_AT: usize = 4;
 /// Maximum NARs with cached chunk locations.
 const LOCATED_MAX: usize = 64;
 /// How long an incomplete lookup is cached.
 const INCOMPLETE_FOR: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn place(pack: u8, offset: u32, len: u32) -> Place {
-        Place {
-            pack: PackId::from_bytes([pack; 16]),
-            offset,
-            len,
-            raw_len: len,
-        }
-    }
-
-    #[test]
-    fn nearby_chunks_share_a_request() {
-        let chunks = vec![
-            (0, place(1, 100, 50)),
-            (1, place(2, 0, 10)),
-            (2, place(1, 214, 50)),
-            (3, place(1, 20 << 20, 50)),
-            (4, place(1, 0, 50)),
-        ];
-        let found: Vec<(u8, Range<u64>, usize)> = runs(chunks)
-            .into_iter()
-            .map(|run| (run.pack.as_bytes()[0], run.range, run.chunks.len()))
-            .collect();
-        let far = 20 << 20;
-        let expected = [
-            (1, 100..264, 2),
-            (2, 0..10, 1),
-            (1, far..far + 50, 1),
-            (1, 0..50, 1),
-        ];
-        assert_eq!(found, expected);
-    }
-
-    #[test]
-    fn no_request_is_longer_than_the_bound() {
-        let chunk = |n| (n, place(1, n * 65_600, 65_536));
-        let runs = runs((0..400).map(chunk).collect());
-        let is_short = |run: &Run| run.range.end - run.range.start <= RUN_LEN_MAX;
-        assert!(runs.iter().all(is_short));
-        assert_eq!(runs.iter().map(|run| run.chunks.len()).sum::<usize>(), 400);
-        assert!(runs.len() <= 7, "{}", runs.len());
-    }
-}

@@ -145,8 +145,12 @@ impl SharedBucket {
     /// `None` if it is intact or deleted.
     async fn examine(&self, pack: PackId) -> Result<Option<Vec<([u8; 32], Place)>>, BucketError> {
         let bytes = match self.remote.get(&pack.object_key(), EXAMINED_LEN_MAX).await {
-            // Missing packs are detected by listing.
-            Err(BucketError::NotFound { .. }) => return Ok(None),
+            Err(BucketError::NotFound { .. }) => {
+                if self.index.packs().contains(&pack) {
+                    self.note_vanished(pack);
+                }
+                return Ok(None);
+            }
             // Includes a pack in cold storage: paths that rely on it cannot be restored.
             Err(error) if error.is_of_object() => return Ok(Some(Vec::new())),
             read => read?,

@@ -1,7 +1,8 @@
-//! Notices that the bucket was emptied, or is another one.
+//! Notices that the bucket has lost objects, or is another one.
 //!
-//! A collection never deletes a journal's entries, so one that is gone shows a loss. From then on a path
-//! counts as durable only if the index has it, until no path is missing.
+//! A collection never deletes a journal's entries, so one that is gone shows a loss. A pack that is
+//! gone shows one only if a live path needs it. From then on a path counts as durable only if the index
+//! has it, until no path is missing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,10 @@ struct State {
     signs: u64,
     /// Their number when the last complete listing began.
     listed_after: u64,
+    /// Complete listings of the packs since the start.
+    listings: u64,
+    /// Indexed packs that were found gone since the start, and that this node has not deleted.
+    vanished: u64,
     is_open: bool,
     /// The last listing has found no pack. In a new cluster that is no loss.
     is_empty: bool,
@@ -76,6 +81,18 @@ impl Losses {
         self.state.lock().signs
     }
 
+    pub(crate) fn listings(&self) -> u64 {
+        self.state.lock().listings
+    }
+
+    pub(crate) fn vanished(&self) -> u64 {
+        self.state.lock().vanished
+    }
+
+    pub(super) fn note_vanished(&self) {
+        self.state.lock().vanished += 1;
+    }
+
     pub(crate) fn missing_paths(&self) -> u64 {
         self.state.lock().missing_paths
     }
@@ -113,6 +130,7 @@ impl Losses {
     pub(super) fn note_listed(&self, signs: u64, is_empty: bool) {
         let mut state = self.state.lock();
         state.listed_after = state.listed_after.max(signs);
+        state.listings += 1;
         state.is_empty = is_empty;
     }
 

@@ -68,13 +68,8 @@ impl SharedBucket {
         let unknown = packs.iter().map(|new| (new.pack, new.len)).collect();
         self.index_packs(unknown).await?;
         // Packs added during the listing are not in `before`, so they stay.
-        let gone = &before - &listed;
-        for pack in &gone {
-            self.index.forget(*pack);
-        }
-        if let packs @ 1.. = gone.len() {
-            // The first listing after startup also reports packs deleted long ago.
-            tracing::debug!(packs, "indexed packs are missing from the bucket");
+        for pack in before.difference(&listed) {
+            self.note_vanished(*pack);
         }
         for pack in damaged.difference(&listed) {
             self.damage().forget(pack);

@@ -1,6 +1,6 @@
 //! Collects the garbage of the bucket, on request and every `gc.interval`.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use crate::api::ErrorKind;
 use crate::api::bucket::{CollectReply, CollectRequest};
 use crate::api::failure::Failure;
 use crate::cluster::network::context::ClusterContext;
+use crate::cluster::paths::promises::bucket_copies::find_in_bucket;
 use crate::cluster::tasks::ClusterTasks;
 use crate::durable::backlog::WriteError;
 use crate::durable::check::{BucketChecker, unanswered, uncollected};
@@ -24,6 +25,7 @@ use crate::jobs::gc::collect::LOOK_INTERVAL;
 use crate::jobs::gc::retention::Paths;
 use crate::jobs::history::GcHistory;
 use crate::sys::clock::until_next_second;
+use crate::sys::log::chain;
 use crate::sys::worker::Worker;
 
 mod dead_packs;
@@ -75,6 +77,29 @@ impl BucketCollector {
             gc.bucket_freed_bytes.inc_by(reply.deleted.bytes);
         }
         outcome
+    }
+
+    /// After packs have vanished, has the paths that needed them written again. Returns false if
+    /// that has to be tried again.
+    pub(super) async fn refill_broken(&self) -> bool {
+        let writer = &self.writer;
+        let broken = match run::find_broken(writer, &mut *self.journals.lock().await).await {
+            Ok(broken) if broken.is_empty() => return true,
+            Ok(broken) => broken,
+            Err(error) => {
+                tracing::debug!(cause = chain(&error), "look for lost paths in the bucket");
+                return false;
+            }
+        };
+        // The index then knows of those that have lost only chunks.
+        let examined = &broken[..broken.len().min(EXAMINED_MAX)];
+        let found = find_in_bucket(&writer.context, examined.to_vec(), &mut BTreeSet::new()).await;
+        if found.is_ok_and(|found| found.len() < examined.len()) {
+            writer.bucket.note_loss().await;
+        }
+        writer
+            .blocking(move |writer| writer.write_again(broken))
+            .await
     }
 
     /// A dry run of bucket collection, assuming the paths in `without` are gone.
@@ -194,3 +219,5 @@ fn log_outcome(outcome: Result<CollectReply, Failure>) {
 
 /// How long a collection waits for the bucket before it begins.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// Broken paths that are looked at closely, so that `status` can name them.
+const EXAMINED_MAX: usize = 4096;

@@ -27,6 +27,8 @@ pub(super) struct Indexer {
     listed_at: Option<Instant>,
     /// The last segment of each keeper's log that was sampled.
     sampled: BTreeMap<NodeId, u64>,
+    /// The number of vanished packs when the directory was last searched for their paths.
+    vanished: u64,
     refresh_at: Instant,
     /// The same, for the time in which no keeper is connected.
     poll_at: Instant,
@@ -42,6 +44,7 @@ impl Indexer {
             logs: JournalLogs::open(writer),
             listed_at: None,
             sampled: BTreeMap::new(),
+            vanished: 0,
             refresh_at: Instant::now(),
             poll_at: Instant::now(),
             count_at: Instant::now(),
@@ -60,9 +63,14 @@ impl Indexer {
             let _ = timeout(REFRESH_PAUSE, bucket.missed.notified()).await;
         }
         let keepers = other_keepers(context);
-        let samples = self.sample_durable(keepers.clone()).await;
+        let mut samples = self.sample_durable(keepers.clone()).await;
+        let vanished = bucket.losses.vanished();
+        if vanished != self.vanished {
+            samples.extend(writer.blocking(sample_missing).await);
+        }
+        let list_every = writer.blocking(list_every).await;
         let begun = Instant::now();
-        let lists_all = self.listed_at.is_none_or(|at| at.elapsed() >= LIST_EVERY);
+        let lists_all = self.listed_at.is_none_or(|at| at.elapsed() >= list_every);
         let outcome = if lists_all {
             bucket.skip_journals(&keepers).await
         } else {
@@ -87,14 +95,18 @@ impl Indexer {
         self.logs.confirm();
         let has_more = self.logs.catch_up(&keepers, is_cut_off(context)).await?;
         // Until the logs are complete, a missing path may have been removed.
-        if !has_more && !bucket.losses.is_open() && !samples.is_empty() {
+        if has_more {
+            return Ok(true);
+        }
+        self.vanished = vanished;
+        if !bucket.losses.is_open() && !samples.is_empty() {
             let lacks_one =
                 move |writer: &WriteBehind| samples.into_iter().any(|dot| is_missing(writer, dot));
             if writer.blocking(lacks_one).await {
                 bucket.note_loss().await;
             }
         }
-        Ok(has_more)
+        Ok(false)
     }
 
     /// A record that each keeper has made durable since the last call. If the next refresh does not find
@@ -135,7 +147,7 @@ impl Indexer {
                 .map(|record| record.info.path.to_string())
                 .take(NAMED_MAX);
             losses.note_count(signs, missing.len() as u64, named.collect());
-            // A new sign makes every path look missing until the next listing.
+            // After a new sign, the index is out of date until the next listing.
             if losses.signs() == signs && losses.is_listed() {
                 writer.write_again(missing);
             }
@@ -202,14 +214,34 @@ impl Worker for Indexer {
     }
 }
 
+/// Some durable records whose NAR the index lacks. A full scan.
+fn sample_missing(writer: &WriteBehind) -> Vec<Dot> {
+    let records = writer.context.view.live_records().into_iter();
+    records
+        .filter(|(dot, is_durable)| *is_durable && is_missing(writer, *dot))
+        .map(|(dot, _)| dot)
+        .take(SAMPLED_MISSING_MAX)
+        .collect()
+}
+
+/// A keeper has to notice lost packs while members still have their paths. So it lists as often as
+/// one request for each refresh allows. Blocks.
+fn list_every(writer: &WriteBehind) -> Duration {
+    if !writer.context.am_keeper() {
+        return LIST_EVERY;
+    }
+    let pages = 1 + writer.bucket.index().packs().len() / PAGE_LEN;
+    LIST_EVERY.min(REFRESH_EVERY.saturating_mul(pages as u32))
+}
+
 /// Whether the index lacks a live, durable record's NAR. Blocks.
 fn is_missing(writer: &WriteBehind, dot: Dot) -> bool {
     let view = &writer.context.view;
     view.knowledge() != Knowledge::CatchingUp
         && view.liveness(dot) == Liveness::Durable
-        && view.path_of(dot).is_some_and(|record| {
-            matches!(writer.bucket.find(record.manifest.as_bytes()), Ok(None))
-        })
+        && view
+            .path_of(dot)
+            .is_some_and(|record| !writer.bucket.has(&record.manifest))
 }
 
 /// Whether news from the other keepers can come only through the bucket.
@@ -242,6 +274,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(60);
 const COUNT_EVERY: Duration = Duration::from_secs(2);
 const NAMED_MAX: usize = 8;
 const SAMPLED_SEGMENTS_MAX: u64 = 32;
+const SAMPLED_MISSING_MAX: usize = 1024;
+/// The objects in one page of a listing.
+const PAGE_LEN: usize = 1000;
 const REFRESH_PAUSE: Duration = Duration::from_millis(300);
-/// How often all packs are listed.
+/// How often all packs are listed, at the least.
 const LIST_EVERY: Duration = Duration::from_secs(60 * 60);

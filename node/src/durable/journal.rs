@@ -6,13 +6,13 @@ use std::sync::Arc;
 use attic_p2p::copies::Knowledge;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, NodeId};
-use attic_p2p::journal::{Entry, Reference, entry_key};
+use attic_p2p::journal::{Entry, Reference, entry_key, journal_prefix, read_entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::BucketError;
 use tokio::time::{sleep, timeout};
 
-use crate::bucket::SharedBucket;
 use crate::bucket::journals::{last_entry, number_of};
+use crate::bucket::{SharedBucket, keys};
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::replica::writer::Writes;
@@ -27,8 +27,8 @@ pub(crate) struct Journal {
     next: u64,
     /// The last journaled sequence number of each log.
     journaled: BTreeMap<NodeId, u64>,
-    /// The oldest entry that this process knows of.
-    oldest: Option<String>,
+    /// The bucket must have at least this many of its entries.
+    entries: u64,
     /// Set if earlier entries are gone, and with them the references of durable paths.
     pub(super) has_lost_references: bool,
 }
@@ -77,6 +77,9 @@ impl Journal {
         shared
             .blocking(|shared| shared.losses.note_objects_found())
             .await;
+        let entries = lines
+            .clone()
+            .find_map(|line| line.strip_prefix(ENTRIES)?.parse().ok());
         let is_current = end.last.as_deref() == last_saved && !is_lost;
         let journaled = lines.take_while(|_| is_current).filter_map(|line| {
             let (node, seq) = line.split_once(' ')?;
@@ -90,21 +93,29 @@ impl Journal {
             identity: configs.local.identity(),
             next: number.saturating_add(1),
             journaled: journaled.collect(),
-            oldest: end.last,
+            entries: entries.filter(|_| !is_lost).unwrap_or(0),
             has_lost_references: is_lost,
         })
     }
 
-    /// After a sign of a loss, begins again if the journal's entries are gone.
+    /// Begins again if entries are gone. Takes a request for each thousand of them.
     pub(super) async fn check(&mut self, shared: &SharedBucket) -> Result<(), BucketError> {
-        if let Some(oldest) = &self.oldest
-            && shared.remote.head(oldest).await?.is_none()
-        {
+        let listed = keys(&*shared.remote, &journal_prefix(&self.configs.view.me)).await?;
+        if !has_genesis(&self.configs).await? {
             write_genesis(&self.configs).await?;
-            self.journaled.clear();
-            self.oldest = None;
-            self.has_lost_references = true;
         }
+        let entries = listed.iter().filter_map(|key| read_entry_key(key)).count() as u64;
+        if entries < self.entries {
+            let lost = self.entries - entries;
+            tracing::warn!(
+                lost,
+                "entries of this node's journal are gone from the bucket"
+            );
+            self.journaled.clear();
+            self.has_lost_references = true;
+            *shared.own_entry.lock() = None;
+        }
+        self.entries = entries;
         Ok(())
     }
 
@@ -139,8 +150,8 @@ impl Journal {
             self.next += 1;
             let bytes = Signed::new(entry, &self.identity).encode();
             shared.remote.put(&key, bytes.into()).await?;
-            let oldest = self.oldest.get_or_insert_with(|| key.clone());
-            *shared.own_entry.lock() = Some(oldest.clone());
+            self.entries += 1;
+            shared.own_entry.lock().get_or_insert_with(|| key.clone());
             self.journaled = beyond.journaled;
             self.save(&configs.members.files, &key).await;
             if beyond.is_all && references.is_empty() {
@@ -156,7 +167,8 @@ impl Journal {
     async fn save(&self, files: &ClusterFiles, last: &str) {
         let line = |(node, seq)| format!("{node} {seq}\n");
         let lines: String = self.journaled.iter().map(line).collect();
-        if let Err(error) = files.save_list(JOURNALED, format!("{last}\n{lines}")).await {
+        let text = format!("{last}\n{lines}{ENTRIES}{}\n", self.entries);
+        if let Err(error) = files.save_list(JOURNALED, text).await {
             tracing::warn!(cause = chain(&error), "cannot save the journal position");
         }
     }
@@ -222,5 +234,7 @@ const SEGMENTS_LEN_MAX: usize = 8 << 20;
 const REFERENCES_LEN_MAX: usize = 4 << 20;
 const REFERENCE_LEN: usize = 64;
 const NEED_LEN: usize = 24;
-/// The key of the last entry, then the log positions that are valid for it.
+/// The key of the last entry, then the log positions that are valid for it, then the number of entries.
 const JOURNALED: &str = "bucket/carried";
+/// Begins the line with that number. Older versions skip it.
+const ENTRIES: &str = "entries ";

@@ -8,6 +8,8 @@
 //! The keeper marks a damaged pack with an empty object, which stays until the pack is deleted or
 //! proves intact. No keeper relies on a marked pack or prefers it to a rewritten copy. A collection
 //! then rewrites its live data ([`super::collect`]).
+//!
+//! When packs vanish that it has not deleted, a keeper looks in the journals whether a path needs them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +36,8 @@ use crate::sys::worker::Worker;
 pub(super) struct Scrubber {
     collector: Arc<BucketCollector>,
     sweep: Sweep,
+    /// The number of vanished packs when the journals were last searched for their paths.
+    vanished: u64,
 }
 
 impl Scrubber {
@@ -49,6 +53,7 @@ impl Scrubber {
         Scrubber {
             sweep: Sweep::resume(period.unwrap_or_default(), &writer.files),
             collector: Arc::clone(collector),
+            vanished: 0,
         }
     }
 }
@@ -87,7 +92,12 @@ impl Worker for Scrubber {
         if shared.damage().suspects.is_empty() {
             saved = self.sweep.save(files).await;
         }
+        let vanished = shared.losses.vanished();
+        if vanished != self.vanished && self.collector.refill_broken().await {
+            self.vanished = vanished;
+        }
         let pause = match (repair(shared, &self.collector).await, examined) {
+            (true, Examined::All) if vanished != self.vanished => READ_AGAIN_AFTER,
             (true, Examined::All) => self.sweep.pause(),
             (true, Examined::Again) => READ_AGAIN_AFTER,
             (false, _) | (_, Examined::Unanswered) => {

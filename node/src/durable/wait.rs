@@ -33,7 +33,7 @@ pub(crate) async fn wait_until_durable(
         let message = format!("cache {cache} is not the cluster's: {why}");
         Failure::new(ErrorKind::Conflict, message)
     })?;
-    if !configs.blocking(may_have_keeper).await {
+    if !configs.blocking(|configs| configs.view.has_bucket()).await {
         let message = "nothing becomes durable: no node of this cluster has an [s3] table in its configuration";
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
@@ -104,12 +104,6 @@ async fn is_in_escrow(
 /// Whether this node writes to the bucket, or is connected to one that may.
 fn reaches_keeper(context: &ClusterContext) -> bool {
     context.am_keeper() || !context.connected_keepers().is_empty()
-}
-
-/// Whether any node might write to a bucket. For peers, only the role is known.
-fn may_have_keeper(configs: &CacheConfigs) -> bool {
-    let mut keepers = configs.view.keepers().into_iter();
-    configs.local.bucket.get().is_some() || keepers.any(|node| node != configs.view.me)
 }
 
 /// Longest wait per request; clients repeat the request to wait longer.

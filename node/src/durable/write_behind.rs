@@ -32,11 +32,10 @@ use attic_p2p::record::PathRecord;
 use attic_p2p::signed::Signed;
 use attic_store::bucket::BucketError;
 use attic_store::{PackId, StoreError};
-use futures::StreamExt;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::bucket::{SharedBucket, at_once, keys};
+use crate::bucket::{SharedBucket, keys};
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::files::ClusterFiles;
@@ -75,8 +74,8 @@ pub(super) struct BucketWriter {
     scan_at: Instant,
     /// When new log segments are journaled even without a path.
     carry_at: Instant,
-    /// The signs of a loss after which the journal was checked.
-    checked_signs: u64,
+    /// The journal is checked after each listing of the packs, which a sign of a loss causes too.
+    checked_listings: u64,
     has_ended: bool,
 }
 
@@ -87,7 +86,7 @@ impl BucketWriter {
             writer: Arc::clone(writer),
             scan_at: Instant::now(),
             carry_at: Instant::now() + CARRY_EVERY,
-            checked_signs: 0,
+            checked_listings: 0,
             has_ended: false,
         }
     }
@@ -111,13 +110,13 @@ impl Worker for BucketWriter {
         }
         let journal = writer.open_journal().await;
         let losses = &writer.bucket.losses;
-        let signs = losses.signs();
-        if signs != self.checked_signs && losses.is_listed() {
+        let listings = losses.listings();
+        if listings != self.checked_listings && losses.is_listed() {
             if let Err(error) = writer.check_journal(journal).await {
                 backlog.record_failure(&writer.bucket, &error.into());
                 return Ok(RETRY.first);
             }
-            self.checked_signs = signs;
+            self.checked_listings = listings;
         }
         if backlog.queue.take_scan() || self.scan_at <= Instant::now() {
             writer.blocking(WriteBehind::fill).await;
@@ -231,7 +230,7 @@ impl WriteBehind {
         }
     }
 
-    /// If the journal is gone, has the logs and all durable paths written again.
+    /// If entries of the journal are gone, has the logs and all durable paths written again.
     async fn check_journal(
         self: &Arc<Self>,
         journal: &AsyncMutex<Journal>,
@@ -248,13 +247,16 @@ impl WriteBehind {
         Ok(())
     }
 
-    /// Queues durable paths that the bucket has lost, if this node writes to it. Blocks.
-    pub(super) fn write_again(&self, keys: Vec<PathKey>) {
-        if self.journal.initialized() {
-            for key in self.refill.add(keys) {
-                self.enqueue(key, &self.context.view.dots(key.0, &key.1));
-            }
+    /// Queues durable paths that the bucket has lost. Returns false if this node does not write to
+    /// it, or not yet. Blocks.
+    pub(super) fn write_again(&self, keys: Vec<PathKey>) -> bool {
+        if !self.journal.initialized() {
+            return false;
         }
+        for key in self.refill.add(keys) {
+            self.enqueue(key, &self.context.view.dots(key.0, &key.1));
+        }
+        true
     }
 
     /// Prepares those records of a path that the bucket lacks.
@@ -551,16 +553,7 @@ async fn present(
     shared: &Arc<SharedBucket>,
     packs: &BTreeSet<PackId>,
 ) -> Result<BTreeSet<PackId>, WriteError> {
-    let mut heads = at_once(shared, packs.clone(), |shared, pack| async move {
-        shared.remote.head(&pack.object_key()).await
-    });
-    let mut present = BTreeSet::new();
-    while let Some((pack, len)) = heads.next().await {
-        if let Some(len) = len? {
-            shared.note_len(pack, len);
-            present.insert(pack);
-        }
-    }
+    let present = shared.existing(packs).await?;
     shared.read_marks().await?;
     Ok(&present - &shared.damaged_packs())
 }

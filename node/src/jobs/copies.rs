@@ -17,7 +17,7 @@ use crate::jobs::copies::sweep::Sweeper;
 mod ask;
 pub(crate) mod attachments;
 mod follow;
-pub(crate) mod handover;
+mod handover;
 pub(crate) mod leave;
 pub(crate) mod promiser;
 pub(crate) mod repair;
@@ -34,6 +34,6 @@ pub(crate) fn start(
     tasks.start(PathFollower::new(planner, promiser, copier));
     tasks.start(Sweeper::new(Repair::new(planner, promiser), tasks));
     if promiser.context.local.store.usage().size_cap.is_some() {
-        tasks.start(HandoverJob::new(promiser));
+        tasks.start(HandoverJob::new(planner, promiser));
     }
 }

@@ -411,6 +411,10 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             cache,
             hashes: hashes(),
         },
+        Query::InBucket {
+            cache,
+            builds: keep(false).builds,
+        },
         Query::Keep(keep(false)),
         Query::Keep(keep(true)),
         Query::KeepAttachments(AttachmentRequest {

@@ -7,7 +7,7 @@ use attic_store::{PathInfo, StorePathHash};
 use crate::copies::roster::{Copies, Roster};
 use crate::copies::shortfall::Shortfall;
 use crate::directory::{Directory, Standing};
-use crate::ids::Dot;
+use crate::ids::{Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::membership::time::UnixTime;
 use crate::record::{Attachment, BuildTag, CopyPolicy, NarTag, PathOrigin, PathRecord, Record};
@@ -159,7 +159,7 @@ pub struct Rival {
     pub is_kept: bool,
     /// Whether it can be fetched now.
     pub is_in_reach: bool,
-    /// Whether it has all its copies.
+    /// Whether it has all its copies on members. Nobody has checked the one in the bucket.
     pub has_copies: bool,
 }
 
@@ -265,7 +265,7 @@ impl Roster {
         Rival {
             is_kept: copies > 0 || is_durable || is_in_reach,
             is_in_reach,
-            has_copies: is_durable || copies >= self.replicas.min(others).max(1),
+            has_copies: copies >= self.replicas.min(others).max(1),
         }
     }
 

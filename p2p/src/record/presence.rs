@@ -88,6 +88,9 @@ impl Abilities {
     /// It tells members which of their paths are private.
     pub const TELLS_PRIVATE: Abilities = Abilities(1 << 6);
 
+    /// It has no bucket, whatever its role. Unlike the others, this bit follows its configuration.
+    pub const NO_BUCKET: Abilities = Abilities(1 << 7);
+
     /// The abilities of this program.
     pub const CURRENT: Abilities = Abilities(
         Abilities::ATTACHMENTS.0
@@ -96,6 +99,11 @@ impl Abilities {
             | Abilities::REQUIRED_KEYS.0
             | Abilities::TELLS_PRIVATE.0,
     );
+
+    /// These and `more`.
+    pub fn with(self, more: Abilities) -> Abilities {
+        Abilities(self.0 | more.0)
+    }
 
     /// Whether all of `wanted` are among these.
     pub fn contains(self, wanted: Abilities) -> bool {

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use crate::cache_name::CacheName;
 use crate::error::Result;
 use crate::evicted::Evicted;
+use crate::guard::Guard;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::Index;
 use crate::lease::{Lease, LeaseTable};
@@ -64,9 +65,6 @@ pub(crate) struct Inner {
     /// Keeps other processes out until the store is dropped.
     pub(super) _lock: File,
 }
-
-/// Returns true for paths that must not be evicted.
-pub(super) type Guard = Box<dyn Fn(&CacheName, &StorePathHash) -> bool + Send + Sync>;
 
 /// Paths served since access times were last written, and when.
 pub(super) type Touches = Mutex<HashMap<(CacheName, StorePathHash), u64>>;

@@ -393,6 +393,18 @@ impl DirectoryView {
             .collect()
     }
 
+    /// The other keepers, without those that say that they have no bucket.
+    pub(crate) fn other_keepers_with_bucket(&self) -> Vec<NodeId> {
+        let mut keepers = self.keepers();
+        keepers.retain(|node| *node != self.me && !self.has_ability(*node, Abilities::NO_BUCKET));
+        keepers
+    }
+
+    /// Whether this node or a keeper has a bucket.
+    pub(crate) fn has_bucket(&self) -> bool {
+        self.bucket.get().is_some() || !self.other_keepers_with_bucket().is_empty()
+    }
+
     /// Whether a node is to write the bucket now.
     pub(crate) fn acts_as_keeper(&self, node: NodeId) -> bool {
         self.directory().acts_as_keeper(node)
@@ -476,21 +488,29 @@ impl DirectoryView {
         live_records
     }
 
-    /// Whether the bucket has a path: a keeper has said so, and this node does not miss it there.
+    /// Whether the bucket has a path: a keeper has said so, and this node has no reason to doubt it.
+    /// That is not enough to delete a copy.
     pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
-        self.was_made_durable(cache, hash) && !self.is_missing_in_bucket(cache, hash)
+        self.may_be_durable(cache, hash)
+            && self
+                .bucket
+                .get()
+                .is_none_or(|bucket| bucket.losses.is_listed())
+    }
+
+    /// Like `is_durable`, but also while a sign of a loss is being looked into.
+    pub(crate) fn may_be_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        self.was_made_durable(cache, hash)
+            && self.has_bucket()
+            && !self.is_missing_in_bucket(cache, hash)
     }
 
     fn is_missing_in_bucket(&self, cache: CacheId, hash: StorePathHash) -> bool {
-        let Some(bucket) = self
-            .bucket
-            .get()
-            .filter(|bucket| bucket.losses.is_suspected())
-        else {
+        let Some(bucket) = self.bucket.get() else {
             return false;
         };
-        !bucket.losses.is_listed()
-            || self
+        bucket.losses.is_suspected()
+            && self
                 .path(cache, &hash)
                 .is_some_and(|record| !bucket.has(&record.manifest))
     }

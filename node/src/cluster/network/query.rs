@@ -88,6 +88,9 @@ pub(crate) enum Query {
     Private(Vec<StorePathHash>),
     /// An administrator asks how the peer is. Older versions do not answer.
     Verdict,
+    /// Asks a keeper which of these builds it finds whole in the bucket. At most [`HASHES_MAX`]. Older
+    /// versions do not answer.
+    InBucket { cache: CacheId, builds: Vec<Build> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,6 +157,8 @@ pub(crate) enum Reply {
     Private(Option<PrivateFacts>),
     /// As JSON, so that it can gain fields. At most [`VERDICT_LEN_MAX`] bytes.
     Verdict(String),
+    /// The paths of those builds.
+    InBucket(Vec<StorePathHash>),
 }
 
 /// What a peer knows of the private caches that the sender of a query may read.
@@ -224,7 +229,9 @@ impl Query {
             | Query::Promise { hashes, .. }
             | Query::Store(StoreQuery::Paths { hashes, .. })
             | Query::Vouch { hashes, .. } => hashes.len() <= HASHES_MAX,
-            Query::Keep(request) => request.builds.len() <= HASHES_MAX,
+            Query::Keep(KeepRequest { builds, .. }) | Query::InBucket { builds, .. } => {
+                builds.len() <= HASHES_MAX
+            }
             Query::KeepAttachments(request) => request.attachments.len() <= HASHES_MAX,
             Query::Private(hashes) => hashes.len() <= PRIVATE_MAX,
             Query::Damaged(packs) => packs.len() <= PACKS_MAX,
@@ -524,7 +531,12 @@ mod tests {
             cache,
             hashes: vec![hash],
         };
+        let in_bucket = Query::InBucket {
+            cache,
+            builds: keep.builds.clone(),
+        };
         for (query, golden) in [
+            (in_bucket, format!("18{one}01{two}{}", &three[..16])),
             (Query::Blob { cache, key: ab() }, format!("0c{one}026162")),
             (Query::Store(StoreQuery::Changed), "0d00".into()),
             (Query::Store(StoreQuery::Offer), "0d01".into()),
@@ -579,6 +591,7 @@ mod tests {
             (Reply::Redeem(Ok(true)), "100001"),
             (Reply::IsLeaving(true), "1101"),
             (Reply::Keep(vec![Answer::Promised]), "130100"),
+            (Reply::InBucket(vec![hash]), &format!("1601{two}")),
         ] {
             assert_eq!(HEXLOWER.encode(&reply.encode()), golden, "{reply:?}");
             assert_eq!(Reply::decode(&reply.encode()), Some(reply));

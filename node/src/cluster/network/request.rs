@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::api::health::Verdict;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{
     AttachmentRequest, KeepRequest, PeerAddresses, PrivateFacts, Pull, Pulled, PushedBy, Query,
     Reply, SecretText, SignReply, SignRequest,
@@ -300,6 +301,18 @@ request! {
     AttachmentRequest => Vec<Answer>, PROMPT;
     send request => Query::KeepAttachments(request);
     receive Reply::Keep(answers) => answers;
+}
+
+/// The response has the paths of the builds that the keeper has just found whole in the bucket.
+#[derive(Clone)]
+pub(crate) struct FindInBucket {
+    pub(crate) cache: CacheId,
+    pub(crate) builds: Vec<Build>,
+}
+request! {
+    FindInBucket => Vec<StorePathHash>, ERRAND;
+    send FindInBucket { cache, builds } => Query::InBucket { cache, builds };
+    receive Reply::InBucket(paths) => paths;
 }
 
 pub(crate) struct ReportDamage(pub(crate) Vec<PackId>);

@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;
-use attic_store::{PathInfo, Store, TrustedKeys};
+use attic_store::{Clearance, PathInfo, Store, TrustedKeys};
 
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
@@ -10,28 +10,27 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
 use crate::local::Local;
 
-/// Whether a stored path of a shared cache must stay, unless an upstream has it.
-pub(crate) fn must_keep(
-    announcer: &PathAnnouncer,
-    promises: &Promises,
-    id: CacheId,
-    row: &PathRow,
-) -> bool {
-    let context = &promises.context;
-    let hash = row.info.path.hash();
-    // The outbox first: a path leaves it once the directory has its promise.
-    !is_alone(context)
-        && (announcer.is_noted(id, hash) || promises.binds(id, row))
-        && !context.view.is_durable(id, *hash)
+/// Whether a stored path of a shared cache may be evicted even if no upstream has it.
+pub(crate) fn clearance(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> Clearance {
+    let promises = &announcer.promises;
+    let hash = *row.info.path.hash();
+    if is_alone(&promises.context) {
+        Clearance::Granted
+    } else if announcer.is_noted(id, &hash) {
+        // The outbox first: a path leaves it once the directory has its promise.
+        Clearance::Refused
+    } else if promises.binds(id, row) {
+        promises.bucket_copies.clearance((id, hash))
+    } else {
+        Clearance::Granted
+    }
 }
 
-/// Whether the bucket or an upstream has a path, so that no copy has to stay.
-pub(crate) fn is_safe_elsewhere(
-    context: &ClusterContext,
-    cache: &SharedCache,
-    info: &PathInfo,
-) -> bool {
-    context.view.is_durable(cache.id, *info.path.hash()) || is_upstream(&context.local, cache, info)
+/// Whether this node could evict a path without a handover, since its bucket or an upstream has it.
+pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: &PathInfo) -> bool {
+    let path = (cache.id, *info.path.hash());
+    promises.bucket_copies.clearance(path) != Clearance::Refused
+        || is_upstream(&promises.context.local, cache, info)
 }
 
 /// Whether the path could be fetched again: one of the cache's upstreams signed it.

@@ -24,6 +24,7 @@ use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
+use crate::cluster::paths::promises::bucket_copies::BucketCopies;
 use crate::cluster::paths::promises::older::{CONFIRMED_FOR, OlderCopies, RECONFIRM_AFTER};
 use crate::cluster::paths::promises::shortage::Shortage;
 use crate::cluster::paths::promises::space::Space;
@@ -33,6 +34,7 @@ use crate::cluster::replica::writer::{Commit, LogWriter, Unlogged, Writes};
 use crate::local::rows::each_row;
 use crate::sys::task::spawn;
 
+pub(crate) mod bucket_copies;
 pub(crate) mod older;
 pub(crate) mod shortage;
 pub(crate) mod space;
@@ -41,6 +43,7 @@ pub(crate) mod space;
 pub(crate) struct Promises {
     pub(crate) context: ClusterContext,
     pub(crate) writer: Arc<LogWriter>,
+    pub(crate) bucket_copies: Arc<BucketCopies>,
     pub(crate) older: OlderCopies,
     pub(crate) queue: PathQueue,
     pub(crate) shortage: Shortage,
@@ -96,6 +99,7 @@ impl Promises {
     ) -> Promises {
         Promises {
             space: Space::new(context.local.store.clone()),
+            bucket_copies: Arc::new(BucketCopies::new(context.clone())),
             older: OlderCopies::default(),
             shortage: Shortage::default(),
             leaving: RwLock::default(),

@@ -63,10 +63,14 @@ impl MemberRecords {
         let config = &self.local.config.cluster;
         let is_paused = self.local.nix_store.switch.is_paused();
         let is_limited = is_paused || config.upload_rate_max.is_some();
+        let abilities = match self.local.bucket.get() {
+            Some(_) => Abilities::CURRENT,
+            None => Abilities::CURRENT.with(Abilities::NO_BUCKET),
+        };
         let presence = Presence {
             at: now(),
             is_temporary: self.is_temporary,
-            abilities: Abilities::CURRENT,
+            abilities,
             policy: config.copies,
             is_paused,
             is_spared_as_relay: is_limited && config.relay_server != Some(true),

@@ -117,6 +117,23 @@ pub(super) async fn collect(
     Ok(reply)
 }
 
+/// The durable paths that need a pack which is gone or damaged. Changes nothing in the bucket.
+pub(super) async fn find_broken(
+    writer: &Arc<WriteBehind>,
+    journals: &mut Journals,
+) -> Result<Vec<PathKey>, CollectError> {
+    let run = Run {
+        writer,
+        shared: &writer.bucket,
+        request: CollectRequest::default(),
+        gone: HashSet::new(),
+    };
+    run.read_journals(journals).await?;
+    let plan = run.plan(journals, &[]).await?;
+    let paths = run.paths(plan.broken, &[Liveness::Durable], usize::MAX);
+    Ok(paths.await.into_keys().collect())
+}
+
 /// Why nothing was condemned, with a remedy if the user has one.
 fn describe(stop: &AbortReason, lost: &[StorePath]) -> String {
     match stop {

@@ -6,33 +6,32 @@ use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::CacheId;
-use attic_store::{CacheName, CollectOptions, StoreError, StorePathHash};
+use attic_store::{CollectOptions, StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::eviction::{
-    bytes_above, is_alone, is_safe_elsewhere, is_upstream, must_keep,
-};
+use crate::cluster::paths::eviction::{bytes_above, is_alone, is_safe_elsewhere};
+use crate::cluster::paths::planner::Planner;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::promiser::Promiser;
-use crate::jobs::state::JobsCluster;
-use crate::local::Local;
 use crate::sys::clock::until_next_second;
 use crate::sys::worker::Worker;
 
 /// Hands promises over when they take too much of the size cap, or a push needs their room.
 pub(super) struct HandoverJob {
+    planner: Arc<Planner>,
     promiser: Arc<Promiser>,
     pause: Duration,
 }
 
 impl HandoverJob {
-    pub(super) fn new(promiser: &Arc<Promiser>) -> HandoverJob {
+    pub(super) fn new(planner: &Arc<Planner>, promiser: &Arc<Promiser>) -> HandoverJob {
         HandoverJob {
+            planner: Arc::clone(planner),
             promiser: Arc::clone(promiser),
             pause: LOOK_EVERY,
         }
@@ -58,7 +57,7 @@ impl Worker for HandoverJob {
                 return nothing_due.map(|_| self.pause);
             }
         };
-        let round = hand_over(&self.promiser, paths, excess).await;
+        let round = self.hand_over(paths, excess).await;
         promises.space.forget_bound();
         promises
             .space
@@ -92,43 +91,13 @@ fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Whether a path must not be evicted from this node. True when in doubt.
-pub(crate) fn must_stay(
-    local: &Local,
-    cluster: Option<&JobsCluster>,
-    cache: &CacheName,
-    hash: &StorePathHash,
-) -> bool {
-    let Some(cache) = local.caches.find(cache.as_str()) else {
-        return false;
-    };
-    let Some(id) = cache.settings.shared_as else {
-        return false;
-    };
-    let row = match local.store.path(&cache.name, hash) {
-        Ok(Some(row)) => row,
-        // A damaged path is no copy.
-        Ok(None) => return false,
-        Err(_) => return true,
-    };
-    // The cluster may be starting, or the cache not be reconciled since this node rejoined.
-    let is_bound = match cluster {
-        Some(cluster) if cache.settings.left.is_none() => must_keep(
-            &cluster.owners.announcer,
-            &cluster.owners.promises,
-            id,
-            &row,
-        ),
-        Some(_) | None => true,
-    };
-    is_bound && !is_upstream(local, &cache, &row.info)
-}
-
-/// A promise that may be handed over.
-struct Promised {
+/// A path that binds this node.
+struct Bound {
     cache: CacheId,
     build: Build,
     len: u64,
+    /// Otherwise it may be the last copy of a path that nobody has promised.
+    is_promised: bool,
 }
 
 /// The bytes that a round has handed over, and those that other members are still fetching.
@@ -139,12 +108,17 @@ struct Round {
     lacks_writer: bool,
 }
 
-/// The bytes to hand over, and the promises that bind, least recently used first.
-fn due_for_handover(promises: &Promises) -> Result<(u64, Vec<Promised>), StoreError> {
+/// The bytes to hand over, and the paths that bind, least recently used first.
+fn due_for_handover(promises: &Promises) -> Result<(u64, Vec<Bound>), StoreError> {
     let context = &promises.context;
     let store = &context.local.store;
+    // All durable paths bind during an outage of the bucket, which is no reason to move them.
+    let can_wait = promises.bucket_copies.is_bucket_away() && !promises.space.is_push_waiting();
+    if can_wait || is_alone(context) || context.connected().is_empty() {
+        return Ok((0, Vec::new()));
+    }
     let excess = promises.space.excess()?;
-    if excess == 0 || is_alone(context) || context.connected().is_empty() {
+    if excess == 0 {
         return Ok((0, Vec::new()));
     }
     let mut paths = Vec::new();
@@ -152,50 +126,77 @@ fn due_for_handover(promises: &Promises) -> Result<(u64, Vec<Promised>), StoreEr
         if let Some(cache) = context.local.caches.find(name.as_str())
             && let Some(cache) = SharedCache::of(&cache)
             && let Some(row) = store.path(&name, &hash)?
-            && promises.is_promised(cache.id, &row)
-            && !is_safe_elsewhere(context, &cache, &row.info)
+            && promises.binds(cache.id, &row)
+            && !is_safe_elsewhere(promises, &cache, &row.info)
         {
-            let len = store.nar(&nar)?.map_or(0, |nar| nar.file_size);
-            paths.push(Promised {
+            paths.push(Bound {
                 cache: cache.id,
                 build: Build::of(&row.info),
-                len,
+                len: store.nar(&nar)?.map_or(0, |nar| nar.file_size),
+                is_promised: promises.is_promised(cache.id, &row),
             });
         }
     }
     Ok((excess, paths))
 }
 
-/// Hands paths over, in their order, until `excess` bytes are free or on their way.
-async fn hand_over(promiser: &Arc<Promiser>, paths: Vec<Promised>, excess: u64) -> Round {
-    let mut round = Round::default();
-    let mut paths = paths.into_iter().peekable();
-    while round.freed + round.moving < excess && paths.peek().is_some() {
-        let mut batch: BTreeMap<CacheId, BTreeMap<Build, u64>> = BTreeMap::new();
-        let mut len = round.freed + round.moving;
-        for path in paths.by_ref().take(HASHES_MAX) {
-            len += path.len;
-            batch
-                .entry(path.cache)
-                .or_default()
-                .insert(path.build, path.len);
-            if len >= excess {
-                break;
-            }
-        }
-        for (id, lens) in batch {
-            let builds = lens.keys().copied().collect();
-            for (build, search) in hand_over_batch(promiser, id, builds, Goal::Evict).await {
-                if search.successor_of_handover().is_some() {
-                    round.freed += lens[&build];
-                } else if search.has(Answer::Working) {
-                    round.moving += lens[&build];
+impl HandoverJob {
+    /// Hands paths over, in their order, until `excess` bytes are free or on their way.
+    async fn hand_over(&self, paths: Vec<Bound>, excess: u64) -> Round {
+        let mut round = Round::default();
+        let mut paths = paths.into_iter().peekable();
+        while round.freed + round.moving < excess && paths.peek().is_some() {
+            let mut batch: BTreeMap<CacheId, Vec<Bound>> = BTreeMap::new();
+            let mut len = round.freed + round.moving;
+            for path in paths.by_ref().take(HASHES_MAX) {
+                len += path.len;
+                batch.entry(path.cache).or_default().push(path);
+                if len >= excess {
+                    break;
                 }
-                round.lacks_writer |= search.lacks_writer();
+            }
+            for (id, mut paths) in batch {
+                round.freed += self.evict_durable(id, &mut paths).await;
+                paths.retain(|path| path.is_promised);
+                let lens: BTreeMap<Build, u64> =
+                    paths.iter().map(|path| (path.build, path.len)).collect();
+                let builds = lens.keys().copied().collect();
+                for (build, search) in
+                    hand_over_batch(&self.promiser, id, builds, Goal::Evict).await
+                {
+                    if search.successor_of_handover().is_some() {
+                        round.freed += lens[&build];
+                    } else if search.has(Answer::Working) {
+                        round.moving += lens[&build];
+                    }
+                    round.lacks_writer |= search.lacks_writer();
+                }
             }
         }
+        round
     }
-    round
+
+    /// Takes the paths that a keeper finds in the bucket out of `paths`, and returns their bytes.
+    /// They are evicted at once, since that word soon gets old.
+    async fn evict_durable(&self, id: CacheId, paths: &mut Vec<Bound>) -> u64 {
+        let hashes = paths.iter().map(|path| path.build.hash).collect();
+        let confirmed = self
+            .planner
+            .promises
+            .bucket_copies
+            .confirm(id, hashes)
+            .await;
+        if confirmed.is_empty() {
+            return 0;
+        }
+        let durable = paths.extract_if(.., |path| confirmed.contains(&path.build.hash));
+        let len = durable.map(|path| path.len).sum();
+        let hashes: Vec<StorePathHash> = confirmed.into_iter().collect();
+        let evicted = self
+            .planner
+            .blocking(move |planner| planner.evict(id, &hashes));
+        log_failure(evicted.await).map_or(0, |()| len)
+    }
 }
 
 /// Withdraws the promises that find a successor. Skips a build whose handover is under way.

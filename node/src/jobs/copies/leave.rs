@@ -57,6 +57,8 @@ pub(crate) async fn hand_over_all(
     let (mut duties, unrecorded) = promises
         .blocking(move |promises| duties(promises, &listing))
         .await?;
+    drop_durable(promises, announcer, &mut duties).await;
+    patience.renew();
     let mut outcome = HandOver::default();
     while !duties.is_empty() && patience.is_left() && !promises.context.connected().is_empty() {
         for (id, paths) in &mut duties {
@@ -131,7 +133,26 @@ pub(crate) async fn hand_over_attachments(
     }
 }
 
-/// The stored paths that the bucket lacks, and that this node has promised or no connected member has.
+/// Drops the duties for the paths that are found in the bucket.
+async fn drop_durable(promises: &Promises, announcer: &PathAnnouncer, duties: &mut Duties) {
+    for (id, paths) in duties.iter_mut() {
+        // A confirmation stops after some seconds, so a long list takes several.
+        loop {
+            let hashes = paths.iter().map(|duty| duty.build.hash);
+            let announced = hashes
+                .filter(|hash| !announcer.is_noted(*id, hash))
+                .collect();
+            let confirmed = promises.bucket_copies.confirm(*id, announced).await;
+            if confirmed.is_empty() {
+                break;
+            }
+            paths.retain(|duty| !confirmed.contains(&duty.build.hash));
+        }
+    }
+    duties.retain(|_, paths| !paths.is_empty());
+}
+
+/// The stored paths that this node has promised or no connected member has.
 /// Also the number of promised paths that nobody can take, since the cluster lacks their record.
 fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64), StoreError> {
     let context = &promises.context;
@@ -168,9 +189,7 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
                 .promised_by
                 .iter()
                 .any(|node| connected.contains(node));
-            if (is_sole || promises.binds(cache.id, row))
-                && !context.view.is_durable(cache.id, build.hash)
-            {
+            if is_sole || promises.binds(cache.id, row) {
                 duties
                     .entry(cache.id)
                     .or_default()

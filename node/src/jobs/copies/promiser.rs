@@ -293,7 +293,7 @@ impl Promiser {
         };
         let len = self.file_size(row)?;
         let step = request.step(holding, || {
-            is_safe_elsewhere(&self.context, cache, &row.info)
+            is_safe_elsewhere(&self.promises, cache, &row.info)
                 || work
                     .as_mut()
                     .is_some_and(|work| work.reserve(len, Need::Stored))
@@ -350,7 +350,7 @@ impl Promiser {
             let (Some(work), Some(record)) = (&mut work, &record) else {
                 return false;
             };
-            let need = if is_safe_elsewhere(&self.context, cache, &record.info) {
+            let need = if is_safe_elsewhere(&self.promises, cache, &record.info) {
                 Need::Spare
             } else {
                 Need::Fetched

@@ -10,7 +10,7 @@ use attic_store::StorePathHash;
 use crate::caches::SharedCache;
 use crate::cluster::directory::view::Logs;
 use crate::cluster::network::path_build::Build;
-use crate::cluster::paths::eviction::{is_safe_elsewhere, is_upstream};
+use crate::cluster::paths::eviction::is_upstream;
 use crate::cluster::paths::promises::{Census, Promises};
 
 pub(super) type ByCache = BTreeMap<CacheId, Vec<StorePathHash>>;
@@ -63,7 +63,8 @@ pub(super) fn is_at_risk(promises: &Promises, id: CacheId, hash: &StorePathHash)
         return false;
     };
     let row = context.local.store.path(&cache.name, hash);
-    matches!(row, Ok(Some(row)) if !is_safe_elsewhere(context, &cache, &row.info))
+    !context.view.is_durable(id, *hash)
+        && matches!(row, Ok(Some(row)) if !is_upstream(&context.local, &cache, &row.info))
 }
 
 pub(super) fn is_from_upstream(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {

@@ -54,6 +54,10 @@ pub(crate) async fn respond(
                     .collect(),
             )
         }
+        Query::InBucket { cache, builds } => {
+            let copies = &cluster.owners.promises.bucket_copies;
+            Reply::InBucket(copies.answer(from, cache, builds).await?)
+        }
         Query::PushedBy(request) => answer_pushed_by(&cluster, services, from, request).await?,
         Query::Store(query) => {
             if query == StoreQuery::Changed {
@@ -117,6 +121,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         }
         // Answered above or by the replica.
         Query::Hold { .. }
+        | Query::InBucket { .. }
         | Query::Keep(_)
         | Query::Promise { .. }
         | Query::PushedBy(_)

@@ -75,6 +75,11 @@ impl Space {
         Ok(self.room(incoming)?.excess(incoming))
     }
 
+    /// Whether a push has lately asked for room.
+    pub(crate) fn is_push_waiting(&self) -> bool {
+        self.state.lock().incoming() > 0
+    }
+
     /// Has promises handed over if a push of `len` bytes may not fit beside them, and waits a few
     /// seconds for that.
     pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {

@@ -1,0 +1,245 @@
+//! Finds out whether the bucket still has durable paths, before this node gives up its copies.
+//!
+//! A node with a bucket looks there itself, when the store is about to evict the paths. One without
+//! asks a keeper during a handover. It counts on no keeper being there later, so until then a
+//! durable path binds it like any other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, ManifestId, NodeId};
+use attic_store::{Clearance, PackId, StorePathHash};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+use crate::bucket::ReadError;
+use crate::bucket::confirm::WantedNars;
+use crate::cluster::directory::view::PathKey;
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::HASHES_MAX;
+use crate::cluster::network::request::FindInBucket;
+use crate::sys::task::blocking;
+
+pub(crate) struct BucketCopies {
+    context: ClusterContext,
+    runtime: Handle,
+    /// Whether each path was found, and when. Entries count for [`VALID_FOR`].
+    outcomes: Mutex<BTreeMap<PathKey, (bool, Instant)>>,
+    /// When this node's bucket has last failed to answer.
+    failed_at: Mutex<Option<Instant>>,
+}
+
+impl BucketCopies {
+    pub(super) fn new(context: ClusterContext) -> BucketCopies {
+        BucketCopies {
+            context,
+            runtime: Handle::current(),
+            outcomes: Mutex::default(),
+            failed_at: Mutex::default(),
+        }
+    }
+
+    /// Whether the copy in the bucket lets this node evict a path. Blocks on the disk.
+    pub(crate) fn clearance(&self, path: PathKey) -> Clearance {
+        let clearance = match self.outcome(&path) {
+            Some(true) => Clearance::Granted,
+            None if self.reaches_bucket() => Clearance::Unconfirmed,
+            Some(false) | None => return Clearance::Refused,
+        };
+        if self.context.view.may_be_durable(path.0, path.1) {
+            clearance
+        } else {
+            Clearance::Refused
+        }
+    }
+
+    /// Whether this node has a bucket that does not answer.
+    pub(crate) fn is_bucket_away(&self) -> bool {
+        self.context.view.bucket.get().is_some() && !self.reaches_bucket()
+    }
+
+    /// Those of `hashes` that the bucket has, as this node or a keeper has just seen. It asks for no
+    /// more after [`CONFIRM_FOR`].
+    pub(crate) async fn confirm(
+        &self,
+        cache: CacheId,
+        mut hashes: Vec<StorePathHash>,
+    ) -> BTreeSet<StorePathHash> {
+        let begun = Instant::now();
+        self.outcomes
+            .lock()
+            .retain(|_, (_, at)| at.elapsed() < VALID_FOR);
+        let view = self.context.view.clone();
+        let durable = blocking(move || {
+            hashes.retain(|hash| view.may_be_durable(cache, *hash));
+            hashes
+        });
+        let mut paths: Vec<PathKey> = durable
+            .await
+            .into_iter()
+            .map(|hash| (cache, hash))
+            .collect();
+        let unknown: Vec<PathKey> = paths
+            .iter()
+            .copied()
+            .filter(|path| self.outcome(path).is_none())
+            .collect();
+        let mut seen = BTreeSet::new();
+        for page in unknown.chunks(HASHES_MAX) {
+            if begun.elapsed() >= CONFIRM_FOR {
+                break;
+            }
+            let found = match self.look_here(page, &mut seen).await {
+                Some(found) => Some(found),
+                None => self.ask_keepers(cache, page).await,
+            };
+            let Some(found) = found else {
+                break;
+            };
+            let mut outcomes = self.outcomes.lock();
+            for path in page {
+                outcomes.insert(*path, (found.contains(path), Instant::now()));
+            }
+        }
+        paths.retain(|path| self.outcome(path) == Some(true));
+        paths.into_iter().map(|(_, hash)| hash).collect()
+    }
+
+    /// Like `confirm`, on a thread of the store.
+    pub(crate) fn confirm_blocking(self: &Arc<Self>, cache: CacheId, hashes: Vec<StorePathHash>) {
+        let (done, is_done) = mpsc::channel();
+        let copies = Arc::clone(self);
+        self.runtime
+            .spawn(async move { done.send(copies.confirm(cache, hashes).await) });
+        // Without an answer the paths stay unconfirmed.
+        let _ = is_done.recv();
+    }
+
+    /// Answers a member with the paths whose build the bucket has. `None` if this node cannot tell.
+    pub(crate) async fn answer(
+        &self,
+        from: NodeId,
+        cache: CacheId,
+        builds: Vec<Build>,
+    ) -> Option<Vec<StorePathHash>> {
+        let context = self.context.clone();
+        let durable = blocking(move || {
+            let view = &context.view;
+            if !context.am_keeper() || !view.may_read(from, cache) {
+                return None;
+            }
+            let is_durable = |build: &Build| {
+                let served = view.path(cache, &build.hash);
+                served.is_some_and(|record| Build::of(&record.info) == *build)
+                    && view.may_be_durable(cache, build.hash)
+            };
+            let durable = builds.into_iter().filter(is_durable);
+            Some(durable.map(|build| (cache, build.hash)).collect::<Vec<_>>())
+        });
+        let found = self
+            .look_here(&durable.await?, &mut BTreeSet::new())
+            .await?;
+        Some(found.into_iter().map(|(_, hash)| hash).collect())
+    }
+
+    async fn look_here(
+        &self,
+        paths: &[PathKey],
+        seen: &mut BTreeSet<PackId>,
+    ) -> Option<BTreeSet<PathKey>> {
+        if !self.reaches_bucket() {
+            return None;
+        }
+        let found = timeout(
+            ANSWER_MAX,
+            find_in_bucket(&self.context, paths.to_vec(), seen),
+        )
+        .await;
+        if let Ok(Ok(found)) = found {
+            return Some(found);
+        }
+        *self.failed_at.lock() = Some(Instant::now());
+        None
+    }
+
+    async fn ask_keepers(&self, cache: CacheId, paths: &[PathKey]) -> Option<BTreeSet<PathKey>> {
+        let view = self.context.view.clone();
+        let hashes: Vec<StorePathHash> = paths.iter().map(|(_, hash)| *hash).collect();
+        let listed = blocking(move || {
+            let mut keepers = view.other_keepers_with_bucket();
+            view.retain_readers(&mut keepers, cache);
+            let records = hashes.iter().filter_map(|hash| view.path(cache, hash));
+            let builds = records.map(|record| Build::of(&record.info)).collect();
+            (keepers, builds)
+        });
+        let (keepers, builds) = listed.await;
+        let request = FindInBucket { cache, builds };
+        for keeper in self.context.connected_first(keepers) {
+            if let Ok(found) = self.context.call(keeper, request.clone()).await {
+                return Some(found.into_iter().map(|hash| (cache, hash)).collect());
+            }
+        }
+        None
+    }
+
+    fn outcome(&self, path: &PathKey) -> Option<bool> {
+        let (is_found, at) = *self.outcomes.lock().get(path)?;
+        (at.elapsed() < VALID_FOR).then_some(is_found)
+    }
+
+    fn reaches_bucket(&self) -> bool {
+        let bucket = self.context.view.bucket.get();
+        let failed_at = *self.failed_at.lock();
+        bucket.is_some_and(|bucket| bucket.is_reachable())
+            && failed_at.is_none_or(|at| at.elapsed() >= FAILED_PAUSE)
+    }
+}
+
+/// Those of `paths` of whose served build this node's bucket has all. See
+/// [`SharedBucket::confirm`](crate::bucket::SharedBucket::confirm) for `seen`.
+pub(crate) async fn find_in_bucket(
+    context: &ClusterContext,
+    paths: Vec<PathKey>,
+    seen: &mut BTreeSet<PackId>,
+) -> Result<BTreeSet<PathKey>, ReadError> {
+    let Some(bucket) = context.view.bucket.get() else {
+        return Ok(BTreeSet::new());
+    };
+    let context = context.clone();
+    let (mut ids, nars) = blocking(move || wanted_nars(&context, paths)).await;
+    let whole = bucket.confirm(nars, seen).await?;
+    ids.retain(|_, id| whole.contains(id));
+    Ok(ids.into_keys().collect())
+}
+
+fn wanted_nars(
+    context: &ClusterContext,
+    paths: Vec<PathKey>,
+) -> (BTreeMap<PathKey, ManifestId>, WantedNars) {
+    let mut ids = BTreeMap::new();
+    let mut nars = WantedNars::new();
+    for path in paths {
+        let Some(record) = context.view.path(path.0, &path.1) else {
+            continue;
+        };
+        // Another member may have compressed the same NAR differently.
+        let stored = context.local.store.manifest(&record.info.nar_hash);
+        let manifest = stored
+            .ok()
+            .flatten()
+            .filter(|manifest| ManifestId::of(&manifest.encode()) == record.manifest);
+        ids.insert(path, record.manifest);
+        nars.insert(record.manifest, manifest);
+    }
+    (ids, nars)
+}
+
+/// Long enough to plan the eviction again.
+const VALID_FOR: Duration = Duration::from_secs(30);
+/// A push may be waiting for the room.
+const CONFIRM_FOR: Duration = Duration::from_secs(5);
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+const FAILED_PAUSE: Duration = Duration::from_secs(10);
