@@ -240,6 +240,7 @@ fn client_hint(error: &ClientError, shell: Shell) -> Option<String> {
         ClientError::Refused { .. } => return refusal_hint(error, shell),
         ClientError::BadResponse(..) => VERSION_HINT,
         ClientError::Setup(_)
+        | ClientError::Quarantined
         | ClientError::ConnectionLost(..)
         | ClientError::IdleTimeout { .. } => {
             return None;

@@ -3,7 +3,7 @@
 //! Uses Nix's command line, the only interface stable since 2.8. Only `installable` fetches or builds;
 //! invalid paths are reported separately.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,6 +14,7 @@ use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
 
 use self::derivation::{named_outputs, split_outputs};
+pub use self::path_info::Registration;
 use self::path_info::{PathInfoError, PathInfos};
 use self::program::{error_message, nix, nix_command, stdout_of};
 
@@ -40,6 +41,29 @@ pub struct LocalPath {
     /// The physical location, which differs from the store path in a chroot store. For an imported
     /// path, the name of its NAR in the source cache.
     pub location: PathBuf,
+    /// How it came into the store.
+    pub registration: Registration,
+    /// Whether it was asked for, and not only needed by such a path.
+    pub is_named: bool,
+}
+
+impl LocalPath {
+    /// A path that is asked for, and is in no Nix store.
+    pub fn new(info: PathInfo, location: PathBuf) -> LocalPath {
+        LocalPath {
+            info,
+            location,
+            registration: Registration::default(),
+            is_named: true,
+        }
+    }
+
+    /// Whether it is pushed only because another path needs it, and comes from a cache or another
+    /// machine. A source that Nix has added has a content address and no signature.
+    pub(crate) fn is_fetched_reference(&self) -> bool {
+        let is_source = self.info.ca.is_some() && self.info.signatures.is_empty();
+        !self.is_named && !self.registration.is_ultimate && !is_source
+    }
 }
 
 /// Paths of the local store, usually with their transitive references.
@@ -203,16 +227,17 @@ impl LocalStore {
         })
     }
 
-    /// Asks about `paths`, which must all be valid.
+    /// Asks about the `named` paths, which must all be valid.
     fn query_valid(
         &self,
-        paths: &BTreeSet<StorePath>,
+        named: &BTreeSet<StorePath>,
         extent: Extent,
     ) -> Result<Closure, NixError> {
         let mut infos = Vec::new();
+        let mut registrations = BTreeMap::new();
         let mut invalid = Vec::new();
         let mut store_dir = self.store_dir.clone();
-        let paths = paths.iter().map(|path| path.full(&self.store_dir));
+        let paths = named.iter().map(|path| path.full(&self.store_dir));
         let (derivations, outputs): (Vec<_>, Vec<_>) = paths.partition(|p| p.ends_with(".drv"));
         // Without `--derivation`, older Nix resolves derivations to their outputs.
         for (paths, mut flags) in [(outputs, vec![]), (derivations, vec!["--derivation"])] {
@@ -222,6 +247,7 @@ impl LocalStore {
             for group in paths.chunks(ARGUMENTS_MAX) {
                 let answer = self.path_info(&flags, group)?;
                 infos.extend(answer.valid);
+                registrations.extend(answer.registrations);
                 invalid.extend(answer.invalid);
                 store_dir = answer.store_dir;
             }
@@ -231,9 +257,11 @@ impl LocalStore {
         }
         infos.sort_by(|a, b| a.path.cmp(&b.path));
         infos.dedup_by(|a, b| a.path == b.path);
-        let local = |info: PathInfo| {
-            let location = self.physical_dir.join(info.path.to_string());
-            LocalPath { info, location }
+        let local = |info: PathInfo| LocalPath {
+            location: self.physical_dir.join(info.path.to_string()),
+            registration: registrations.get(&info.path).copied().unwrap_or_default(),
+            is_named: named.contains(&info.path),
+            info,
         };
         let paths = infos.into_iter().map(local).collect();
         Ok(Closure::new(store_dir, paths))

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `plan` | which paths, and why not the others (pure) |
 //! | `private` | which paths would become public, and which are held back for that |
+//! | `rebuilt` | which quarantined paths were built again (pure) |
 //! | `batch` | which paths together, and in which order (pure) |
 //! | `measure` | compressed size of paths that may exceed the size cap |
 //! | `window` | NARs from disk into chunks in bounded memory |
@@ -66,6 +67,7 @@ mod meter;
 mod objects;
 pub(crate) mod plan;
 pub(crate) mod private;
+pub(crate) mod rebuilt;
 mod session;
 mod state;
 mod upload;
@@ -311,14 +313,29 @@ impl Plan {
         private::hold_back(&mut self.paths, &self.unknown, HoldCause::Unknown);
     }
 
-    /// Holds back the quarantined paths and their referrers, unless `is_new_build`.
-    pub(crate) fn hold_back_quarantined(&mut self, is_new_build: impl Fn(&StorePath) -> bool) {
+    /// The paths to send that would lift a quarantine, each with its time if that is known.
+    pub(crate) fn quarantined(&self) -> impl Iterator<Item = (&LocalPath, Option<u64>)> {
         let quarantined: BTreeSet<_> = self.reply.quarantined.iter().collect();
+        let time_of = |path: &LocalPath| {
+            self.reply
+                .quarantined_at
+                .get(path.info.path.hash())
+                .copied()
+        };
+        self.to_send()
+            .filter(move |path| quarantined.contains(path.info.path.hash()))
+            .map(move |path| (path, time_of(path)))
+    }
+
+    /// Holds back the [quarantined](Plan::quarantined) paths and their referrers, unless `is_new_build`.
+    pub(crate) fn hold_back_quarantined(
+        &mut self,
+        is_new_build: impl Fn(&LocalPath, Option<u64>) -> bool,
+    ) {
         let held = self
-            .to_send()
-            .map(|path| &path.info.path)
-            .filter(|path| quarantined.contains(path.hash()) && !is_new_build(path))
-            .cloned()
+            .quarantined()
+            .filter(|(path, at)| !is_new_build(path, *at))
+            .map(|(path, _)| path.info.path.clone())
             .collect();
         private::hold_back(&mut self.paths, &held, HoldCause::Quarantined);
     }
@@ -431,7 +448,7 @@ impl Plan {
             .compress_threads
             .or_else(|| available_parallelism().ok());
         let upload = Arc::new(Upload {
-            sessions: Sessions::new(client.clone(), plan, first),
+            sessions: Sessions::new(client.clone(), plan, self.reply.quarantined, first),
             meter: Meter::new(paths.iter().map(|path| path.info.nar_size).collect()),
             client,
             paths,
@@ -458,12 +475,19 @@ impl Plan {
 }
 
 fn request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath>) -> PushPlan {
-    let path = |path: &LocalPath| PlanPath {
-        hash: *path.info.path.hash(),
-        nar_hash: path.info.nar_hash,
-        nar_size: Some(path.info.nar_size),
-    };
-    PushPlan::new(cache.clone(), paths.map(path).collect())
+    let mut plan = PushPlan::new(cache.clone(), Vec::new());
+    for path in paths {
+        let hash = *path.info.path.hash();
+        plan.paths.push(PlanPath {
+            hash,
+            nar_hash: path.info.nar_hash,
+            nar_size: Some(path.info.nar_size),
+        });
+        if path.is_fetched_reference() {
+            plan.references.insert(hash);
+        }
+    }
+    plan
 }
 
 /// Maximum batches in flight.

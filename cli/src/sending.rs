@@ -21,6 +21,7 @@ use crate::nix::{Closure, Extent, LocalStore};
 use crate::path_filter::FilterArgs;
 use crate::push::plan::{HoldCause, Planned, Verdict};
 use crate::push::private::PrivatePaths;
+use crate::push::rebuilt::is_built_since;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::queue::Queue;
 use crate::queue::backlog::{Backlog, Batch, Entry, pause};
@@ -158,6 +159,16 @@ pub(crate) fn warn_of_disclosed(ui: &Ui, plan: &Plan) {
         ui.warn(format_args!(
             "{path} comes from a private cache: in \"{}\" it is public",
             plan.cache
+        ));
+    }
+}
+
+/// Names the quarantined paths that a push brings back.
+pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &Plan) {
+    for (path, _) in plan.quarantined() {
+        ui.warn(format_args!(
+            "{} was quarantined: this push brings it back into \"{}\"",
+            path.info.path, plan.cache
         ));
     }
 }
@@ -366,6 +377,11 @@ impl<'a> BatchPusher<'a> {
                 excluded: 0,
             });
         }
+        // The queue also has paths that Nix has fetched, and references that were held back.
+        for path in &mut closure.paths {
+            let entry = batch.get(&path.info.path);
+            path.is_named &= entry.is_some_and(|entry| entry.derivation.is_some());
+        }
         let mut plan = self.plan(closure, false).await?;
         if let Some(start) = self.job_start
             && !plan.unknown.is_empty()
@@ -375,12 +391,7 @@ impl<'a> BatchPusher<'a> {
             plan.unknown.retain(|path| !own.contains(path));
         }
         plan.hold_back_unknown();
-        // A reference that was held back is queued too.
-        plan.hold_back_quarantined(|path| {
-            batch
-                .get(path)
-                .is_some_and(|entry| HoldCause::of(entry) != Some(HoldCause::Quarantined))
-        });
+        plan.hold_back_quarantined(|path, at| is_built_since(path, batch.get(&path.info.path), at));
         if let Some(left_out) = left_out(plan.paths())
             && !self.hinted_left_out
         {

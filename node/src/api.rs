@@ -41,7 +41,7 @@
 //!
 //! All times are seconds since the Unix epoch, all sizes bytes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
 use attic_store::narinfo::Compression;
@@ -741,6 +741,10 @@ pub struct PushPlan {
     /// cached, and the node announces them to its cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
+    /// Those of the paths that the client has only fetched, and sends because others need them. That
+    /// does not make it their pusher. Nodes before 0.4.0 refuse a plan that has any.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub references: BTreeSet<StorePathHash>,
 }
 
 impl PushPlan {
@@ -752,6 +756,7 @@ impl PushPlan {
             session: None,
             recheck: false,
             dry_run: false,
+            references: BTreeSet::new(),
         }
     }
 }
@@ -780,10 +785,13 @@ pub struct PushSession {
     /// Missing paths that were once removed or quarantined. An import leaves them out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<StorePathHash>,
-    /// Those of the `removed` paths that were quarantined. An unattended push sends them only if Nix has
-    /// just built them.
+    /// Missing paths that were quarantined, and not pushed with these contents since. An unattended
+    /// push sends them only if Nix has built them since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quarantined: Vec<StorePathHash>,
+    /// When they were quarantined, as far as that is known.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub quarantined_at: BTreeMap<StorePathHash, u64>,
     /// Missing paths that another member or the bucket has. Only in a dry run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub in_cluster: Vec<StorePathHash>,

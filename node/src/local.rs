@@ -29,7 +29,7 @@ use crate::sys::log::chain;
 
 pub(crate) mod attachments;
 pub(crate) mod base;
-mod removals;
+pub(crate) mod removals;
 pub(crate) mod rows;
 mod seed;
 pub(crate) mod traffic;

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
-use attic_p2p::record::DelReason;
 use attic_store::record::Pin;
 use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
@@ -297,13 +296,6 @@ impl Services {
     fn announced(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
         let (shared, cluster) = self.shared(cache)?;
         Some(cluster.view.path(shared.id, hash)?.info)
-    }
-
-    /// Whether the path's latest removal was a quarantine, which no push has lifted.
-    fn is_quarantined(&self, cache: &Cache, hash: &StorePathHash) -> bool {
-        self.shared(cache).is_some_and(|(shared, cluster)| {
-            cluster.view.removal_reason(shared.id, hash) == Some(DelReason::Quarantine)
-        })
     }
 
     /// The pins of a cache, or those of one name. The logs decide, since the store's copy lags behind

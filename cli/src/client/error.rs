@@ -46,6 +46,8 @@ pub enum ClientError {
         error: ErrorBody,
         retry_after: Option<Duration>,
     },
+    #[error("a path of this push was quarantined meanwhile")]
+    Quarantined,
     /// The response is too long, or does not match this API version.
     #[error("{0}: invalid response")]
     BadResponse(String, #[source] Option<Cause>),

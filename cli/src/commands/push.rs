@@ -20,6 +20,7 @@ use crate::push::private::PrivatePaths;
 use crate::push::{Event, Plan, PlanOptions};
 use crate::sending::{
     explain_path, left_out, observer, report_skipped, report_too_large, warn_of_disclosed,
+    warn_of_quarantined,
 };
 use crate::ui::Ui;
 use crate::ui::screen::width;
@@ -60,6 +61,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
             .await;
         let plan = plan.map_err(|error| error.of_push_to(&args.cache))?;
         warn_of_disclosed(ui, &plan);
+        warn_of_quarantined(ui, &plan);
         Some(plan)
     };
     let planned = plan.as_ref().map_or(&[][..], Plan::paths);

@@ -235,7 +235,7 @@ fn path(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
     let signature = cache.key.sign(info.fingerprint(store_dir).as_ref());
     info.add_signature(signature);
     let location = format!("nar/{}.nar", info.path.hash()).into();
-    Ok(LocalPath { info, location })
+    Ok(LocalPath::new(info, location))
 }
 
 /// The signatures that a path was uploaded with, without those that bear the name of the cache's own key.

@@ -130,7 +130,7 @@ impl StaticCache {
             } else {
                 let info = narinfo.info;
                 let location = narinfo.url.into();
-                found.insert(info.path.clone(), LocalPath { info, location });
+                found.insert(info.path.clone(), LocalPath::new(info, location));
             }
         }
         let paths = found.into_values().collect();

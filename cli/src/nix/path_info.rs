@@ -10,7 +10,7 @@
 //! or `{method, hash}`; a signature is `name:base64` or `{keyName, sig}`; a reference is a full
 //! path or a base name. Every form is accepted regardless of the declared version.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::hash::HashError;
 use attic_store::narinfo::{ContentAddress, PathInfo};
@@ -28,8 +28,19 @@ pub(crate) struct PathInfos {
     pub(crate) store_dir: StoreDir,
     /// The valid paths, ordered by path, each once.
     pub(crate) valid: Vec<PathInfo>,
+    /// How each came into the store.
+    pub(crate) registrations: BTreeMap<StorePath, Registration>,
     /// Paths that were asked for and are not valid, as Nix names them.
     pub(crate) invalid: Vec<String>,
+}
+
+/// How a path came into the local store. The default says nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Registration {
+    /// Whether this store's Nix has built it.
+    pub is_ultimate: bool,
+    /// When it became valid, in seconds since 1970.
+    pub at: Option<u64>,
 }
 
 #[derive(Debug, Error)]
@@ -70,6 +81,7 @@ pub(crate) fn parse(output: &[u8]) -> Result<PathInfos> {
 struct Reader {
     store_dir: Option<StoreDir>,
     valid: Vec<PathInfo>,
+    registrations: BTreeMap<StorePath, Registration>,
     invalid: Vec<String>,
 }
 
@@ -129,6 +141,11 @@ impl Reader {
             info.other_lines
                 .insert(&format!("Provenance: {}", entry["provenance"]));
         }
+        let registration = Registration {
+            is_ultimate: entry["ultimate"] == true,
+            at: entry["registrationTime"].as_u64(),
+        };
+        self.registrations.insert(info.path.clone(), registration);
         self.valid.push(info);
         Ok(())
     }
@@ -157,6 +174,7 @@ impl Reader {
         PathInfos {
             store_dir: self.store_dir.unwrap_or_default(),
             valid: self.valid,
+            registrations: self.registrations,
             invalid: self.invalid,
         }
     }

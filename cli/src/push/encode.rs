@@ -140,7 +140,7 @@ mod tests {
             .collect();
         fs::write(&location, &text).unwrap();
         let info = crate::fixtures::info(0, text.len() as u64 + 112, &[]);
-        let path = Arc::new(LocalPath { info, location });
+        let path = Arc::new(LocalPath::new(info, location));
         let encoders = Encoders::new(threads, FrameEncoder::for_sending);
         let params = ChunkerParams::CURRENT;
         let pool = WindowPool::new(1);

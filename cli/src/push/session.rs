@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use attic_node_core::api::{PLAN_PATHS_MAX, PlanPath, PushPlan, PushSession, SessionGrant};
 use attic_store::hash::ChunkId;
+use attic_store::store_path::StorePathHash;
 use data_encoding::HEXLOWER;
 use tokio::sync::{Notify, OnceCell};
 
@@ -60,6 +61,8 @@ pub(super) struct Sessions {
     client: Client,
     /// All paths to send.
     plan: PushPlan,
+    /// The paths whose quarantine was known when the push began.
+    quarantined: HashSet<StorePathHash>,
     current: Mutex<Arc<Slot>>,
 }
 
@@ -72,7 +75,12 @@ struct Slot {
 }
 
 impl Sessions {
-    pub(super) fn new(client: Client, plan: PushPlan, first: Session) -> Sessions {
+    pub(super) fn new(
+        client: Client,
+        plan: PushPlan,
+        quarantined: Vec<StorePathHash>,
+        first: Session,
+    ) -> Sessions {
         let session = OnceCell::new_with(Some(Some(Arc::new(first))));
         let slot = Slot {
             generation: 0,
@@ -81,6 +89,7 @@ impl Sessions {
         Sessions {
             client,
             plan,
+            quarantined: quarantined.into_iter().collect(),
             current: Mutex::new(Arc::new(slot)),
         }
     }
@@ -122,8 +131,18 @@ impl Sessions {
     async fn open(&self) -> Result<Option<Arc<Session>>, ClientError> {
         let slot = self.slot();
         let open = || async {
-            let grant = request_session(&self.client, &self.plan).await?.session;
-            let session = grant.map(|grant| Session::new(&grant, slot.generation));
+            let reply = request_session(&self.client, &self.plan).await?;
+            // The node takes the new session's plan for consent.
+            if reply
+                .quarantined
+                .iter()
+                .any(|hash| !self.quarantined.contains(hash))
+            {
+                return Err(ClientError::Quarantined);
+            }
+            let session = reply
+                .session
+                .map(|grant| Session::new(&grant, slot.generation));
             Ok(session.transpose()?.map(Arc::new))
         };
         slot.session.get_or_try_init(open).await.cloned()
@@ -146,17 +165,23 @@ pub(super) async fn request_session(
         session: session.map(|grant| grant.id.clone()),
         recheck: plan.recheck,
         dry_run: plan.dry_run,
+        references: paths
+            .iter()
+            .map(|path| path.hash)
+            .filter(|hash| plan.references.contains(hash))
+            .collect(),
         ..PushPlan::new(plan.cache.clone(), Vec::new())
     };
     let first = part(parts.next().unwrap_or_default(), None);
-    let mut reply = client.plan(&first).await?;
+    let mut reply = send_plan(client, first).await?;
     for paths in parts {
         let next = part(paths, reply.session.as_ref());
-        let more = client.plan(&next).await?;
+        let more = send_plan(client, next).await?;
         reply.session = more.session.or(reply.session);
         reply.missing.extend(more.missing);
         reply.removed.extend(more.removed);
         reply.quarantined.extend(more.quarantined);
+        reply.quarantined_at.extend(more.quarantined_at);
         reply.untold.extend(more.untold);
         reply.room = reply.room.into_iter().chain(more.room).min();
         reply.full_because = more.full_because.or(reply.full_because);
@@ -164,6 +189,17 @@ pub(super) async fn request_session(
         reply.quota_left = reply.quota_left.max(more.quota_left);
     }
     Ok(reply)
+}
+
+/// An older node refuses the list of references, and takes them for pushes.
+async fn send_plan(client: &Client, mut plan: PushPlan) -> Result<PushSession, ClientError> {
+    match client.plan(&plan).await {
+        Err(error) if error.status() == Some(400) && !plan.references.is_empty() => {
+            plan.references.clear();
+            client.plan(&plan).await
+        }
+        reply => reply,
+    }
 }
 
 /// The chunks of one session that have been sent, are being sent, or may have been.

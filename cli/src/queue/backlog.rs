@@ -28,11 +28,13 @@ impl Backlog {
         &self.entries
     }
 
-    /// Adds a path. An existing entry is left unchanged, unless it was only a reference and the path
-    /// is now built.
+    /// Adds a path. An existing entry is left unchanged, unless it has failed and the path is now
+    /// built, or built again.
     pub(crate) fn add(&mut self, path: StorePath, entry: Entry) {
         let is_new = self.entries.get(&path).is_none_or(|old| {
-            old.failures > 0 && old.derivation.is_none() && entry.derivation.is_some()
+            old.failures > 0
+                && entry.derivation.is_some()
+                && (old.derivation.is_none() || entry.failures == 0)
         });
         if is_new {
             self.entries.insert(path, entry);

@@ -209,8 +209,14 @@ impl Publisher {
         {
             row.pushers = cluster.pushers(id, &row.info);
         }
-        if let Some(push) = push {
-            row.pushers.add_latest(push.pusher_of(row.info.path.hash()));
+        let hash = row.info.path.hash();
+        match push {
+            // To build on a path does not vouch for it, so the member only repeats who pushed it.
+            Some(push) if push.references.contains(hash) && !row.pushers.is_empty() => {
+                row.pushers = std::mem::take(&mut row.pushers).stated_by(&push.by.node);
+            }
+            Some(push) => row.pushers.add_latest(push.pusher_of(hash)),
+            None => {}
         }
         row.pushers != before
     }

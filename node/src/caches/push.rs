@@ -1,6 +1,6 @@
 //! Describes one push to the code that publishes its paths.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::StorePathHash;
 use attic_store::pusher::Pusher;
@@ -11,6 +11,8 @@ pub(crate) struct Push {
     /// Without a build time.
     pub(crate) by: Pusher,
     pub(crate) build_seconds: BTreeMap<StorePathHash, u32>,
+    /// The paths that it has only fetched, and sends because others need them.
+    pub(crate) references: BTreeSet<StorePathHash>,
 }
 
 impl Push {

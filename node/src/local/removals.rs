@@ -1,14 +1,18 @@
 //! Remembers removals from caches that have no cluster to remember them. Blocking.
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use attic_store::{CacheName, StorePathHash};
 use parking_lot::Mutex;
 
 use crate::sys::data_dir::{FileError, Secrecy, make_dir, read_list, remove_file, replace_file};
 
-/// One file for each cache, with a hash part on each line, newest first.
+/// Paths, each with the time of its quarantine in seconds since 1970.
+pub(crate) type Quarantines = BTreeMap<StorePathHash, u64>;
+
+/// One file for each cache, with a hash part on each line, newest first. Another has the quarantined
+/// ones among them, each followed by its time.
 pub(crate) struct Removals {
     dir: PathBuf,
     writing: Mutex<()>,
@@ -22,37 +26,70 @@ impl Removals {
         }
     }
 
-    /// Beyond [`PATHS_MAX`], the oldest removals are forgotten.
     pub(crate) fn add(&self, cache: &CacheName, hashes: &[StorePathHash]) -> Result<(), FileError> {
-        let _writing = self.writing.lock();
-        let mut lines: Vec<String> = hashes.iter().map(ToString::to_string).collect();
-        lines.extend(self.read(cache)?.lines().map(str::to_owned));
-        lines.truncate(PATHS_MAX);
-        make_dir(&self.dir)?;
-        replace_file(&self.file(cache), &lines.join("\n"), Secrecy::Secret)
+        self.prepend(&self.file(cache), hashes.iter().map(ToString::to_string))
+    }
+
+    pub(crate) fn add_quarantines(
+        &self,
+        cache: &CacheName,
+        hashes: &[StorePathHash],
+        at: u64,
+    ) -> Result<(), FileError> {
+        let lines = hashes.iter().map(|hash| format!("{hash} {at}"));
+        self.prepend(&self.quarantines_file(cache), lines)
     }
 
     /// Includes paths that were pushed again since.
     pub(crate) fn of(&self, cache: &CacheName) -> Result<BTreeSet<StorePathHash>, FileError> {
-        Ok(self.read(cache)?.lines().flat_map(str::parse).collect())
+        Ok(read(&self.file(cache))?
+            .lines()
+            .flat_map(str::parse)
+            .collect())
+    }
+
+    /// Includes paths that were pushed again since.
+    pub(crate) fn quarantines(&self, cache: &CacheName) -> Result<Quarantines, FileError> {
+        let parse = |line: &str| {
+            let (hash, at) = line.split_once(' ')?;
+            Some((hash.parse().ok()?, at.parse().ok()?))
+        };
+        let text = read(&self.quarantines_file(cache))?;
+        // From the oldest, so that the latest quarantine of a path stays.
+        Ok(text.lines().rev().filter_map(parse).collect())
     }
 
     pub(crate) fn forget(&self, cache: &CacheName) -> Result<(), FileError> {
         let _writing = self.writing.lock();
+        remove_file(&self.quarantines_file(cache))?;
         remove_file(&self.file(cache))
     }
 
-    fn read(&self, cache: &CacheName) -> Result<String, FileError> {
-        let file = self.file(cache);
-        if !file.exists() {
-            return Ok(String::new());
-        }
-        read_list(&file)
+    /// Beyond [`PATHS_MAX`], the oldest lines are dropped.
+    fn prepend(&self, file: &Path, new: impl Iterator<Item = String>) -> Result<(), FileError> {
+        let _writing = self.writing.lock();
+        let mut lines: Vec<String> = new.collect();
+        lines.extend(read(file)?.lines().map(str::to_owned));
+        lines.truncate(PATHS_MAX);
+        make_dir(&self.dir)?;
+        replace_file(file, &lines.join("\n"), Secrecy::Secret)
     }
 
     fn file(&self, cache: &CacheName) -> PathBuf {
         self.dir.join(cache.as_str())
     }
+
+    /// No cache has a dot in its name.
+    fn quarantines_file(&self, cache: &CacheName) -> PathBuf {
+        self.dir.join(format!("{cache}.quarantined"))
+    }
+}
+
+fn read(file: &Path) -> Result<String, FileError> {
+    if !file.exists() {
+        return Ok(String::new());
+    }
+    read_list(file)
 }
 
 /// The plan of each push reads the list.

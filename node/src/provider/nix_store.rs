@@ -16,7 +16,7 @@ use crate::api::diagnosis::StoreOffer;
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::requests::nix_store_request::is_removed;
+use crate::cluster::requests::nix_store_request::is_barred_from_stores;
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::local::base::NoBase;
@@ -377,7 +377,7 @@ impl NixStoreProvider {
         if !local.nix_store.is_on() {
             return StoreOffer::NotShared;
         }
-        if is_removed(&self.context.view, id, &hash) {
+        if is_barred_from_stores(&self.context.view, id, &hash) {
             return StoreOffer::default();
         }
         let may_know = !self.context.audience((id, hash), vec![member]).is_empty();

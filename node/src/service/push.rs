@@ -3,6 +3,7 @@
 pub(crate) mod commit;
 pub(crate) mod plan;
 pub(crate) mod private;
+mod quarantine;
 pub(crate) mod session_reaper;
 pub(crate) mod sign_for_peer;
 pub(crate) mod signing;

@@ -29,7 +29,7 @@ use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::requests::nix_store_request::{is_removed, store_audience};
+use crate::cluster::requests::nix_store_request::{is_barred_from_stores, store_audience};
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::publish::{Publication, PublicationKind};
@@ -409,8 +409,8 @@ impl RemoteNar for NixStoreNar {
         let id = self.id;
         let hash = *self.info.path.hash();
         Box::pin(async move {
-            let is_removed = blocking(move || is_removed(&view, id, &hash)).await;
-            (!is_removed).then(|| Publication {
+            let is_barred = blocking(move || is_barred_from_stores(&view, id, &hash)).await;
+            (!is_barred).then(|| Publication {
                 cache: Arc::clone(&self.cache),
                 info: self.info.clone(),
                 kind: PublicationKind::New(self.local.publisher.clone(), Arrival::Offered),

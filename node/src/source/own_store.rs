@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::caches::Cache;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::requests::nix_store_request::is_removed;
+use crate::cluster::requests::nix_store_request::is_barred_from_stores;
 use crate::download::active::Download;
 use crate::download::block::{Block, Received};
 use crate::download::error::DownloadError;
@@ -64,7 +64,7 @@ impl OwnStore {
         let local = &self.local;
         let info = local.nix_store.offered(&local.caches, cache, hash)?;
         let was_removed = match cache.settings.shared_as {
-            Some(id) => is_removed(self.view.as_ref()?, id, hash),
+            Some(id) => is_barred_from_stores(self.view.as_ref()?, id, hash),
             None => local.removals.of(&cache.name).ok()?.contains(hash),
         };
         if was_removed {

@@ -269,7 +269,17 @@ impl FileError {
 
     /// Whether it failed because the file is not there.
     pub fn is_not_found(&self) -> bool {
-        matches!(self, FileError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
+        self.kind() == io::ErrorKind::NotFound
+    }
+
+    /// The kind of the I/O error behind it.
+    pub(crate) fn kind(&self) -> io::ErrorKind {
+        match self {
+            FileError::Io { source, .. } => source.kind(),
+            FileError::Mode { .. } | FileError::Long(..) | FileError::Locked(_) => {
+                io::ErrorKind::Other
+            }
+        }
     }
 }
 

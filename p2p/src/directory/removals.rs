@@ -55,6 +55,18 @@ impl Directory {
             .max()
     }
 
+    /// The time of the quarantine that a push of this build would lift. The push of another build
+    /// does not lift it for this one, which may be the very contents that were quarantined.
+    pub fn quarantine_of_build(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+        nar: NarTag,
+    ) -> Option<UnixTime> {
+        let at = self.quarantined_at(cache, hash)?;
+        (!self.builds(cache, hash).contains(&nar)).then_some(at)
+    }
+
     /// The [`PathRecord::seen_quarantine`] of a push now.
     pub fn seen_quarantine(&self, cache: CacheId, hash: StorePathHash) -> UnixTime {
         self.quarantined_at(cache, hash).unwrap_or(UnixTime(0))

@@ -67,7 +67,7 @@ fn write_path(dir: &Path, name: &str, contents: &[u8]) -> io::Result<LocalPath> 
         signatures: Vec::new(),
         other_lines: Default::default(),
     };
-    Ok(LocalPath { info, location })
+    Ok(LocalPath::new(info, location))
 }
 
 const CONTENTS_LEN_MAX: u64 = 12 << 20;

@@ -9,10 +9,10 @@ use crate::fixtures;
 use crate::nix::{Closure, LocalPath};
 
 fn path(number: u64) -> LocalPath {
-    LocalPath {
-        info: fixtures::info(number, 1000 + number, &[]),
-        location: "/nonexistent".into(),
-    }
+    LocalPath::new(
+        fixtures::info(number, 1000 + number, &[]),
+        "/nonexistent".into(),
+    )
 }
 
 fn signed(number: u64, key: &SecretKey, message: Option<&[u8]>) -> LocalPath {
@@ -29,6 +29,7 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
         missing: missing.iter().map(|n| *fixtures::path(*n).hash()).collect(),
         removed: Vec::new(),
         quarantined: Vec::new(),
+        quarantined_at: Default::default(),
         in_cluster: Vec::new(),
         untold: Vec::new(),
         skip_signed_by: keys.iter().map(|key| key.public().to_string()).collect(),

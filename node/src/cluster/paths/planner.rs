@@ -209,6 +209,12 @@ impl Planner {
             .evict_paths(&cache.name, unpinned)?)
     }
 
+    /// Whether a record of a stored path is on its way: from the outbox, or from the member that
+    /// sent or signed the path.
+    pub(crate) fn awaits_record(&self, path: PathKey) -> bool {
+        self.announcer.is_noted(path.0, &path.1) || self.expected.contains(path)
+    }
+
     /// The number of paths that this node keeps without a record, since it may not announce them.
     pub(crate) fn unrecorded_paths(&self) -> u64 {
         self.unrecorded.lock().len() as u64

@@ -23,21 +23,31 @@ pub(crate) fn offered_to(
 }
 
 /// The `members` with which this node may talk about a path in a Nix store: its
-/// [audience](ClusterContext::audience), unless it was removed. Blocks.
+/// [audience](ClusterContext::audience), unless it is [barred](is_barred_from_stores). Blocks.
 pub(crate) fn store_audience(
     context: &ClusterContext,
     path: PathKey,
     members: Vec<NodeId>,
 ) -> Vec<NodeId> {
     let (cache, hash) = path;
-    if is_removed(&context.view, cache, &hash) {
+    if is_barred_from_stores(&context.view, cache, &hash) {
         return Vec::new();
     }
     context.audience(path, members)
 }
 
-/// Whether somebody has taken the path out of the cache on purpose. It is then neither offered
-/// from a Nix store nor fetched from one. Blocks.
+/// Whether a path is neither offered from a Nix store nor fetched from one. After a quarantine that
+/// lasts even if a clean build is pushed, since a store may still have the bad one. Blocks.
+pub(crate) fn is_barred_from_stores(
+    view: &DirectoryView,
+    cache: CacheId,
+    hash: &StorePathHash,
+) -> bool {
+    let was_quarantined = view.directory().quarantined_at(cache, *hash).is_some();
+    was_quarantined || is_removed(view, cache, hash)
+}
+
+/// Whether somebody has taken the path out of the cache on purpose. Blocks.
 pub(crate) fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathHash) -> bool {
     match view.removal_reason(cache, hash) {
         Some(DelReason::Removed | DelReason::Quarantine) => true,

@@ -43,6 +43,7 @@ impl Services {
         Push {
             by,
             build_seconds: BTreeMap::new(),
+            references: BTreeSet::new(),
         }
     }
 

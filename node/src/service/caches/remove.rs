@@ -1,6 +1,7 @@
 //! Removes paths from a cache.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::time::{Duration, Instant};
 
 use attic_p2p::record::DelReason;
@@ -11,8 +12,10 @@ use crate::api::failure::Failure;
 use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::local::Local;
 use crate::service::Services;
 use crate::service::caches::browse::scan;
+use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
 pub(crate) fn remove_paths(
@@ -73,15 +76,35 @@ pub(crate) fn remove_paths(
             };
             cluster.owners.announcer.remove(&shared, &doomed, reason)?;
             cluster.owners.promises.withdraw_deleted(&shared, &rows)?;
-        } else if let Err(error) = services.local.removals.add(&cache.name, &doomed) {
+        } else if let Err(error) = remember(&services.local, cache, &doomed, request) {
             // Removing must work on a full disk.
             tracing::warn!(
                 cause = chain(&error),
-                "an import may bring removed paths back"
+                "an import or an unattended push may bring removed paths back"
             );
         }
     }
     Ok(reply)
+}
+
+/// Remembers a removal from a cache that has no cluster to remember it.
+fn remember(
+    local: &Local,
+    cache: &Cache,
+    hashes: &[StorePathHash],
+    request: &RemoveRequest,
+) -> io::Result<()> {
+    let write = || {
+        if request.quarantine {
+            local
+                .removals
+                .add_quarantines(&cache.name, hashes, unix_now())?;
+        }
+        local.removals.add(&cache.name, hashes)
+    };
+    local
+        .store
+        .with_ballast(|| write().map_err(|error| io::Error::new(error.kind(), error)))
 }
 
 /// The closure of `roots`, without what other paths of the cache need, on whichever node they are.

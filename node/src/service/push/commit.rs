@@ -1,9 +1,9 @@
 //! Commits: assembles NARs from chunks, verifies the client's claims, and publishes the paths.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use attic_store::{Assembled, ChunkId, ImportError, StorePathHash};
+use attic_store::{Assembled, ChunkId, ImportError, PathInfo, StorePathHash};
 
 use crate::api::failure::Failure;
 use crate::api::wire::Possession;
@@ -14,6 +14,7 @@ use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
 use crate::service::Services;
 use crate::service::push::plan::{is_unannounceable, must_prove};
+use crate::service::push::quarantine::QuarantineCheck;
 use crate::service::push::signing::Publishing;
 use crate::service::state::sessions::Session;
 use crate::service::state::sessions::commits::Committed;
@@ -49,7 +50,8 @@ impl Committer {
     ) -> Result<(Vec<Checked>, Publishing), Failure> {
         let mut checked = Vec::new();
         let mut valid = Vec::new();
-        let mut build_seconds = BTreeMap::new();
+        let mut push = self.services.own_push(&self.caller);
+        let quarantines = QuarantineCheck::of(&self.services, &self.cache)?;
         let mut refused = BTreeSet::new();
         let mut incomplete = BTreeSet::new();
         for (path, chunks) in paths.into_iter().zip(chunk_lists) {
@@ -57,6 +59,9 @@ impl Committer {
                 Some(other) => rejected(format!("it refers to {other}, which was not taken")),
                 None => self.check(&path, chunks)?,
             };
+            if verdict.is_ok() && self.is_quarantined_since_plan(&quarantines, &path.info)? {
+                verdict = rejected("it was quarantined during this push".to_owned());
+            }
             if verdict.is_ok() && !path.info.references.is_disjoint(&incomplete) {
                 let missing = Vec::new();
                 verdict = Err(CommitOutcome::MissingChunks { missing });
@@ -70,7 +75,10 @@ impl Committer {
             if verdict.is_ok() {
                 valid.push(path.info.clone());
                 let hash = *path.info.path.hash();
-                build_seconds.extend(path.build_seconds.map(|seconds| (hash, seconds)));
+                push.build_seconds
+                    .extend(path.build_seconds.map(|seconds| (hash, seconds)));
+                push.references
+                    .extend(self.session.planned.lock().references.get(&hash));
             }
             checked.push(Checked {
                 path: *path.info.path.hash(),
@@ -80,13 +88,24 @@ impl Committer {
         }
         let caller = &self.caller;
         let cache = &self.cache;
-        let publication =
-            self.services
-                .publish_builds(caller, cache, valid, Arrival::Pushed, build_seconds);
+        let publication = self
+            .services
+            .publish_as(caller, cache, valid, Arrival::Pushed, push);
         if let Publishing::Done(published) = &publication {
             self.note_committed(&checked, published);
         }
         Ok((checked, publication))
+    }
+
+    /// Only a client that knows of a quarantine may lift it.
+    fn is_quarantined_since_plan(
+        &self,
+        check: &QuarantineCheck<'_>,
+        info: &PathInfo,
+    ) -> Result<bool, Failure> {
+        let hash = info.path.hash();
+        let at = check.quarantined_at(*hash, &info.nar_hash)?;
+        Ok(at.as_ref() > self.session.planned.lock().quarantines.get(hash))
     }
 
     /// Records published paths in the session, in case the commit is retried.

@@ -16,10 +16,13 @@ use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
 use crate::api::{ErrorKind, PlanPath, PushPlan, PushSession, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::caches::push::Push;
 use crate::cluster::requests::nix_store_request::is_removed;
 use crate::local::Local;
+use crate::local::removals::Quarantines;
 use crate::service::Services;
 use crate::service::push::private;
+use crate::service::push::quarantine::QuarantineCheck;
 use crate::service::state::sessions::Session;
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::BodyReader;
@@ -32,7 +35,8 @@ pub(crate) fn plan(
     plan: &PushPlan,
 ) -> Result<PushSession, Failure> {
     let local = &services.local;
-    let mut paths = split(local, plan, plan.recheck)?;
+    let quarantines = QuarantineCheck::of(services, cache)?.among(&plan.paths)?;
+    let mut paths = split(local, plan, &quarantines, plan.recheck)?;
     if !plan.dry_run {
         let sizes = paths.absent.iter().filter_map(|path| path.nar_size);
         services.make_room(sizes.fold(0, u64::saturating_add))?;
@@ -49,11 +53,13 @@ pub(crate) fn plan(
         if !plan.dry_run {
             // Touch first: the announcement carries the time of last use.
             touch(present);
-            local
-                .publisher
-                .reannounce(cache, present, &services.own_push(caller))?;
+            let push = Push {
+                references: plan.references.clone(),
+                ..services.own_push(caller)
+            };
+            local.publisher.reannounce(cache, present, &push)?;
         }
-        Ok(split(local, plan, false)?)
+        Ok(split(local, plan, &quarantines, false)?)
     };
     if paths.absent.is_empty() {
         paths = reannounce(&hashes(&paths.present))?;
@@ -62,6 +68,7 @@ pub(crate) fn plan(
     if !paths.absent.is_empty() {
         let (session, grant) = grant(services, cache, caller, plan.session.as_deref())?;
         granted = Some(grant);
+        session.planned.lock().add(plan, &quarantines);
         if !paths.present.is_empty() {
             // This push must not evict the present paths or their references.
             let nars = paths.present.iter().map(|path| path.nar_hash);
@@ -79,14 +86,17 @@ pub(crate) fn plan(
         in_cluster.retain(|hash| is_in_cluster(services, cache, hash));
     }
     let removed = removed(services, cache, &paths.absent)?;
-    let mut quarantined = removed.clone();
-    quarantined.retain(|hash| services.is_quarantined(cache, hash));
+    let quarantined = quarantines.keys().copied().collect();
+    let mut quarantined_at = quarantines;
+    // Such a time comes from a clock that is ahead, and would make a new build look old.
+    quarantined_at.retain(|_, at| *at <= unix_now());
     let view = cache.view();
     Ok(PushSession {
         session: granted,
         missing: hashes(&paths.absent),
         removed,
         quarantined,
+        quarantined_at,
         in_cluster,
         untold: unannounced,
         skip_signed_by: view.skip_signed_by,
@@ -105,18 +115,25 @@ pub(crate) fn plan(
     })
 }
 
-/// The paths of a plan. One that the cache holds with another NAR is absent.
+/// The paths of a plan. One that the cache holds with another NAR is absent, and so is one that a
+/// quarantine has yet to delete.
 #[derive(Default)]
 struct Split<'a> {
     present: Vec<&'a PlanPath>,
     absent: Vec<&'a PlanPath>,
 }
 
-fn split<'a>(local: &Local, plan: &'a PushPlan, recheck: bool) -> Result<Split<'a>, StoreError> {
+fn split<'a>(
+    local: &Local,
+    plan: &'a PushPlan,
+    quarantines: &Quarantines,
+    recheck: bool,
+) -> Result<Split<'a>, StoreError> {
     let mut paths = Split::default();
     for path in &plan.paths {
         let row = local.store.path(&plan.cache, &path.hash)?;
-        let is_stored = row.is_some_and(|row| row.info.nar_hash == path.nar_hash);
+        let is_stored = row.is_some_and(|row| row.info.nar_hash == path.nar_hash)
+            && !quarantines.contains_key(&path.hash);
         if is_stored && (!recheck || local.store.recheck(&path.nar_hash)?) {
             paths.present.push(path);
         } else {

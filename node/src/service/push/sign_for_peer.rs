@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::PathRecord;
+use attic_p2p::record::{PathOrigin, PathRecord};
 use attic_store::{ImportError, Lease, PathInfo};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -20,6 +20,7 @@ use crate::auth::token::TokenError;
 use crate::caches::Cache;
 use crate::caches::audience::{Audience, Missing, audience};
 use crate::caches::publish::Arrival;
+use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{Pull, Query, SignReply, SignRequest};
 use crate::cluster::network::request::FetchPathToSign;
 use crate::cluster::requests::pull::NarPull;
@@ -103,7 +104,9 @@ fn sign(
     if !may_push {
         return Err(refused(WRONG_TOKEN));
     }
-    let PathRecord { info, pushers, .. } = path_of(cluster, from, request)?;
+    let record = path_of(cluster, from, request)?;
+    refuse_unseen_quarantine(cluster, &record)?;
+    let PathRecord { info, pushers, .. } = record;
     if request.token.as_bytes().is_empty() && cluster.view.is_temporary(from) {
         refuse_private(cluster, &cache, from, &info)?;
     }
@@ -111,6 +114,9 @@ fn sign(
     let mut push = services.push_of(from, &caller);
     push.build_seconds
         .extend(pushers.build_seconds().map(|seconds| (hash, seconds)));
+    if pushers.is_empty() {
+        push.references.insert(hash);
+    }
     let store_dir = &cache.settings.store_dir;
     let known = local.store.path(&cache.name, &hash)?;
     let fingerprint = info.fingerprint(store_dir);
@@ -137,6 +143,21 @@ fn sign(
     // The signature may push the record over the length limit.
     let record = record.map_err(|_| refused(TOO_LONG))?;
     Ok(SignReply::Signed(record.into()))
+}
+
+/// This node's record would lift a quarantine of which the requester has not told its client.
+fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<(), SignReply> {
+    let Build { hash, nar } = Build::of(&record.info);
+    let quarantine = cluster
+        .view
+        .directory()
+        .quarantine_of_build(record.cache, hash, nar);
+    if record.origin != PathOrigin::Unstated && quarantine > record.seen_quarantine {
+        return Err(SignReply::Failed(
+            "the path was quarantined meanwhile".to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Nobody asks for a CI job's pushes, so they must not publish a private path. A job of an older

@@ -16,7 +16,7 @@
 //!
 //! This file is the requester. The signer is [`super::sign_for_peer`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use attic_p2p::placement::rank;
 use attic_p2p::progress::RATE_MIN;
 use attic_p2p::record::{CopyPolicy, PathOrigin, PathRecord};
 use attic_store::pusher::{Pusher, Pushers};
-use attic_store::{CacheName, Lease, PathInfo, Store, StorePath, StorePathHash};
+use attic_store::{CacheName, Lease, PathInfo, StorePath};
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::sync::oneshot;
@@ -41,6 +41,7 @@ use crate::caches::publish_error::PublishError;
 use crate::caches::push::Push;
 use crate::caches::signatures::{check_required, is_signed};
 use crate::caches::{Cache, SharedCache};
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, SignReply, SignRequest};
 use crate::service::Services;
 use crate::service::access::member_rights;
@@ -80,22 +81,18 @@ impl Services {
         infos: Vec<PathInfo>,
         arrival: Arrival,
     ) -> Publishing {
-        self.publish_builds(caller, cache, infos, arrival, BTreeMap::new())
+        self.publish_as(caller, cache, infos, arrival, self.own_push(caller))
     }
 
-    /// Like [`publish`](Self::publish), for a client that knows how long some of the builds took.
-    pub(crate) fn publish_builds(
+    /// Like [`publish`](Self::publish), for a client that says more about its push.
+    pub(crate) fn publish_as(
         self: &Arc<Services>,
         caller: &Caller,
         cache: &Arc<Cache>,
         infos: Vec<PathInfo>,
         arrival: Arrival,
-        build_seconds: BTreeMap<StorePathHash, u32>,
+        push: Push,
     ) -> Publishing {
-        let push = Push {
-            build_seconds,
-            ..self.own_push(caller)
-        };
         // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
         // so that no request has to wait for a signer.
         let noted = self.local.publisher.check_quota(cache, &infos);
@@ -282,15 +279,18 @@ impl RemoteSigning {
         &self,
         info: &PathInfo,
     ) -> Result<(SignRequest, Option<Arc<Bytes>>), PublishError> {
-        let store = self.cluster.context.local.store.clone();
+        let context = self.cluster.context.clone();
         let id = self.cache.id;
+        let hash = info.path.hash();
         let wanted = info.clone();
-        let mut record = blocking(move || record_of(&store, id, wanted)).await?;
-        // The signer takes only the build time from this. Without a time, a retry is identical.
-        record.pushers.add_latest(Pusher {
-            at: 0,
-            ..self.push.pusher_of(info.path.hash())
-        });
+        let mut record = blocking(move || record_of(&context, id, wanted)).await?;
+        if !self.push.references.contains(hash) {
+            // The signer takes only the build time from this. Without a time, a retry is identical.
+            record.pushers.add_latest(Pusher {
+                at: 0,
+                ..self.push.pusher_of(hash)
+            });
+        }
         let too_long = |_| PublishError::NotSigned(TOO_LONG.to_owned());
         let path = Bytes::from(record.to_message().map_err(too_long)?);
         let token = self.token.as_ref().map(|token| token.text.clone());
@@ -473,7 +473,16 @@ fn grants_only_writing(rights: &CacheRights, cache: &CacheName) -> bool {
 }
 
 /// Builds the record of a path whose NAR is stored locally.
-fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord, PublishError> {
+fn record_of(
+    context: &ClusterContext,
+    cache: CacheId,
+    info: PathInfo,
+) -> Result<PathRecord, PublishError> {
+    let store = &context.local.store;
+    let seen_quarantine = context
+        .view
+        .directory()
+        .seen_quarantine(cache, *info.path.hash());
     let nar = store.nar(&info.nar_hash)?;
     let manifest = store.manifest(&info.nar_hash)?;
     let (Some(nar), Some(manifest)) = (nar, manifest) else {
@@ -488,8 +497,9 @@ fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord
         // Constant, so that a retry is identical and finds the running job.
         used_at: UnixTime(0),
         renews: Vec::new(),
-        origin: PathOrigin::Unstated,
-        seen_quarantine: Some(UnixTime(0)),
+        // Older versions state no origin, and no quarantine that they have seen.
+        origin: PathOrigin::Push(UnixTime(0)),
+        seen_quarantine: Some(seen_quarantine),
         pushers: Pushers::default(),
     })
 }

@@ -13,6 +13,7 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::publish_error::PublishError;
+use crate::caches::push::Push;
 use crate::local::Local;
 use crate::service::Services;
 use crate::sys::decode::{Decoder, Encoding, MAGIC_LEN};
@@ -47,9 +48,11 @@ impl Services {
             }
         }
         if !due.is_empty() {
-            self.local
-                .publisher
-                .reannounce(cache, &due, &self.own_push(caller))?;
+            let push = Push {
+                references: due.iter().copied().collect(),
+                ..self.own_push(caller)
+            };
+            self.local.publisher.reannounce(cache, &due, &push)?;
         }
         for hash in due.into_iter().chain([path]) {
             recent().keep((cache.serial, hash), (), 1, now);

@@ -18,9 +18,11 @@ use crate::api::LISTED_MAX;
 use crate::auth::Caller;
 use crate::auth::token::Issuer;
 use crate::service::state::sessions::commits::{Commits, Committed};
+use crate::service::state::sessions::planned::Planned;
 use crate::sys::random::random;
 
 pub(crate) mod commits;
+mod planned;
 
 /// The open sessions. At the limit, abandoned sessions are ended; if that is not enough, new
 /// sessions are refused.
@@ -61,6 +63,7 @@ pub(crate) struct Session {
     share: Arc<Share>,
     uploads: Mutex<Uploads>,
     lists: Mutex<Lists>,
+    pub(crate) planned: Mutex<Planned>,
     pub(crate) commits: Commits,
     used_at: Mutex<Instant>,
     /// The session ran out of space. It may commit chunks already stored, then yields to others.
@@ -126,6 +129,7 @@ impl Sessions {
             share,
             uploads: Mutex::default(),
             lists: Mutex::default(),
+            planned: Mutex::default(),
             commits: Commits::default(),
             used_at: Mutex::new(now),
             lacks_space: AtomicBool::new(false),

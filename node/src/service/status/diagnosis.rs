@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::record::DelReason;
 use attic_store::StorePathHash;
 use futures::future::join_all;
 
@@ -85,9 +86,8 @@ pub(crate) async fn diagnose(
         && let Some((shared, cluster)) = services.shared(&cache)
     {
         ask_members(&cluster, shared.id, hash, &mut diagnosis).await;
-        diagnosis.quarantined = services
-            .blocking(move |services| services.is_quarantined(&cache, &hash))
-            .await;
+        let reason = services.blocking(move |_| cluster.view.removal_reason(shared.id, &hash));
+        diagnosis.quarantined = reason.await == Some(DelReason::Quarantine);
     }
     Ok(diagnosis)
 }

@@ -1,0 +1,75 @@
+//! Tells whether the push of a build would lift a quarantine. Blocking.
+
+use std::sync::Arc;
+
+use attic_p2p::record::NarTag;
+use attic_store::{NarHash, StoreError, StorePathHash};
+
+use crate::api::PlanPath;
+use crate::api::failure::Failure;
+use crate::caches::{Cache, SharedCache};
+use crate::local::removals::Quarantines;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+
+/// Looks at the paths of one request.
+pub(super) struct QuarantineCheck<'a> {
+    services: &'a Services,
+    cache: &'a Cache,
+    /// The quarantines from a time when the cache had no cluster.
+    unshared: Quarantines,
+    shared: Option<(SharedCache, Arc<Cluster>)>,
+}
+
+impl<'a> QuarantineCheck<'a> {
+    pub(super) fn of(services: &'a Services, cache: &'a Cache) -> Result<Self, Failure> {
+        let unshared = services.local.removals.quarantines(&cache.name);
+        Ok(QuarantineCheck {
+            unshared: unshared.map_err(Failure::internal)?,
+            shared: services.shared(cache),
+            services,
+            cache,
+        })
+    }
+
+    pub(super) fn among(&self, paths: &[PlanPath]) -> Result<Quarantines, StoreError> {
+        let mut found = Quarantines::new();
+        for path in paths {
+            if let Some(at) = self.quarantined_at(path.hash, &path.nar_hash)? {
+                found.insert(path.hash, at);
+            }
+        }
+        Ok(found)
+    }
+
+    /// When a path was quarantined, unless it was pushed with these contents since.
+    pub(super) fn quarantined_at(
+        &self,
+        hash: StorePathHash,
+        nar: &NarHash,
+    ) -> Result<Option<u64>, StoreError> {
+        if let Some((shared, cluster)) = &self.shared {
+            // Read first: a push stops waiting once the directory has its record.
+            let awaits_record = cluster.owners.planner.awaits_record((shared.id, hash));
+            let logged =
+                cluster
+                    .view
+                    .directory()
+                    .quarantine_of_build(shared.id, hash, NarTag::of(nar));
+            if let Some(at) = logged {
+                // Any other stored row is one that the quarantine has yet to delete.
+                let is_lifted = awaits_record && self.has(&hash, nar)?;
+                return Ok((!is_lifted).then_some(at.0));
+            }
+        }
+        match self.unshared.get(&hash) {
+            Some(at) if !self.has(&hash, nar)? => Ok(Some(*at)),
+            Some(_) | None => Ok(None),
+        }
+    }
+
+    fn has(&self, hash: &StorePathHash, nar: &NarHash) -> Result<bool, StoreError> {
+        let info = self.services.info(self.cache, hash)?;
+        Ok(info.is_some_and(|info| info.nar_hash == *nar))
+    }
+}
