@@ -447,6 +447,9 @@ pub struct RemoveReply {
     /// A few of the remaining paths that refer to a removed one. Empty for a caller that may not pull.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needed_by: Vec<StorePath>,
+    /// Whether there are other members, and none has the removal yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unheard: bool,
 }
 
 /// A path that a pin keeps.

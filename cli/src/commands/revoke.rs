@@ -1,5 +1,6 @@
 //! `revoke`
 
+use attic_node_core::api::cluster::{LostPath, LostPaths};
 use serde_json::json;
 
 use crate::args::cluster::RevokeArgs;
@@ -8,7 +9,7 @@ use crate::exit::Result;
 use crate::format::count;
 use crate::input::members::{find, name_of, peers_in_cluster, short_id};
 use crate::show::cluster::{advise_rotation, name_or_id};
-use crate::ui::inline;
+use crate::ui::{Ui, inline};
 
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let ui = &context.ui;
@@ -23,18 +24,27 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let question = format_args!("Revoke {whom}? It can never rejoin under this id.");
     ui.confirm(args.confirm, question)?;
     let reply = client.revoke(&node).await?;
+    if reply.unheard {
+        ui.warn("no other member was reached: they go on talking to it until one of them meets this node");
+    }
     if args.json.json {
         let withdrawn = reply.tickets_withdrawn;
         return ui.json(&json!({
             "node": node.to_string(), "tickets_withdrawn": withdrawn, "caches": reply.caches,
             "keys_to_rotate": reply.keys_to_rotate, "was_admin": reply.was_admin,
-            "open_tickets": reply.open_tickets,
+            "open_tickets": reply.open_tickets, "unheard": reply.unheard,
+            "without_copy": reply.without_copy,
         }));
     }
     let member = name_or_id(ui, node, name);
-    ui.note(format_args!(
-        "✅ Revoked {member}; no node of the cluster talks to it any more"
-    ));
+    if reply.unheard {
+        ui.note(format_args!("Revoked {member}, so far only on this node"));
+    } else {
+        ui.note(format_args!(
+            "✅ Revoked {member}; no node of the cluster talks to it any more"
+        ));
+    }
+    warn_of_lost(ui, &reply.without_copy);
     if reply.tickets_withdrawn > 0 {
         ui.note(format_args!(
             "{} that admitted this node and could admit others: withdrawn",
@@ -68,4 +78,23 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     }
     advise_rotation(ui, node, &reply.keys_to_rotate);
     Ok(())
+}
+
+fn warn_of_lost(ui: &Ui, lost: &LostPaths) {
+    let Some(first) = lost.paths.first() else {
+        return;
+    };
+    ui.warn(format_args!(
+        "no copy is left of {}:",
+        count(lost.count, "path")
+    ));
+    ui.notes(
+        lost.paths
+            .iter()
+            .map(|LostPath { cache, path }| format!("  {path} in \"{cache}\"")),
+    );
+    ui.hint(format_args!(
+        "push them again from a machine that has or builds them, or remove them: {}",
+        ui.command(format_args!("rm {} PATH...", first.cache))
+    ));
 }

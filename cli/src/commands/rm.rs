@@ -58,6 +58,10 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
     name_members(context, "did not answer", &pushed.silent).await?;
     name_members(context, "has records of recent pushes only", &pushed.cut).await?;
     removed?;
+    if of_member.may_be_incomplete {
+        let message = "no other member was reached, and they may know of more of its pushes: run this again when one is back";
+        return Err(CliError::Incomplete(message.to_owned()));
+    }
     let (nodes, advice) = match (pushed.silent.len(), pushed.cut.len()) {
         (0, 0) => return Ok(()),
         (0, cut) => (cut, "name older paths yourself"),
@@ -179,12 +183,15 @@ impl Removal<'_> {
         ui.report(self.how.json, &reply, |ui, reply| ui.lines(&reply.removed))?;
         let paths = count(reply.removed.len() as u64, "path");
         let mood = if self.how.dry_run { " would be" } else { "" };
-        let place = if reply.shared && !reply.removed.is_empty() {
+        let place = if reply.shared && !reply.removed.is_empty() && !reply.unheard {
             ", for all members of the cluster"
         } else {
             ""
         };
         ui.note(format_args!("{paths}{mood} removed{place}"));
+        if reply.unheard {
+            ui.warn("no other member was reached: they serve these paths until one of them meets this node");
+        }
         for path in &reply.needed_by {
             ui.warn(format_args!(
                 "{path} stays in the cache, and needs a removed path"
@@ -225,6 +232,7 @@ impl Removal<'_> {
             whole.absent.extend(reply.absent);
             whole.pinned.extend(reply.pinned);
             whole.shared = reply.shared;
+            whole.unheard |= reply.unheard;
             whole.needed_by.extend(reply.needed_by);
         }
         whole.needed_by.retain(|path| !named.contains(path.hash()));

@@ -33,7 +33,7 @@ use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 use attic_p2p::membership::Role as MemberRole;
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::is_public;
-use attic_store::CacheName;
+use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
@@ -371,6 +371,9 @@ pub struct ClusterStatus {
     /// Paths that it keeps, whose record the cluster has lost, and that it may not announce.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unrecorded_paths: u64,
+    /// On an administrator: the paths of the cluster that have no copy.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub without_copy: LostPaths,
     /// Whether it is nearly full, and the members that have room may not write.
     #[serde(default, skip_serializing_if = "is_default")]
     pub handover_lacks_writer: bool,
@@ -437,6 +440,30 @@ pub struct RevokeReply {
     /// Caches that it created, and whose keys no other node can replace.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub caches: Vec<CacheName>,
+    /// Whether there are other members, and none has the revocation yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unheard: bool,
+    /// The paths that have no copy now.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub without_copy: LostPaths,
+}
+
+/// The paths that no member has, on or off, and that neither the bucket nor an upstream has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostPaths {
+    /// Their number.
+    pub count: u64,
+    /// Up to 1,000 of them.
+    pub paths: Vec<LostPath>,
+}
+
+/// A path that a cache lists, and cannot serve.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostPath {
+    /// The cache.
+    pub cache: CacheName,
+    /// The path.
+    pub path: StorePath,
 }
 
 /// Another member, an admitted node that has not announced itself yet, or a member that left.

@@ -51,6 +51,9 @@ pub struct MemberPushes {
     pub attributed_to_others: Vec<StorePath>,
     /// No record says who has pushed these.
     pub unknown_origin: Vec<StorePath>,
+    /// Whether there are other members and none was reached, so that they may know of more pushes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub may_be_incomplete: bool,
 }
 
 /// A node that a name or the beginning of an id may mean.

@@ -322,8 +322,18 @@ async fn remove(
     let cache = server.cache(&name)?;
     shared_to_write(&server.services, &cache)?;
     server.services.store_downloads().await;
-    let reply = blocking(move || remove_paths(&server.services, &caller, &cache, &request));
-    Ok(Json(reply.await?))
+    let is_dry_run = request.dry_run;
+    let cluster = server.services.cluster.get();
+    let removal = blocking(move || remove_paths(&server.services, &caller, &cache, &request));
+    let mut reply = removal.await?;
+    if let Some(cluster) = cluster
+        && reply.shared
+        && !is_dry_run
+        && !reply.removed.is_empty()
+    {
+        reply.unheard = cluster.is_unheard().await;
+    }
+    Ok(Json(reply))
 }
 
 async fn pushed_by(server: Shared, name: Path<String>, request: Request) -> Reply<PushedByReply> {
@@ -346,8 +356,15 @@ async fn pushed_by_member(
 ) -> Reply<MemberPushes> {
     let cache = server.cache(&name)?;
     let node = node.parse().map_err(Failure::bad_request)?;
+    let may_be_incomplete = match server.services.shared_once_started(&cache).await {
+        Some((_, cluster)) => !cluster.catch_up().await,
+        None => false,
+    };
     let found = blocking(move || pushers::pushes_of(&server.services, &cache, node, query.since));
-    Ok(Json(found.await?))
+    Ok(Json(MemberPushes {
+        may_be_incomplete,
+        ..found.await?
+    }))
 }
 
 async fn known_nodes(server: Shared, name: Path<String>) -> Reply<Vec<KnownNode>> {

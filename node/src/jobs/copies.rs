@@ -19,6 +19,7 @@ pub(crate) mod attachments;
 mod follow;
 mod handover;
 pub(crate) mod leave;
+pub(crate) mod lost;
 pub(crate) mod promiser;
 pub(crate) mod repair;
 mod schedule;

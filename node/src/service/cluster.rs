@@ -19,6 +19,7 @@ use crate::cluster::membership::members::Members;
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::{Names, NodeLabel};
+use crate::cluster::paths::flush;
 use crate::cluster::paths::retention::Retention;
 use crate::cluster::replica::runtime::{Counters, News};
 use crate::cluster::replica::share_error::log_failure;
@@ -300,6 +301,18 @@ impl Cluster {
             self.owners.planner.clone(),
             self.finder.clone(),
         )
+    }
+
+    /// See [`flush::is_unheard`]. Just after the start, the members get a moment to connect.
+    pub(crate) async fn is_unheard(&self) -> bool {
+        self.finder.sync.wait().await;
+        flush::is_unheard(&self.context).await
+    }
+
+    /// See [`flush::catch_up`]. Just after the start, the members get a moment to connect.
+    pub(crate) async fn catch_up(&self) -> bool {
+        self.finder.sync.wait().await;
+        flush::catch_up(&self.owners.writer, &self.context).await
     }
 
     /// Before a stop: hands new paths over to the peers and to the bucket's journal.

@@ -1,5 +1,6 @@
-//! Delivers this node's last records before it stops or leaves: peers cannot request them afterwards.
+//! Finds out whether members have this node's records, and this node theirs.
 //!
+//! A node delivers its last records before it stops or leaves: peers cannot request them afterwards.
 //! The last record of a node that leaves says so, and the members no longer wait for it.
 
 use std::collections::BTreeSet;
@@ -36,7 +37,9 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
         return;
     }
     // One peer is enough, as it forwards the records. Another may be asleep.
-    let confirmed = confirmations(context, CONFIRM_PATIENCE).any(|has_log| async move { has_log });
+    let peers = context.network.peer_ids();
+    let confirmed =
+        confirmations(context, peers, CONFIRM_PATIENCE).any(|has_log| async move { has_log });
     if !confirmed.await {
         tracing::warn!(
             "no member confirmed this node's latest changes: it sends them when it is back"
@@ -49,19 +52,64 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
 pub(crate) async fn depart(records: &Arc<MemberRecords>, context: &ClusterContext) {
     let commit = records.blocking(MemberRecords::announce_departure).await;
     let is_written = timeout(WRITE_MAX, commit.settled()).await == Ok(Ok(()));
-    let confirmed: Vec<bool> = confirmations(context, DEPARTURE_PATIENCE).collect().await;
+    let peers = context.network.peer_ids();
+    let confirmed: Vec<bool> = confirmations(context, peers, DEPARTURE_PATIENCE)
+        .collect()
+        .await;
     if !is_written || confirmed.contains(&false) {
         tracing::warn!("some peers did not confirm this node's departure");
     }
 }
 
-/// For each of some peers, a wait until it has all of this node's log.
+/// Whether there are other members, and none confirms that it has all of this node's log.
+pub(crate) async fn is_unheard(context: &ClusterContext) -> bool {
+    let Some(peers) = reached_members(context) else {
+        return false;
+    };
+    let confirmations = confirmations(context, peers, CONFIRM_PATIENCE);
+    !confirmations.any(|has_log| async move { has_log }).await
+}
+
+/// Fetches what the connected members have in their logs. Returns false if there are other members,
+/// and that succeeds with none.
+pub(crate) async fn catch_up(writer: &LogWriter, context: &ClusterContext) -> bool {
+    let Some(mut peers) = reached_members(context) else {
+        return true;
+    };
+    peers.truncate(CONFIRMERS_MAX);
+    for peer in &peers {
+        context.view.replica().request_comparison(*peer);
+    }
+    // Any event starts them.
+    writer.fold(Vec::new()).await;
+    let has_compared = |peer: &NodeId| context.view.replica().has_compared(*peer);
+    let deadline = Instant::now() + REACH_PATIENCE;
+    while !peers.iter().all(has_compared) && Instant::now() < deadline {
+        sleep(PAUSE).await;
+    }
+    peers.iter().any(has_compared)
+}
+
+/// The connected members that can pass news on, as a CI job cannot. `None` if there are no others.
+fn reached_members(context: &ClusterContext) -> Option<Vec<NodeId>> {
+    let view = &context.view;
+    let mut others: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();
+    others.retain(|node| *node != context.me && !view.is_temporary(*node));
+    if others.is_empty() {
+        return None;
+    }
+    others.retain(|node| context.answers(node));
+    Some(others)
+}
+
+/// For some of `peers`, a wait until each has all of this node's log.
 fn confirmations(
     context: &ClusterContext,
+    peers: Vec<NodeId>,
     patience: Duration,
 ) -> FuturesUnordered<impl Future<Output = bool>> {
     let seq = context.view.log_end();
-    let some = context.network.peer_ids().into_iter().take(CONFIRMERS_MAX);
+    let some = peers.into_iter().take(CONFIRMERS_MAX);
     some.map(|peer| log_reaches(context, peer, seq, patience))
         .collect()
 }

@@ -21,6 +21,8 @@ pub(super) struct Schedule {
     rested_at: Instant,
     /// During a repair the count only shows progress, and must not slow the copies.
     progress_at: Instant,
+    /// The earliest time of the next search for paths without a copy, which nobody waits for.
+    losses_at: Instant,
     /// Repairs in a row that have achieved nothing. The start counts as one.
     failures: u32,
 }
@@ -34,6 +36,7 @@ impl Schedule {
             repair_at: settled_at,
             rested_at: settled_at,
             progress_at: settled_at,
+            losses_at: settled_at,
             failures: 1,
         }
     }
@@ -82,6 +85,14 @@ impl Schedule {
         self.rested_at = self.rested_at.max(now + Pace::Unhurried.rest(took));
         self.progress_at = now + SETTLE.max(took * 200);
         self.count_at = now + COUNT_EVERY.max(took * 1000);
+    }
+
+    pub(super) fn has_rested_for_losses(&self) -> bool {
+        Instant::now() >= self.losses_at
+    }
+
+    pub(super) fn after_losses(&mut self, took: Duration) {
+        self.losses_at = Instant::now() + took * 200;
     }
 
     /// A repair begins only after a count.

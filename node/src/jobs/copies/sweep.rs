@@ -17,6 +17,7 @@ use crate::cluster::paths::planner::Planner;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Writes;
 use crate::cluster::tasks::ClusterTasks;
+use crate::jobs::copies::lost::count_lost;
 use crate::jobs::copies::repair::{Outcome, Repair};
 use crate::jobs::copies::schedule::Schedule;
 use crate::jobs::copies::shortfalls::find_shortfalls;
@@ -140,6 +141,12 @@ impl Sweeper {
         let found = promises.blocking(find_shortfalls).await;
         promises.shortage.set_lacking(found.lacking, found.missed);
         self.schedule.after_count(begun.elapsed());
+        let is_admin = promises.writer.keys.members.issues();
+        if is_admin && self.schedule.has_rested_for_losses() {
+            let begun = Instant::now();
+            promises.blocking(count_lost).await;
+            self.schedule.after_losses(begun.elapsed());
+        }
         if found.due.is_empty() || is_repairing {
             return;
         }

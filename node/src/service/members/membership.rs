@@ -24,6 +24,7 @@ use crate::cluster::replica::writer::Writes;
 use crate::cluster::start::Occasion;
 use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies::leave::{hand_over_all, hand_over_attachments};
+use crate::jobs::copies::lost::{count_lost, lost_paths};
 use crate::jobs::member::cluster_key::has_other_holder;
 use crate::local::attachments::LOGS;
 use crate::service::Services;
@@ -219,7 +220,15 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         let cluster = Arc::clone(&cluster);
         blocking(move || withdrawals::open_to(&cluster, certified.as_ref())).await
     };
+    let unheard = cluster.is_unheard().await;
+    let promises = &cluster.owners.promises;
+    let without_copy = promises.blocking(|promises| {
+        count_lost(promises);
+        lost_paths(promises)
+    });
     Ok(RevokeReply {
+        unheard,
+        without_copy: without_copy.await,
         tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
         caches: orphaned
             .into_iter()

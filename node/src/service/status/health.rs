@@ -3,7 +3,7 @@
 use attic_store::clock_offset::ClockOffset;
 
 use crate::api::bucket::BucketView;
-use crate::api::cluster::{CopiesLack, RenamedCache};
+use crate::api::cluster::{CopiesLack, LostPaths, RenamedCache};
 use crate::api::insight::Problem;
 use crate::api::insight::Severity::{Error, Notice, Warning};
 use crate::api::name_pattern::RegexLike;
@@ -34,6 +34,7 @@ pub(crate) fn problems(
         cluster.and_then(|cluster| single_admin(cluster, peers)),
         cluster.and_then(announcing),
         cluster.and_then(|cluster| copies(cluster, status.bucket.is_some())),
+        cluster.and_then(without_copy),
         cluster.and_then(keeping_all),
         cluster.and_then(unrecorded),
         cluster.and_then(handover),
@@ -201,6 +202,28 @@ fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
     let is_backlog = paths >= COPIES_BACKLOG_MIN || stalled >= COPIES_STALLED_AFTER / 10;
     let title = "Paths are waiting for their copies on other members";
     is_backlog.then(|| Notice.of(title, detail, "Leave the node running."))
+}
+
+fn without_copy(cluster: &ClusterStatus) -> Option<Problem> {
+    let LostPaths { count, paths } = &cluster.without_copy;
+    if *count == 0 {
+        return None;
+    }
+    let named: Vec<String> = paths
+        .iter()
+        .take(LOST_NAMED_MAX)
+        .map(|lost| format!("{} in \"{}\"", lost.path, lost.cache))
+        .collect();
+    let detail = match count - named.len() as u64 {
+        0 => named.join(", "),
+        more => format!("{} and {more} more, see `status --json`", named.join(", ")),
+    };
+    let remedy = "Push them again from a machine that has or builds them, or remove them with `attic-node rm CACHE PATH`.";
+    Some(Warning.of(
+        "Paths have no copy left, and cannot be fetched",
+        detail,
+        remedy,
+    ))
 }
 
 fn keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
@@ -435,6 +458,7 @@ pub(crate) fn regex_like(key: &str, pattern: &RegexLike) -> Problem {
 }
 
 const FREE_MIN: u64 = 1 << 30;
+const LOST_NAMED_MAX: usize = 5;
 const COPIES_STALLED_AFTER: u64 = 10 * 60;
 const COPIES_BACKLOG_MIN: u64 = 1000;
 /// About one request of a push.

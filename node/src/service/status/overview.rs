@@ -18,6 +18,7 @@ use crate::api::{Role, Status};
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
 use crate::durable::backlog::Backlog;
+use crate::jobs::copies::lost::lost_paths;
 use crate::metrics::rss_bytes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -179,6 +180,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
         paths_not_kept: lacking.missed,
         paths_without_room: lacking.stuck.without_room,
         unrecorded_paths: cluster.owners.planner.unrecorded_paths(),
+        without_copy: lost_paths(&cluster.owners.promises),
         handover_lacks_writer: cluster.owners.promises.space.lacks_writer(),
         copies_stalled_seconds: stalled.unwrap_or(0),
         lasting: is_lasting(&cluster),
@@ -199,6 +201,7 @@ pub(crate) fn for_guest(mut status: Status) -> Status {
     if let Some(cluster) = &mut status.cluster {
         cluster.renamed.clear();
         cluster.lapsing.clear();
+        cluster.without_copy.paths.clear();
     }
     status.nix_store = sharing_for_guest(status.nix_store);
     for build in &mut status.builds.under_way {

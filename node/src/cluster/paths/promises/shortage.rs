@@ -3,11 +3,21 @@
 use parking_lot::Mutex;
 
 use crate::api::cluster::CopiesLack;
+use crate::cluster::directory::view::PathKey;
 use crate::sys::clock::unix_now;
 
 #[derive(Default)]
 pub(crate) struct Shortage {
     lacking: Mutex<Lacking>,
+    lost: Mutex<Lost>,
+}
+
+/// The paths that had no copy at all, at the last count.
+#[derive(Clone, Default)]
+pub(crate) struct Lost {
+    pub(crate) named: Vec<PathKey>,
+    /// The number of the others.
+    pub(crate) unnamed: u64,
 }
 
 /// The paths stored here that have too few copies, at the last count.
@@ -49,6 +59,14 @@ impl Shortage {
         if paths == 0 {
             lacking.stuck.because = None;
         }
+    }
+
+    pub(crate) fn lost(&self) -> Lost {
+        self.lost.lock().clone()
+    }
+
+    pub(crate) fn set_lost(&self, lost: Lost) {
+        *self.lost.lock() = lost;
     }
 
     pub(crate) fn set_stuck(&self, stuck: Stuck) {

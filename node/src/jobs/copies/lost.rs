@@ -1,0 +1,91 @@
+//! Finds the paths that have no copy left. A member that is off still has its copies. All of this blocks.
+
+use attic_p2p::copies::Knowledge;
+use attic_p2p::record::BuildTag;
+use attic_store::{StorePath, StorePathHash};
+
+use crate::api::cluster::{LostPath, LostPaths};
+use crate::caches::SharedCache;
+use crate::cluster::membership::members::now;
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::paths::eviction::{is_alone, is_upstream};
+use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::shortage::Lost;
+
+/// Scans the directory, and notes the outcome for [`lost_paths`].
+pub(crate) fn count_lost(promises: &Promises) {
+    let context = &promises.context;
+    let mut lost = Lost::default();
+    for cache in context.local.caches.shared() {
+        for hash in context.view.hashes(cache.id) {
+            if path_if_lost(context, &cache, hash).is_none() {
+                continue;
+            }
+            if lost.named.len() < NAMED_MAX {
+                lost.named.push((cache.id, hash));
+            } else {
+                lost.unnamed += 1;
+            }
+        }
+    }
+    promises.shortage.set_lost(lost);
+}
+
+/// The paths of the last count, without those that were pushed or removed since.
+pub(crate) fn lost_paths(promises: &Promises) -> LostPaths {
+    let context = &promises.context;
+    let Lost { named, unnamed } = promises.shortage.lost();
+    // The next segment may bring a promise.
+    if named.is_empty() || context.view.knowledge() == Knowledge::CatchingUp {
+        return LostPaths::default();
+    }
+    let mut paths = Vec::new();
+    for (id, hash) in named {
+        if let Some(cache) = context.local.caches.find_shared(&id)
+            && let Some(path) = path_if_lost(context, &cache, hash)
+        {
+            let cache = cache.name.clone();
+            paths.push(LostPath { cache, path });
+        }
+    }
+    LostPaths {
+        count: paths.len() as u64 + unnamed,
+        paths,
+    }
+}
+
+fn path_if_lost(
+    context: &ClusterContext,
+    cache: &SharedCache,
+    hash: StorePathHash,
+) -> Option<StorePath> {
+    let ClusterContext { local, view, .. } = context;
+    if is_on_a_member(context, cache, hash)
+        || view.may_be_durable(cache.id, hash)
+        || !matches!(local.store.path(&cache.name, &hash), Ok(None))
+    {
+        return None;
+    }
+    // A node that is alone evicts like one without a cluster.
+    if is_alone(context) && view.announced_here(cache.id, &hash).is_some() {
+        return None;
+    }
+    let info = view.unverified_path(cache.id, &hash)?.info;
+    if is_upstream(local, cache, &info) {
+        return None;
+    }
+    Some(view.path(cache.id, &hash)?.info.path)
+}
+
+/// Whether a member has promised a build of the path, or announces its NAR.
+fn is_on_a_member(context: &ClusterContext, cache: &SharedCache, hash: StorePathHash) -> bool {
+    let directory = context.view.directory();
+    let is_member =
+        |node| directory.is_current(node) && directory.gone_since(node, now()).is_none();
+    directory.builds(cache.id, hash).into_iter().any(|nar| {
+        let mut promisers = directory.promisers(cache.id, BuildTag::of(&hash, nar));
+        promisers.any(is_member) || directory.holders(nar).into_iter().any(is_member)
+    })
+}
+
+const NAMED_MAX: usize = 1000;
