@@ -10,7 +10,7 @@ use crate::sys::recent::recent;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
@@ -57,6 +57,8 @@ pub(crate) struct SharedBucket {
     pub(crate) losses: Losses,
     /// An entry of this node's own journal that was in the bucket.
     pub(crate) own_entry: Mutex<Option<String>>,
+    /// Whether the journals were read for the logs since the start, or that has failed.
+    pub(crate) has_read_news: AtomicBool,
     /// For each keeper, the entry of its journal up to which all packs are indexed.
     read: Mutex<BTreeMap<NodeId, String>>,
     dir: PathBuf,
@@ -106,6 +108,7 @@ impl SharedBucket {
             remote,
             losses: Losses::open(dir, format!("{name} {endpoint}")),
             own_entry: Mutex::default(),
+            has_read_news: AtomicBool::new(false),
             name,
             cluster,
             index,

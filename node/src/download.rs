@@ -70,6 +70,10 @@ pub(crate) struct Downloads {
     stop: CancellationToken,
 }
 
+/// Differs once another download has left the spool.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Mark(u64);
+
 impl Downloads {
     /// `spool_dir` should be on the file system of the store.
     pub(crate) fn new(store: Store, spool_dir: PathBuf) -> Arc<Downloads> {
@@ -209,13 +213,36 @@ impl Downloads {
 
     /// Stores the verified NARs of the wanted paths now, and waits for that, up to [`FLUSH_MAX`].
     pub(crate) async fn flush(&self, is_wanted: impl Fn(&StorePathHash) -> bool) {
+        let has_wanted =
+            |spec: &DownloadSpec| spec.keep_as.is_some_and(|(_, path)| is_wanted(&path));
+        self.store_verified(has_wanted, FLUSH_MAX).await;
+    }
+
+    /// Take it before a look in the store, for [`Downloads::may_be_stored_since`].
+    pub(crate) fn mark(&self) -> Mark {
+        Mark(self.table.lock().ended)
+    }
+
+    /// Call it before a miss is answered, since a NAR that was delivered may still wait in the spool.
+    /// Stores the wanted ones, and returns whether the store is worth another look.
+    pub(crate) async fn may_be_stored_since(
+        &self,
+        mark: Mark,
+        is_wanted: impl Fn(&DownloadSpec) -> bool,
+    ) -> bool {
+        let is_kept = |spec: &DownloadSpec| spec.keep_as.is_some() && is_wanted(spec);
+        self.store_verified(is_kept, STORE_FOR_CLIENT_MAX).await;
+        self.mark() != mark
+    }
+
+    async fn store_verified(&self, is_wanted: impl Fn(&DownloadSpec) -> bool, wait_max: Duration) {
         let verified = self.table.lock().waiting_to_be_stored(is_wanted);
         for download in &verified {
             download.hurry();
         }
         let stored = join_all(verified.iter().map(|download| download.stored()));
         // The NARs that are left can be downloaded again.
-        let _ = timeout(FLUSH_MAX, stored).await;
+        let _ = timeout(wait_max, stored).await;
     }
 
     /// Ends all downloads without waiting. Handles get [`DownloadError::Cancelled`].
@@ -346,3 +373,5 @@ const PUBLISHING_MAX: usize = 32;
 const PASS_THROUGH_MEMORY_MAX: usize = 128 << 20;
 /// A stop must end before the service manager kills the node.
 const FLUSH_MAX: Duration = Duration::from_secs(4);
+/// Nix waits five minutes for an answer, and remembers a miss for an hour.
+const STORE_FOR_CLIENT_MAX: Duration = Duration::from_secs(60);

@@ -3,7 +3,7 @@
 //! A keeper [writes paths behind](write_behind) into [packs](packing), and records them and the
 //! cluster's logs in its [`journal`]. It [collects](collect) the packs that no path needs, and
 //! [`scrub`]s the others. Every member with a bucket keeps its [`index`], and reads the [`logs`] there
-//! while it reaches no keeper. [`bucket`](crate::bucket) has the reads that all of these share.
+//! while it does not reach all keepers. [`bucket`](crate::bucket) has the reads that all of these share.
 
 use std::sync::Arc;
 

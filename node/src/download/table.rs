@@ -3,12 +3,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use attic_store::StorePathHash;
-
 use crate::download::active::Download;
 use crate::download::error::DownloadError;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::{Key, Purpose};
+use crate::download::spec::{DownloadSpec, Key, Purpose};
 use crate::metrics::Origin;
 
 #[derive(Default)]
@@ -16,6 +14,8 @@ pub(super) struct Table {
     /// The downloads in the spool, until they are published, have failed or are abandoned.
     entries: HashMap<Key, Entry>,
     spooled_bytes: u64,
+    /// The number of downloads that have left the spool.
+    pub(super) ended: u64,
     /// The downloads whose transfer is running, pass-throughs included.
     transfers: Vec<Arc<Download>>,
     stats: HashMap<Origin, Stats>,
@@ -55,17 +55,10 @@ impl Table {
 
     pub(super) fn waiting_to_be_stored(
         &self,
-        is_wanted: impl Fn(&StorePathHash) -> bool,
+        is_wanted: impl Fn(&DownloadSpec) -> bool,
     ) -> Vec<Arc<Download>> {
         let has_wanted = |entry: &&Entry| {
-            let specs = entry
-                .paths
-                .iter()
-                .map(|nar| nar.spec())
-                .chain([entry.download.spec]);
-            specs
-                .filter_map(|spec| spec.keep_as)
-                .any(|(_, path)| is_wanted(&path))
+            is_wanted(&entry.download.spec) || entry.paths.iter().any(|nar| is_wanted(&nar.spec()))
         };
         let verified = self
             .entries
@@ -156,6 +149,7 @@ impl Table {
     pub(super) fn remove(&mut self, download: &Arc<Download>) {
         if self.entry(download).is_some() {
             self.entries.remove(&download.spec.key);
+            self.ended += 1;
             self.spooled_bytes = self.spooled_bytes.wrapping_sub(download.spec.stored_len());
         }
     }

@@ -3,19 +3,20 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use attic_p2p::collector::Liveness;
 use attic_p2p::copies::Knowledge;
 use attic_p2p::ids::{Dot, NodeId};
 use attic_store::Backoff;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::bucket::ReadError;
 use crate::bucket::outage::Access;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::durable::logs::JournalLogs;
+use crate::durable::logs::{JournalLogs, NewsRoute};
 use crate::durable::write_behind::WriteBehind;
 use crate::sys::worker::{Pace, Worker};
 
@@ -23,6 +24,9 @@ use crate::sys::worker::{Pace, Worker};
 pub(super) struct Indexer {
     writer: Arc<WriteBehind>,
     logs: JournalLogs,
+    begun: Instant,
+    /// Whether the last refresh has left entries for the logs.
+    has_more: bool,
     /// `None` until the first listing has succeeded.
     listed_at: Option<Instant>,
     /// The last segment of each keeper's log that was sampled.
@@ -30,7 +34,7 @@ pub(super) struct Indexer {
     /// The number of vanished packs when the directory was last searched for their paths.
     vanished: u64,
     refresh_at: Instant,
-    /// The same, for the time in which no keeper is connected.
+    /// The same, while news comes only through the bucket.
     poll_at: Instant,
     count_at: Instant,
     /// Attempts in a row that have failed.
@@ -42,6 +46,8 @@ impl Indexer {
         Indexer {
             writer: Arc::clone(writer),
             logs: JournalLogs::open(writer),
+            begun: Instant::now(),
+            has_more: false,
             listed_at: None,
             sampled: BTreeMap::new(),
             vanished: 0,
@@ -58,7 +64,7 @@ impl Indexer {
         let WriteBehind {
             bucket, context, ..
         } = &*writer;
-        if self.listed_at.is_some() {
+        if self.listed_at.is_some() && !self.has_more {
             // Announcements come in bursts, so wait for more. An index miss ends the wait.
             let _ = timeout(REFRESH_PAUSE, bucket.missed.notified()).await;
         }
@@ -88,12 +94,16 @@ impl Indexer {
             writer.backlog.retry();
         }
         context.events.send(ClusterEvent::HoldersChanged);
-        if !keepers.is_empty() {
-            // Just after the start, a keeper may be about to connect.
-            writer.paths.finder.sync.wait().await;
+        if !writer.paths.finder.has_synced() {
+            // A keeper that is about to connect sends its logs in fewer requests.
+            let awaited = context.view.other_keepers_with_bucket();
+            let connected = context
+                .network
+                .until(move |status| awaited.iter().all(|keeper| status.peer(keeper).is_some()));
+            let _ = timeout_at(self.begun + KEEPERS_CONNECT_WITHIN, connected).await;
         }
         self.logs.confirm();
-        let has_more = self.logs.catch_up(&keepers, is_cut_off(context)).await?;
+        let has_more = self.logs.catch_up(&keepers, news_route(context)).await?;
         // Until the logs are complete, a missing path may have been removed.
         if has_more {
             return Ok(true);
@@ -166,16 +176,23 @@ impl Worker for Indexer {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let mut rest = LOOK_EVERY;
-        let is_poll_due = self.poll_at <= Instant::now() && is_cut_off(&self.writer.context);
+        let is_poll_due =
+            self.poll_at <= Instant::now() && news_route(&self.writer.context) == NewsRoute::Bucket;
         if self.refresh_at <= Instant::now() || is_poll_due {
             self.poll_at = Instant::now() + LOOK_EVERY;
             let outcome = self.refresh().await;
-            let has_more = matches!(outcome, Ok(true));
+            self.has_more = matches!(outcome, Ok(true));
             self.writer
                 .context
                 .view
                 .replica()
-                .set_reading_bucket(has_more);
+                .set_reading_bucket(self.has_more);
+            if !self.has_more {
+                self.writer
+                    .bucket
+                    .has_read_news
+                    .store(true, Ordering::Release);
+            }
             if let Err(error) = outcome {
                 let bucket = &self.writer.bucket;
                 bucket
@@ -186,7 +203,7 @@ impl Worker for Indexer {
                 // Fetches skip an unreachable bucket, so this job has to detect its recovery.
                 return Ok(BACKOFF.pause(self.failures - 1));
             }
-            if has_more {
+            if self.has_more {
                 rest = Duration::ZERO;
                 self.refresh_at = Instant::now();
             } else {
@@ -244,16 +261,26 @@ fn is_missing(writer: &WriteBehind, dot: Dot) -> bool {
             .is_some_and(|record| !writer.bucket.has(&record.manifest))
 }
 
-/// Whether news from the other keepers can come only through the bucket.
-fn is_cut_off(context: &ClusterContext) -> bool {
-    let keepers = other_keepers(context);
+fn news_route(context: &ClusterContext) -> NewsRoute {
+    let keepers = context.view.other_keepers_with_bucket();
+    let present = keepers
+        .iter()
+        .filter(|keeper| context.answers(keeper))
+        .count();
     // In a large cluster few members are connected to a keeper, and those pass its news on.
-    let hears_from_others = context.network.dials_on_demand()
-        && !context.network.peers().is_empty()
-        && !context.am_keeper();
-    !keepers.is_empty()
-        && !hears_from_others
-        && !keepers.iter().any(|keeper| context.answers(keeper))
+    let hears_from_others =
+        context.network.dials_on_demand() && !context.network.peers().is_empty();
+    if present == keepers.len() {
+        NewsRoute::Members
+    } else if context.am_keeper() {
+        NewsRoute::Bucket
+    } else if hears_from_others {
+        NewsRoute::Members
+    } else if present > 0 {
+        NewsRoute::Both
+    } else {
+        NewsRoute::Bucket
+    }
 }
 
 fn other_keepers(context: &ClusterContext) -> Vec<NodeId> {
@@ -269,8 +296,10 @@ const BACKOFF: Backoff = Backoff {
 };
 /// Poll interval for journals when no announcement arrives.
 const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
-/// The same while no keeper is connected. With the 30 s that a keeper waits, news takes under two minutes.
+/// The same while news comes only through the bucket. With the 30 s that a keeper waits, news takes under two minutes.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// After the start. It leaves time to read the journals before the first answers are due.
+const KEEPERS_CONNECT_WITHIN: Duration = Duration::from_millis(500);
 const COUNT_EVERY: Duration = Duration::from_secs(2);
 const NAMED_MAX: usize = 8;
 const SAMPLED_SEGMENTS_MAX: u64 = 32;

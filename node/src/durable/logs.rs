@@ -1,4 +1,4 @@
-//! Takes the cluster's logs from the keepers' journals, for a member that reaches no keeper.
+//! Takes the cluster's logs from the keepers' journals, for a member that does not reach them all.
 //!
 //! Each journal has a position up to which this node has all segments. It moves on with the entries that
 //! are read for their packs. Skipped entries are read here, unless their keeper has sent its logs itself.
@@ -17,6 +17,17 @@ use crate::bucket::refresh::Stretch;
 use crate::durable::missing_segments::MissingSegments;
 use crate::durable::write_behind::WriteBehind;
 use crate::sys::log::chain;
+
+/// How the news of the other keepers reaches this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NewsRoute {
+    /// They are connected, or others pass it on.
+    Members,
+    /// Some are away. A connected keeper reads their journals, but may have just started.
+    Both,
+    /// Some are away, and nobody reads their journals for this node.
+    Bucket,
+}
 
 pub(super) struct JournalLogs {
     writer: Arc<WriteBehind>,
@@ -73,12 +84,11 @@ impl JournalLogs {
         }
     }
 
-    /// Brings the positions to the journals' known ends, with requests to the bucket only if
-    /// `is_cut_off`. Returns whether there is more to read.
+    /// Brings the positions to the journals' known ends. Returns whether there is more to read.
     pub(super) async fn catch_up(
         &mut self,
         keepers: &[NodeId],
-        is_cut_off: bool,
+        route: NewsRoute,
     ) -> Result<bool, BucketError> {
         let writer = Arc::clone(&self.writer);
         let context = &writer.context;
@@ -93,9 +103,15 @@ impl JournalLogs {
             let Some(end) = end.filter(|end| Some(end) != position.as_ref()) else {
                 continue;
             };
+            let must_read = match route {
+                NewsRoute::Members => false,
+                // A newcomer would read the whole journal, as would every CI job.
+                NewsRoute::Both => position.is_some(),
+                NewsRoute::Bucket => true,
+            };
             if context.answers(&keeper) {
                 self.compare_with(keeper, end).await;
-            } else if is_cut_off
+            } else if must_read
                 && let Some(stretch) = writer.bucket.read_skipped(keeper, position).await?
             {
                 context.view.replica().set_reading_bucket(true);

@@ -79,20 +79,25 @@ struct NarRequest<'a> {
 impl NarRequest<'_> {
     async fn answer(&self) -> Option<Response<Body>> {
         let server = self.server;
-        let cache = Arc::clone(self.cache);
-        let file = self.file;
         let reads = self.head.method != Method::HEAD;
-        let started = self.report_request();
-        let entry = server.read("nar", move |store| {
-            let entry = find(store, &cache, &file, reads)?;
-            if let Some(entry) = &entry {
-                // Nix asks for a narinfo once in 30 days, and for the NAR each time.
-                store.touch_nar(&cache.name, &entry.nar_hash, unix_now())?;
+        let mut started = self.report_request();
+        let downloads = &server.services.resolver.downloads;
+        let mark = downloads.mark();
+        let entry = match self.find_stored().await.ok()? {
+            Some(entry) => entry,
+            None => {
+                if let Some(response) = self.fetch(started.take()).await {
+                    return Some(response);
+                }
+                let nar = NarHash::from_bytes(self.file.hash);
+                if !downloads
+                    .may_be_stored_since(mark, |spec| spec.key.nar == nar)
+                    .await
+                {
+                    return None;
+                }
+                self.find_stored().await.ok()??
             }
-            Ok(entry)
-        });
-        let Some(entry) = entry.await.ok()? else {
-            return self.fetch(started).await;
         };
         let nar = entry.nar_hash;
         let origin = started
@@ -106,6 +111,21 @@ impl NarRequest<'_> {
             Content::Recompressed(_) if !reads => Some(self.headers(&entry, entry.len)),
             Content::Recompressed(to) => recompressed(server, self.cache, nar, to).await,
         }
+    }
+
+    async fn find_stored(&self) -> Result<Option<Entry>, StoreError> {
+        let cache = Arc::clone(self.cache);
+        let file = self.file;
+        let reads = self.head.method != Method::HEAD;
+        let entry = self.server.read("nar", move |store| {
+            let entry = find(store, &cache, &file, reads)?;
+            if let Some(entry) = &entry {
+                // Nix asks for a narinfo once in 30 days, and for the NAR each time.
+                store.touch_nar(&cache.name, &entry.nar_hash, unix_now())?;
+            }
+            Ok(entry)
+        });
+        entry.await
     }
 
     /// Lets the client's session fetch further ahead. Returns its download of this NAR, if any.

@@ -15,6 +15,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::narinfo_memory::Rendered;
+use crate::download::spec::DownloadSpec;
 use crate::http::body::Body;
 use crate::http::client::{NixRequest, own_paths, reads_zstd};
 use crate::http::error::not_found;
@@ -57,13 +58,38 @@ pub(crate) fn from_memory<B>(
     Some(response)
 }
 
-/// Serves from the store and caches the response.
+/// Serves from the store, or else from a source.
 pub(crate) async fn get(
     server: &Arc<Server>,
     cache: Arc<Cache>,
     hash: StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
+    let downloads = &server.services.resolver.downloads;
+    let mark = downloads.mark();
+    if let Some(response) = from_store(server, &cache, hash, head).await {
+        return response;
+    }
+    if let Some(response) = from_source(server, &cache, &hash, head).await {
+        return response;
+    }
+    let has_path = |spec: &DownloadSpec| spec.keep_as.is_some_and(|(_, path)| path == hash);
+    if downloads.may_be_stored_since(mark, has_path).await
+        && let Some(response) = from_store(server, &cache, hash, head).await
+    {
+        return response;
+    }
+    server.local.metrics.narinfo_misses.inc();
+    not_found()
+}
+
+/// Serves from the store and caches the response.
+async fn from_store(
+    server: &Arc<Server>,
+    cache: &Arc<Cache>,
+    hash: StorePathHash,
+    head: &Parts,
+) -> Option<Response<Body>> {
     let zstd = reads_zstd(&head.headers);
     let mut rendered = server
         .local
@@ -71,14 +97,11 @@ pub(crate) async fn get(
         .filter(|_| zstd);
     if rendered.is_none() {
         let reading = Arc::clone(server);
-        let cache = Arc::clone(&cache);
+        let cache = Arc::clone(cache);
         let read = server.read("narinfo", move |_| render(&reading, &cache, &hash, zstd));
         rendered = read.await.ok().flatten();
     }
-    match rendered {
-        Some(rendered) => found(server, &cache, &hash, &rendered, &head.headers),
-        None => from_source(server, &cache, &hash, head).await,
-    }
+    Some(found(server, cache, &hash, &*rendered?, &head.headers))
 }
 
 /// Serves the narinfo of a path that a source has.
@@ -87,17 +110,14 @@ async fn from_source(
     cache: &Arc<Cache>,
     hash: &StorePathHash,
     head: &Parts,
-) -> Response<Body> {
+) -> Option<Response<Body>> {
     let may_push = || server.rights(&head.headers, cache.name.as_str()).push;
     let own = match own_paths(head) {
         // `nix copy --to` sends nothing for a path whose narinfo it gets.
         OwnPaths::Served if may_push() => OwnPaths::Hidden,
         own => own,
     };
-    let Some(path) = server.services.resolver.path(cache, *hash, own).await else {
-        server.local.metrics.narinfo_misses.inc();
-        return not_found();
-    };
+    let path = server.services.resolver.path(cache, *hash, own).await?;
     if let Some(cluster) = server.services.cluster.get() {
         cluster.owners.retention.note_read(cache, *hash);
     }
@@ -121,7 +141,7 @@ async fn from_source(
         server.services.pusher_downloads.start(cache, path);
     }
     let rendered = Rendered::new(narinfo.print(&cache.settings.store_dir));
-    answered(server, cache, &rendered, &head.headers, origin)
+    Some(answered(server, cache, &rendered, &head.headers, origin))
 }
 
 /// The narinfo of a stored path. Clients without `zstd` are rare, so theirs is not cached.

@@ -35,6 +35,7 @@ pub(crate) async fn listing(
     hash: StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
+    server.services.store_downloads_of([hash].into()).await;
     let name = cache.name.clone();
     let read = move |store: &Store| match store.path(&name, &hash)? {
         Some(row) => store.listing(&row.info.nar_hash),

@@ -3,6 +3,7 @@
 //! A path held by another node must not be reported missing in this phase, because Nix caches the
 //! miss for an hour.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use attic_p2p::network::Status;
@@ -41,7 +42,7 @@ impl StartupSync {
     }
 }
 
-/// Waits until known members are connected and the logs have caught up, then sets `end`.
+/// Waits until known members are connected and the logs have caught up, with the bucket too. Then sets `end`.
 pub(crate) async fn sync(context: ClusterContext, end: watch::Sender<bool>) {
     let ClusterContext { network, view, .. } = &context;
     let is_alone = view.is_only_member();
@@ -54,10 +55,22 @@ pub(crate) async fn sync(context: ClusterContext, end: watch::Sender<bool>) {
             sleep(PAUSE).await;
         }
         meet_members(&context).await;
+        while awaits_bucket(&context) {
+            sleep(PAUSE).await;
+        }
     };
     // Limit the wait for offline members.
     let _ = timeout(SYNC_MAX, synced).await;
     end.send_replace(true);
+}
+
+/// Whether the bucket may have news of a keeper that is away.
+fn awaits_bucket(context: &ClusterContext) -> bool {
+    let bucket = context.view.bucket.get();
+    let keepers = context.view.other_keepers_with_bucket();
+    context.local.bucket.get().is_some()
+        && !bucket.is_some_and(|bucket| bucket.has_read_news.load(Ordering::Acquire))
+        && !keepers.iter().all(|keeper| context.answers(keeper))
 }
 
 const SYNC_MAX: Duration = Duration::from_secs(3);

@@ -1,10 +1,12 @@
 //! Answers the queries of peers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_p2p::copies::Answer;
 use attic_p2p::ids::NodeId;
 use attic_p2p::signed::Signed;
+use tokio::time::timeout;
 
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::peer_exchange::{self, peers_for};
@@ -28,6 +30,14 @@ pub(crate) async fn respond(
 ) -> Option<Reply> {
     #[cfg(test)]
     cluster.queries.lock().push(query.encode());
+    if let Query::Paths { hashes, .. } = &query {
+        // A path that this node has just delivered may still wait in the spool.
+        let stored = services
+            .resolver
+            .downloads
+            .flush(|path| hashes.contains(path));
+        let _ = timeout(STORE_WAIT_MAX, stored).await;
+    }
     Some(match query {
         Query::Keep(request) => Reply::Keep(cluster.promiser.answer(from, request).await),
         Query::Hold { cache, hashes } => {
@@ -132,3 +142,6 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         | Query::Verdict => None,
     }
 }
+
+/// The asker's Nix is waiting.
+const STORE_WAIT_MAX: Duration = Duration::from_millis(100);
