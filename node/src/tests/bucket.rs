@@ -38,6 +38,7 @@ use crate::tests::member::Member;
 use crate::tests::world::{Fetcher, available, noise, until};
 
 mod emptied;
+mod lost_packs;
 mod news;
 mod outage;
 mod rotated;
@@ -53,8 +54,12 @@ pub(super) struct Keeper {
 
 impl Keeper {
     async fn start(bucket: MemoryBucket) -> Keeper {
+        Keeper::with(bucket, &[]).await
+    }
+
+    async fn with(bucket: MemoryBucket, flags: &[(&'static str, &str)]) -> Keeper {
         let bucket = Arc::new(bucket);
-        let member = member_with(bucket.clone()).await;
+        let member = with_bucket(Member::with(flags).await, bucket.clone());
         Keeper { member, bucket }
     }
 
@@ -107,6 +112,7 @@ impl Keeper {
 
     /// Admits another keeper on the same bucket and waits until both see each other.
     async fn admit_keeper(&self) -> Keeper {
+        let keepers = self.member.cluster().view.keepers().len() + 1;
         let other = Keeper::start(self.bucket.beside()).await;
         let terms = json!({
             "role": "keeper", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
@@ -117,7 +123,7 @@ impl Keeper {
         let one = self.member.cluster();
         let two = other.member.cluster();
         until("both know that they are keepers, and the cache", || {
-            let knows = |cluster: &Cluster| cluster.view.keepers().len() == 2;
+            let knows = |cluster: &Cluster| cluster.view.keepers().len() == keepers;
             knows(&one) && knows(&two) && two.view.cache(cache).is_some()
         })
         .await;
@@ -134,7 +140,7 @@ impl Keeper {
             .ban(two.context.me, long, "a partition")
             .await;
         until("they are parted", || {
-            one.context.network.peers().is_empty() && two.context.network.peers().is_empty()
+            !one.context.is_connected(&two.context.me) && !two.context.is_connected(&one.context.me)
         })
         .await;
     }
@@ -335,7 +341,10 @@ fn flip(bucket: &MemoryBucket, object: &str, at: usize) {
 }
 
 async fn member_with(bucket: Arc<dyn Bucket>) -> Member {
-    let member = Member::start().await;
+    with_bucket(Member::start().await, bucket)
+}
+
+fn with_bucket(member: Member, bucket: Arc<dyn Bucket>) -> Member {
     let slot = &member.services.local.bucket;
     assert!(slot.set((bucket, "memory/".to_owned())).is_ok());
     member

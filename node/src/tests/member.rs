@@ -147,6 +147,18 @@ impl Member {
         spawn_blocking(move || work(&services)).await.unwrap()
     }
 
+    /// Has the logs refuse the segments of other members, as on a full disk, or take them again.
+    pub(super) fn set_disk_full(&self, is_full: bool) {
+        let cluster = self.cluster();
+        let mut replica = cluster.view.replica();
+        replica.log_mut().disk.reserve.free_min = if is_full { u64::MAX } else { 0 };
+    }
+
+    /// Whether `status` says that this worker fails.
+    pub(super) fn is_failing(&self, worker: &str) -> bool {
+        self.cluster().tasks.failures.list().contains_key(worker)
+    }
+
     pub(super) async fn append(&self, records: Vec<Record>) {
         let cluster = self.cluster();
         self.work(move |_| cluster.owners.writer.append(records).detach())

@@ -1,5 +1,6 @@
 //! Tests of this crate's public API, one module per area.
 
+mod buffered_log;
 mod builds;
 mod checkpoints;
 mod cluster;

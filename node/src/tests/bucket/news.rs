@@ -54,3 +54,30 @@ async fn a_member_that_has_skipped_entries_gets_their_pushes_and_removals() {
         "it would delete paths without a record"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_keepers_that_reach_each_other_get_the_skipped_entries_of_a_third() {
+    let server = Keeper::founding(MemoryBucket::new()).await;
+    let desktop = server.admit_keeper().await;
+    let remote = server.admit_keeper().await;
+    until("the desktop knows the third keeper", || {
+        desktop.member.cluster().view.keepers().len() == 3
+    })
+    .await;
+    remote.member.until_signer(server.cache()).await;
+    remote.part_from(&server).await;
+    remote.part_from(&desktop).await;
+
+    let mut pushed = Vec::new();
+    for number in 0..40 {
+        let contents = noise(&number.to_string(), 1000);
+        pushed.push(remote.push_durable(number, contents).await.0);
+    }
+    refresh(&server);
+    for keeper in [&server, &desktop] {
+        until("the office has all news", || {
+            pushed.iter().all(|path| !keeper.dots(path).is_empty())
+        })
+        .await;
+    }
+}

@@ -35,6 +35,10 @@ enum Event {
     Restart,
     /// A path is removed from a cache of the server alone, which is then destroyed.
     LocalCacheEnds,
+    /// The server and the laptop cannot write the logs of others, until their next start.
+    DisksFill,
+    /// Paths are quarantined, and pushed again.
+    Rebuild,
 }
 
 struct Office {
@@ -59,6 +63,11 @@ struct Office {
 
 impl Office {
     async fn new(seed: &mut Seed) -> Office {
+        Office::after_events(&[], seed).await
+    }
+
+    /// The events happen before the paths become private.
+    async fn after_events(events: &[Event], seed: &mut Seed) -> Office {
         let admin = Member::with(&[PATIENT]).await;
         let server_store = Builder::new();
         let laptop_store = Builder::new();
@@ -102,6 +111,9 @@ impl Office {
         };
         // Until the push they are shared builds like any other, and in the filters.
         office.check_offers(false).await;
+        for event in events {
+            office = office.after(*event).await;
+        }
         office.make_private(&key).await;
         office
     }
@@ -214,6 +226,10 @@ impl Office {
                     .await
                     .expect(200);
             }
+            Event::DisksFill => {
+                office.server.set_disk_full(true);
+                office.laptop.set_disk_full(true);
+            }
             _ => office.administer(event).await,
         }
         office
@@ -237,6 +253,15 @@ impl Office {
                 admin
                     .post(&format!("/caches/{VAULT}/remove"), removal)
                     .await;
+            }
+            (Event::Rebuild, Some(_)) => {
+                let removal = json!({ "paths": hashes(&self.kept), "quarantine": true });
+                admin
+                    .post(&format!("/caches/{VAULT}/remove"), removal)
+                    .await;
+                for info in &self.kept {
+                    push(admin, VAULT, info).await.unwrap();
+                }
             }
             (Event::Expiry, Some(_)) => {
                 let cluster = admin.cluster();
@@ -434,9 +459,21 @@ async fn private_paths_stay_private_in_any_order_of_events() {
         Event::RightLost,
         Event::Restart,
         Event::LocalCacheEnds,
+        Event::DisksFill,
+        Event::Rebuild,
     ];
     events.sort_by_cached_key(|_| seed.bits());
     nothing_leaks(&events, &mut seed).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paths_become_private_on_members_whose_disks_are_full() {
+    let mut office = Office::after_events(&[Event::DisksFill], &mut Seed::new(4)).await;
+    office.check().await;
+    for event in [Event::Rebuild, Event::Restart] {
+        office = office.after(event).await;
+        office.check().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

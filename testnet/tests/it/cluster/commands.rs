@@ -384,7 +384,8 @@ fn revoke_takes_a_name_or_the_beginning_of_an_id() {
     let revoked = founder.cli().json(&["revoke", &id[..12], "--no-confirm"]);
     let wanted = json!({
         "node": id, "tickets_withdrawn": 1, "caches": [], "keys_to_rotate": ["main"],
-        "was_admin": false, "open_tickets": [],
+        "was_admin": false, "open_tickets": [], "unheard": false,
+        "without_copy": { "count": 0, "paths": [] },
     });
     assert_eq!(revoked, wanted);
     assert!(peer(&founder, &id).is_none());

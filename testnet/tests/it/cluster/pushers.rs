@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use testnet::cluster::Cluster;
-use testnet::nix::{built_path, random_path};
+use testnet::nix::{NixClient, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::program::{run, run_on_terminal, soon, until};
 
@@ -108,11 +108,13 @@ fn the_pushes_of_a_stolen_member_go_and_all_others_stay() {
 fn an_unattended_push_brings_a_quarantined_path_back_only_as_a_new_build() {
     let cluster = office(2);
     let node = &cluster[1];
-    let bad = random_path("planted", 100);
-    let referrer = built_path(
-        "needs-planted",
-        &format!("echo ${{builtins.storePath \"{bad}\"}} > $out"),
-    );
+    let salt = random_path("salt", 8);
+    let build = || {
+        let bad = random_path(&format!("planted-{}", &salt[11..20]), 100);
+        let script = format!("echo ${{builtins.storePath \"{bad}\"}} > $out");
+        (built_path("needs-planted", &script), bad)
+    };
+    let (referrer, bad) = build();
     cluster[0].push(&[&bad]).succeeds();
     pushed_by(node, &bad);
     cluster[0].run_ok(&["quarantine", "main", &bad]);
@@ -131,6 +133,12 @@ fn an_unattended_push_brings_a_quarantined_path_back_only_as_a_new_build() {
     all_answer(&cluster, &[0, 1], &bad, 404);
     node.run(&["doctor", &bad]).prints("by a quarantine");
 
+    let nix = NixClient::host();
+    let referrers = nix.query("--referrers-closure", &[&bad]);
+    let mut delete = vec!["--delete", "--ignore-liveness"];
+    delete.extend(referrers.iter().map(String::as_str));
+    nix.run_ok("nix-store", &delete);
+    build();
     built(&bad);
     node.run_ok(&["queue", "flush", "main"]);
     all_answer(&cluster, &[0, 1], &referrer, 200);

@@ -1,0 +1,58 @@
+//! Settings and keys that cannot be saved are reported, and saved later without another event.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use hyper::Method;
+use serde_json::json;
+
+use crate::tests::lifetimes::{main_cache, pair};
+use crate::tests::world::until;
+
+const FOLLOWER: &str = "follower of the logs";
+
+/// Puts a folder where the next version of a file is written.
+fn block(file: &Path) -> PathBuf {
+    let folder = PathBuf::from(format!("{}.tmp", file.display()));
+    fs::create_dir_all(folder.join("inside")).unwrap();
+    folder
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_counts_at_once_and_is_saved_when_that_is_possible() {
+    let (admin, member, _) = pair().await;
+    let file = member.services.local.data.cache_settings(&main_cache());
+    let folder = block(&file);
+    let patch = json!({ "priority": 7 });
+    admin
+        .node
+        .call(Method::PATCH, "caches/main", &patch)
+        .await
+        .expect(200);
+
+    until("the fault is reported", || member.is_failing(FOLLOWER)).await;
+    assert_eq!(member.cache("main").settings.priority, 7);
+    let status = member.node.api(Method::GET, "status").send().await;
+    status.expect_text(200, "apply the settings of caches");
+
+    fs::remove_dir_all(folder).unwrap();
+    until("the fault is over", || !member.is_failing(FOLLOWER)).await;
+    assert!(fs::read_to_string(file).unwrap().contains("priority = 7"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_key_is_installed_when_that_is_possible() {
+    let (admin, member, _) = pair().await;
+    let file = member.services.local.data.cache_key(&main_cache());
+    let folder = block(&file);
+    admin.post("/caches/main/key/rotate", json!({})).await;
+    until("the fault is reported", || member.is_failing(FOLLOWER)).await;
+
+    fs::remove_dir_all(folder).unwrap();
+    let new = fs::read(admin.services.local.data.cache_key(&main_cache())).unwrap();
+    until("the key is there", || {
+        fs::read(&file).is_ok_and(|key| key == new)
+    })
+    .await;
+    until("the fault is over", || !member.is_failing(FOLLOWER)).await;
+}
