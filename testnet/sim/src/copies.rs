@@ -1,8 +1,10 @@
 //! Members that keep, hand over and remove paths while their views of the cluster are stale.
 //!
 //! Logs, checkpoints, the directory and the decisions of [`attic_p2p::copies`] are the node's real
-//! code. The store and the order of steps are modelled on the node's jobs. Clocks agree, and
-//! there is no bucket.
+//! code. The store and the order of steps are modelled on the node's jobs. Clocks agree.
+//!
+//! From the seed [`TROUBLES_FROM`] on, disks fill, a bucket loses objects or goes, and machines push
+//! their earlier builds unattended.
 //!
 //! An older version cannot keep the invariants with a stale view. So logs are exchanged before a
 //! handover from or to the older member, and with the owner before and after a removal by it.
@@ -13,12 +15,15 @@
 //! - `member` has a member's store, `clients` its pushes and removals, `keys` its signatures;
 //! - `following` exchanges logs, `planning` runs the plan, and `retention` pins and expires paths;
 //! - `keeping` asks for promises and evicts, and `promising` answers;
+//! - `bucket` makes paths durable, and loses them;
 //! - `history` has what was acknowledged, and `oracle` the checks.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::membership::Role;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{CacheConfig, CopyPolicy, Frontier, Record};
 use attic_p2p::signed::Signed;
@@ -32,6 +37,7 @@ use crate::logs::Flaw;
 use crate::seed::Seed;
 
 mod absences;
+mod bucket;
 mod clients;
 mod following;
 mod history;
@@ -98,12 +104,20 @@ pub enum Mutant {
     IgnoresPins,
     /// Every expired path is announced again.
     UndoesExpiry,
+    /// A segment that the disk refuses is dropped.
+    DropsUnwritten,
+    /// A member promises while segments are only in memory.
+    PromisesUnwritten,
+    /// A member evicts a durable path without looking into the bucket.
+    TrustsDurable,
+    /// A new build lifts the quarantine for all builds of its path.
+    RebuildLiftsAll,
 }
 
 /// What must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
-    /// A member stores each acknowledged path, and after a quiet time all find it.
+    /// A member or the bucket stores each acknowledged path, and after a quiet time all find it.
     NothingIsLost,
     /// With room, each path has its copies after a quiet time.
     CopiesAreMade,
@@ -128,6 +142,10 @@ pub enum Invariant {
     UsesOutliveExpiry,
     /// Nobody keeps a path that has expired, unless it is pinned.
     UnusedPathsGo,
+    /// A member with a full disk stops serving a path whose removal it has fetched.
+    NewsArrives,
+    /// No member pushes a build unattended that is older than a quarantine that it has seen.
+    QuarantineLasts,
 }
 
 /// A broken invariant.
@@ -171,6 +189,10 @@ struct World {
     /// Each path in each cache.
     paths: Vec<Path>,
     members: Vec<Member>,
+    has_troubles: bool,
+    /// The builds that the bucket really has.
+    bucket: BTreeSet<Build>,
+    is_bucket_gone: bool,
     /// The number of identities that were given out.
     identities: usize,
     errands: Vec<Errand>,
@@ -220,6 +242,9 @@ impl World {
             random: Seed::new(seed),
             now: UnixTime(EPOCH),
             members: Vec::new(),
+            has_troubles: seed >= TROUBLES_FROM,
+            bucket: BTreeSet::new(),
+            is_bucket_gone: false,
             expiring: seed.is_multiple_of(3).then_some(caches[1]),
             identities: 0,
             errands: Vec::new(),
@@ -245,7 +270,13 @@ impl World {
         }
         let owner = &world.credentials.owner;
         let records = configs.map(|config| Record::Cache(Signed::new(config, owner)));
-        world.members[OWNER].logs.append(&records);
+        let logs = &mut world.members[OWNER].logs;
+        logs.append(&records);
+        if world.has_troubles {
+            let mut holder = logs.certificate.value().holder();
+            holder.role = Role::Keeper;
+            logs.renew(holder, &world.credentials);
+        }
         world
     }
 
@@ -255,6 +286,7 @@ impl World {
         member.logs.flaw = match self.mutant {
             Some(Mutant::WritesUnsynced) => Some(Flaw::WritesUnsynced),
             Some(Mutant::DropsCertificates) => Some(Flaw::DropsCertificates),
+            Some(Mutant::DropsUnwritten) => Some(Flaw::DropsUnwritten),
             _ => None,
         };
         member
@@ -298,6 +330,8 @@ fn first_config(credentials: &Credentials, keys: &Keys, name: &str) -> CacheConf
     config
 }
 
+/// The first seed with full disks, a bucket and unattended pushes.
+pub const TROUBLES_FROM: u64 = 1000;
 const MEMBERS: usize = 5;
 /// The member that owns the caches and revokes members. It always runs.
 const OWNER: usize = 0;

@@ -21,6 +21,8 @@ pub(crate) struct Disk {
     /// Sequence numbers of unflushed segments, by author, ascending.
     unflushed: RefCell<BTreeMap<NodeId, Vec<u64>>>,
     pub(crate) full: Cell<bool>,
+    /// Whether only the space for the node's own log is left.
+    pub(crate) is_at_reserve: bool,
 }
 
 impl Disk {
@@ -30,13 +32,13 @@ impl Disk {
             log,
             unflushed: RefCell::default(),
             full: Cell::new(false),
+            is_at_reserve: false,
         }
     }
 
     fn check_room(&self, node: NodeId, seq: u64) -> Result<(), LogError> {
-        let source = io::ErrorKind::StorageFull.into();
         if self.full.get() {
-            Err(LogError { node, seq, source })
+            Err(no_room(node, seq))
         } else {
             Ok(())
         }
@@ -58,8 +60,25 @@ impl Disk {
     }
 }
 
+fn no_room(node: NodeId, seq: u64) -> LogError {
+    let source = io::ErrorKind::StorageFull.into();
+    LogError { node, seq, source }
+}
+
 impl Log for Disk {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
+        if self.is_at_reserve && node != self.own {
+            return Err(no_room(node, seq));
+        }
+        self.append_from_reserve(node, seq, bytes)
+    }
+
+    fn append_from_reserve(
+        &mut self,
+        node: NodeId,
+        seq: u64,
+        bytes: Bytes,
+    ) -> Result<(), LogError> {
         self.check_room(node, seq)?;
         self.log.append(node, seq, bytes)?;
         if node != self.own {

@@ -1,7 +1,9 @@
 //! The logs and the directory of a member that exchanges segments directly, without a replica.
 
 use std::sync::Arc;
+use std::task::Poll;
 
+use attic_p2p::buffered_log::BufferedLog;
 use attic_p2p::directory::{Change, Directory, NoKeys};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
@@ -22,7 +24,7 @@ pub(crate) struct Logs {
     identity: Identity,
     pub(crate) certificate: Signed<Certificate>,
     pub(crate) directory: Directory,
-    pub(crate) log: Disk,
+    pub(crate) log: BufferedLog<Disk>,
     pub(crate) flaw: Option<Flaw>,
     /// The time that new segments carry.
     pub(crate) now: UnixTime,
@@ -35,6 +37,7 @@ pub(crate) struct Logs {
 pub(crate) enum Flaw {
     WritesUnsynced,
     DropsCertificates,
+    DropsUnwritten,
 }
 
 impl Logs {
@@ -45,11 +48,12 @@ impl Logs {
         now: UnixTime,
     ) -> Logs {
         let identity = credentials.identity(number);
+        let id = identity.node_id();
         let mut logs = Logs {
-            id: identity.node_id(),
+            id,
             certificate: credentials.certificate(&identity, scopes),
             directory: Directory::new(credentials.genesis.clone(), Arc::new(NoKeys)),
-            log: Disk::new(identity.node_id(), MemoryLog::default()),
+            log: BufferedLog::new(Disk::new(id, MemoryLog::default()), id),
             flaw: None,
             changes: Vec::new(),
             identity,
@@ -72,18 +76,31 @@ impl Logs {
         if records.is_empty() {
             return;
         }
-        if records
-            .iter()
-            .any(|record| matches!(record, Record::Del(_)))
-        {
-            self.sync_before_writing();
-        }
         let body: Vec<u8> = records.iter().flat_map(encode).collect();
-        self.write(&Segment::append(&self.identity, self.next_place(), &body).expect("it fits"));
+        let segment = Segment::append(&self.identity, self.next_place(), &body).expect("it fits");
+        let removes = records
+            .iter()
+            .any(|record| matches!(record, Record::Del(_)));
+        if (removes || self.log.has_unwritten()) && self.flaw != Some(Flaw::WritesUnsynced) {
+            let staged = self.log.stage(&segment, true);
+            assert!(
+                matches!(staged, Poll::Ready(Ok(()))),
+                "the reserve has room"
+            );
+        }
+        self.write(&segment);
     }
 
+    /// Returns whether all segments are durable.
+    pub(crate) fn sync(&mut self) -> bool {
+        self.log.sync().is_ok()
+    }
+
+    /// Writes none while other segments wait for room.
     pub(crate) fn checkpoint(&mut self) {
-        self.sync_before_writing();
+        if self.flaw != Some(Flaw::WritesUnsynced) && !self.sync() {
+            return;
+        }
         let live = self
             .directory
             .live_records(self.id, &self.log)
@@ -107,7 +124,13 @@ impl Logs {
 
     /// Loses some of the unsynced segments, and folds the rest anew.
     pub(crate) fn lose_power(&mut self, credentials: &Credentials, random: &mut Seed) {
-        self.log.lose_power(random);
+        self.log.disk.lose_power(random);
+        self.reload(credentials);
+    }
+
+    /// Loses the segments that are only in memory.
+    pub(crate) fn reload(&mut self, credentials: &Credentials) {
+        self.log = BufferedLog::new(self.log.disk.clone(), self.id);
         self.changes.clear();
         self.directory =
             Directory::load(credentials.genesis.clone(), Arc::new(NoKeys), &mut self.log)
@@ -139,12 +162,17 @@ impl Logs {
 
     /// Returns whether the directory took the segment.
     fn fold(&mut self, segment: &Segment) -> bool {
-        let Ok(folded) = self.directory.take(segment, &mut self.log) else {
+        let taken = if self.flaw == Some(Flaw::DropsUnwritten) {
+            self.directory.take(segment, &mut self.log.disk)
+        } else {
+            self.directory.take(segment, &mut self.log)
+        };
+        let Ok(folded) = taken else {
             return false;
         };
         for (node, seq) in folded.obsolete_before {
             if self.flaw != Some(Flaw::WritesUnsynced) {
-                self.log.flush();
+                self.log.disk.flush();
             }
             self.log
                 .forget_before(node, seq)
@@ -152,12 +180,6 @@ impl Logs {
         }
         self.changes.extend(folded.changes);
         true
-    }
-
-    fn sync_before_writing(&self) {
-        if self.flaw != Some(Flaw::WritesUnsynced) {
-            self.log.flush();
-        }
     }
 
     fn write(&mut self, segment: &Segment) {

@@ -1,4 +1,4 @@
-//! Members stop, lose power, leave or fail, and come back.
+//! Members stop, lose power, run out of disk, leave or fail, and come back.
 
 use attic_p2p::copies::{Depth, Knowledge};
 use attic_p2p::membership::scopes::Scopes;
@@ -56,6 +56,21 @@ impl World {
         Ok(())
     }
 
+    /// Only the reserve for the member's own log is left. An older member would drop the news.
+    pub(super) fn fill_disk(&mut self, at: usize) {
+        if at != OWNER && !self.members[at].is_older {
+            self.tell(format!("the disk of {at} is full"));
+            self.members[at].logs.log.disk.is_at_reserve = true;
+        }
+    }
+
+    pub(super) fn free_disk(&mut self, at: usize) {
+        if self.members[at].has_full_disk() {
+            self.tell(format!("the disk of {at} has room again"));
+            self.members[at].logs.log.disk.is_at_reserve = false;
+        }
+    }
+
     /// A member stays if a path has found no successor.
     pub(super) fn end_leaving(&mut self, at: usize) {
         if self.members[at]
@@ -74,6 +89,9 @@ impl World {
         self.tell(format!("{at} is {state:?}"));
         self.errands.retain(|errand| errand.at != at);
         let member = &mut self.members[at];
+        if member.logs.log.has_unwritten() {
+            member.logs.reload(&self.credentials);
+        }
         member.state = state;
         member.duties = None;
         member.handovers.clear();

@@ -2,13 +2,21 @@
 
 use attic_p2p::directory::Standing;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Del, DelReason, PathOrigin, PathRecord, Record, Tombstones};
+use attic_p2p::record::{Del, DelReason, NarTag, PathOrigin, PathRecord, Record, Tombstones};
 use attic_store::NarHash;
 use attic_store::pusher::Pusher;
 
 use crate::copies::member::{IN_MEMORY, Member, Row};
-use crate::copies::path::Path;
+use crate::copies::path::{Build, Path};
 use crate::copies::{Checked, LEN, Mutant, OWNER, World};
+
+/// What a push brings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contents {
+    Fresh,
+    OfJob,
+    Earlier(NarHash),
+}
 
 impl World {
     /// Pushes the first paths of a cache, each of which refers to those before it.
@@ -21,31 +29,58 @@ impl World {
         closure
     }
 
+    /// Builds a path, and pushes it.
     pub(super) fn push(&mut self, at: usize, path: Path) {
-        self.publish(at, path, None);
+        if let Some(nar) = self.publish(at, path, Contents::Fresh) {
+            self.members[at].nix_store.insert(path, (nar, self.now));
+        }
+    }
+
+    /// The queue pushes an earlier build of the machine, since a new one refers to it.
+    pub(super) fn push_dependency(&mut self, at: usize, path: Path) -> Checked {
+        let member = &self.members[at];
+        let Some(&(nar, built_at)) = member.nix_store.get(&path) else {
+            return Ok(());
+        };
+        let build = Build {
+            path,
+            nar: NarTag::of(&nar),
+        };
+        if self.has_older() || member.is_announced(build) {
+            return Ok(());
+        }
+        let directory = member.directory();
+        let mut quarantine = directory.quarantine_of_build(path.cache, path.hash, build.nar);
+        if self.is(Mutant::RebuildLiftsAll) && !member.announced(path).is_empty() {
+            quarantine = None;
+        }
+        if quarantine.is_none_or(|at| at < built_at) {
+            self.check_unattended(at, build, built_at)?;
+            self.publish(at, path, Contents::Earlier(nar));
+        }
+        Ok(())
     }
 
     /// A member signs and announces the push of a CI job.
     pub(super) fn sign_for_job(&mut self, at: usize, path: Path) {
         if !self.has_older() && !self.members[at].own_paths.contains(&path) {
-            self.publish(at, path, Some([0; 32]));
+            self.publish(at, path, Contents::OfJob);
             self.members[at].own_paths.remove(&path);
             self.members[at].signed_paths.insert(path);
         }
     }
 
-    fn publish(&mut self, at: usize, path: Path, job: Option<[u8; 32]>) {
+    /// Returns the NAR, if the push was taken.
+    fn publish(&mut self, at: usize, path: Path, contents: Contents) -> Option<NarHash> {
         let member = &self.members[at];
         if !member.may_write() || member.duties.is_some() || !self.make_room(at, path) {
-            return;
+            return None;
         }
-        let mut record = self.record_of_push(at, path);
-        if let Some(node) = job {
-            record.pushers.add_latest(Pusher {
-                node,
-                ..Pusher::default()
-            });
+        let mut record = self.record_of_push(at, path, contents);
+        if contents == Contents::OfJob {
+            record.pushers.add_latest(Pusher::default());
         }
+        let nar = record.info.nar_hash;
         let build = path.build(&record);
         self.tell(format!("{at} pushes {build}"));
         let member = &mut self.members[at];
@@ -54,7 +89,7 @@ impl World {
             .quarantined_at(path.cache, path.hash)
             .is_some()
         {
-            member.logs.log.flush();
+            member.logs.sync();
         }
         if let Some(handover) = member.handovers.get_mut(&path) {
             handover.cancel();
@@ -66,13 +101,16 @@ impl World {
         if let Some(replaced) = replaced {
             member.release(replaced);
         }
+        Some(nar)
     }
 
-    fn record_of_push(&mut self, at: usize, path: Path) -> PathRecord {
+    fn record_of_push(&mut self, at: usize, path: Path, contents: Contents) -> PathRecord {
         let mut record = self.credentials.path(path.number, LEN);
         record.cache = path.cache;
         record.used_at = self.now;
-        if !self.has_older() && self.random.chance(0.3) {
+        if let Contents::Earlier(nar) = contents {
+            record.info.nar_hash = nar;
+        } else if !self.has_older() && self.random.chance(0.3) {
             // The build is not reproducible.
             record.info.nar_hash = NarHash::of(record.info.nar_hash.as_bytes());
         }

@@ -48,7 +48,7 @@ impl World {
                     change,
                     Change::Member(_) | Change::Cache(_) | Change::Everything
                 ) {
-                    self.members[at].logs.log.flush();
+                    self.members[at].logs.sync();
                 }
                 match change {
                     Change::Path { cache, hash } => {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::ids::NodeId;
+use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{DelReason, Frontier};
 
 use crate::copies::member::Member;
@@ -13,7 +14,7 @@ use crate::logs::Logs;
 pub(super) struct History {
     pushes: BTreeMap<Path, Vec<Push>>,
     /// The quarantines of each path, the latest last.
-    quarantines: BTreeMap<Path, Vec<Frontier>>,
+    quarantines: BTreeMap<Path, Vec<(Frontier, UnixTime)>>,
     /// The paths that were pushed after their last removal. One whose remover had not seen an
     /// earlier push may stay or go.
     pub(super) alive: BTreeSet<Path>,
@@ -52,7 +53,7 @@ impl History {
             .flatten()
             .rev();
         let quarantines: Vec<Frontier> = latest_first
-            .copied()
+            .map(|(segment, _)| *segment)
             .take_while(|quarantine| !by.is_older && !has_seen(&by.logs, *quarantine))
             .collect();
         if quarantines.is_empty() {
@@ -72,7 +73,10 @@ impl History {
         // An older member leaves no tombstone.
         let is_quarantine = reason == DelReason::Quarantine && !by.is_older;
         if is_quarantine {
-            self.quarantines.entry(path).or_default().push(tip(logs));
+            self.quarantines
+                .entry(path)
+                .or_default()
+                .push((tip(logs), logs.now));
         }
         for push in self.pushes.entry(path).or_default() {
             // A push that was removed earlier and has left the logs cannot be removed again.
@@ -106,6 +110,12 @@ impl History {
         self.pushes_of(build.path)
             .filter(|push| push.build == build)
             .all(|push| has_seen_any(logs, &push.quarantines))
+    }
+
+    /// Whether a member has seen a quarantine of the path from after `time`.
+    pub(super) fn has_quarantine_since(&self, path: Path, time: UnixTime, logs: &Logs) -> bool {
+        let mut quarantines = self.quarantines.get(&path).into_iter().flatten();
+        quarantines.any(|(segment, at)| *at > time && has_seen(logs, *segment))
     }
 
     fn pushes_of(&self, path: Path) -> impl Iterator<Item = &Push> {

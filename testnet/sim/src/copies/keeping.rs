@@ -102,6 +102,9 @@ impl World {
     /// Evicts until the path fits. Returns whether it does.
     pub(super) fn make_room(&mut self, at: usize, path: Path) -> bool {
         let member = &self.members[at];
+        if member.has_full_disk() {
+            return false;
+        }
         let is_full = member
             .cap
             .is_some_and(|cap| member.rows.len() as u64 * LEN >= cap);
@@ -111,7 +114,9 @@ impl World {
     /// Evicts one path. Returns whether it could.
     pub(super) fn evict(&mut self, at: usize) -> bool {
         let mut stored = self.members[at].stored().into_iter();
-        let Some(Build { path, .. }) = stored.find(|build| !self.binds(at, *build)) else {
+        let found =
+            stored.find(|build| !self.binds(at, *build) || self.finds_in_bucket(at, *build));
+        let Some(Build { path, .. }) = found else {
             return false;
         };
         self.tell(format!("{at} evicts {path}"));
@@ -206,7 +211,7 @@ impl World {
             used: member.rows.len() as u64 * LEN,
             bound: (bound + member.fetching.len()) as u64 * LEN,
             disk: u64::MAX,
-            free: u64::MAX,
+            free: if member.has_full_disk() { 0 } else { u64::MAX },
         }
     }
 
@@ -218,7 +223,7 @@ impl World {
             tiers: Default::default(),
             replicas: REPLICAS,
             policy: self.policy(at),
-            has_bucket: false,
+            has_bucket: self.has_troubles,
             now: self.now,
         };
         Roster::new(member.directory(), path.cache, viewpoint)

@@ -9,7 +9,7 @@ use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Abilities, CacheConfig, CopyPolicy, NarTag, PathRecord, Presence, Record};
-use attic_store::PublicKey;
+use attic_store::{NarHash, PublicKey};
 
 use crate::copies::path::{Build, Path};
 use crate::credentials::Credentials;
@@ -22,6 +22,8 @@ pub(super) struct Member {
     pub(super) cap: Option<u64>,
     pub(super) policy: CopyPolicy,
     pub(super) rows: BTreeMap<Path, Row>,
+    /// What the machine's Nix has built, and when.
+    pub(super) nix_store: BTreeMap<Path, (NarHash, UnixTime)>,
     /// The paths that it has ever announced, except for another member.
     pub(super) own_paths: BTreeSet<Path>,
     pub(super) signed_paths: BTreeSet<Path>,
@@ -75,6 +77,7 @@ impl Member {
             cap: None,
             policy: CopyPolicy::Some,
             rows: BTreeMap::new(),
+            nix_store: BTreeMap::new(),
             own_paths: BTreeSet::new(),
             signed_paths: BTreeSet::new(),
             duties: None,
@@ -95,6 +98,10 @@ impl Member {
         self.directory()
             .cache(path.cache)
             .expect("members begin with the caches")
+    }
+
+    pub(super) fn has_full_disk(&self) -> bool {
+        self.logs.log.disk.is_at_reserve
     }
 
     pub(super) fn may_write(&self) -> bool {
@@ -145,6 +152,10 @@ impl Member {
             && self
                 .build(path)
                 .is_some_and(|build| self.is_promised(build))
+    }
+
+    pub(super) fn keeps_build(&self, build: Build) -> bool {
+        self.keeps(build.path) && self.build(build.path) == Some(build)
     }
 
     pub(super) fn winner(&self, path: Path) -> Option<Build> {

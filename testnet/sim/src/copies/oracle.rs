@@ -2,6 +2,7 @@
 
 use attic_p2p::copies::Knowledge;
 use attic_p2p::log::Log;
+use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::CopyPolicy;
 
 use crate::copies::history::has_seen;
@@ -15,7 +16,9 @@ impl World {
         self.deletions.clone()?;
         for path in &self.history.alive {
             let mut members = self.members.iter();
-            if !members.any(|member| member.state != State::Left && member.has_whole(*path)) {
+            if !members.any(|member| member.state != State::Left && member.has_whole(*path))
+                && !self.bucket.iter().any(|build| build.path == *path)
+            {
                 return Err((Invariant::NothingIsLost, format!("no member stores {path}")));
             }
         }
@@ -59,6 +62,36 @@ impl World {
         }
         if self.history.is_removed_for(build.path, logs) {
             return Err((Invariant::NothingComesBack, format!("{at} serves {build}")));
+        }
+        Ok(())
+    }
+
+    /// What holds when `at` has fetched the logs of `from`.
+    pub(super) fn check_news(&self, at: usize, from: usize) -> Checked {
+        let member = &self.members[at];
+        for &path in &self.paths {
+            if member.has_full_disk()
+                && self.history.is_removed_for(path, &self.members[from].logs)
+                && member.find(path).is_some()
+            {
+                return Err((Invariant::NewsArrives, format!("{at} still serves {path}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// What holds when a member pushes a build unattended.
+    pub(super) fn check_unattended(&self, at: usize, build: Build, built_at: UnixTime) -> Checked {
+        let logs = &self.members[at].logs;
+        if self.history.is_quarantined_for(build, logs)
+            && self
+                .history
+                .has_quarantine_since(build.path, built_at, logs)
+        {
+            return Err((
+                Invariant::QuarantineLasts,
+                format!("{at} brings {build} back"),
+            ));
         }
         Ok(())
     }

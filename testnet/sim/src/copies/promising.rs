@@ -147,9 +147,8 @@ impl World {
     }
 
     pub(super) fn has_source(&self, build: Build) -> bool {
-        self.running()
-            .iter()
-            .any(|from| self.members[*from].has_nar(build.nar))
+        let mut running = self.running().into_iter();
+        self.bucket.contains(&build) || running.any(|from| self.members[from].has_nar(build.nar))
     }
 
     fn record_to_fetch(&self, at: usize, asker: usize, build: Build) -> Option<PathRecord> {
@@ -184,8 +183,11 @@ impl World {
     }
 
     pub(super) fn promise(&mut self, at: usize, build: Build) -> Answer {
-        if !self.is(Mutant::PromisesUnsynced) {
-            self.members[at].logs.log.flush();
+        if !self.is(Mutant::PromisesUnsynced)
+            && !self.members[at].logs.sync()
+            && !self.is(Mutant::PromisesUnwritten)
+        {
+            return Answer::Declined;
         }
         let member = &mut self.members[at];
         let mut handover = member

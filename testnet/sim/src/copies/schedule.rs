@@ -22,7 +22,11 @@ impl World {
         for _ in 0..BUSY_TIMES {
             for _ in 0..STEPS {
                 self.wait(STEP);
-                self.step()?;
+                if self.has_troubles && self.random.chance(0.3) {
+                    self.trouble()?;
+                } else {
+                    self.step()?;
+                }
                 self.end_step()?;
             }
             self.quiet_time()?;
@@ -67,13 +71,7 @@ impl World {
         let running = self.running();
         let at = self.choose(&running);
         let other = self.choose(&running);
-        // Half of all steps concern the first few paths, so that they collide.
-        let among = if self.random.chance(0.5) {
-            3
-        } else {
-            self.paths.len()
-        };
-        let path = self.paths[self.random.below(among as u64) as usize];
+        let path = self.choose_path();
         match self.random.below(100) {
             0 => _ = self.push_closure(at, path),
             1..10 => self.push(at, path),
@@ -84,6 +82,7 @@ impl World {
             25..35 => {
                 self.tell(format!("{at} fetches the logs of {other}"));
                 self.fetch_logs(at, other);
+                self.check_news(at, other)?;
             }
             35..45 => {
                 self.tell(format!("{at} hears from {other}"));
@@ -110,6 +109,23 @@ impl World {
             84..86 if self.expiring.is_some() => self.expire(at),
             86..90 if self.expiring.is_some() => self.toggle_pin(at, path),
             _ => self.work()?,
+        }
+        Ok(())
+    }
+
+    /// A step that concerns a disk, the bucket or an unattended push.
+    fn trouble(&mut self) -> Checked {
+        let at = self.choose(&self.running());
+        let path = self.choose_path();
+        match self.random.below(100) {
+            0..10 => self.fill_disk(at),
+            10..15 => self.free_disk(at),
+            15..35 => self.write_to_bucket(),
+            35..45 => self.lose_objects(),
+            45 => self.lose_bucket(),
+            46..55 => self.remove(at, path, DelReason::Quarantine),
+            55..70 => self.push(at, path),
+            _ => self.push_dependency(at, path)?,
         }
         Ok(())
     }
@@ -144,6 +160,7 @@ impl World {
     /// All members come back, some only after their promises have lapsed.
     fn quiet_time(&mut self) -> Checked {
         for at in 0..MEMBERS {
+            self.free_disk(at);
             if self.members[at].state == State::Lost {
                 self.replace(at);
             }
@@ -182,8 +199,8 @@ impl World {
         }
         self.run_until_idle()?;
         // By now the kernel has written all back.
-        for member in &self.members {
-            member.logs.log.flush();
+        for member in &mut self.members {
+            member.logs.sync();
         }
         Ok(())
     }
@@ -245,6 +262,16 @@ impl World {
         for member in &mut self.members {
             member.logs.now = self.now;
         }
+    }
+
+    /// Half of all steps concern the first few paths, so that they collide.
+    fn choose_path(&mut self) -> Path {
+        let among = if self.random.chance(0.5) {
+            3
+        } else {
+            self.paths.len()
+        };
+        self.paths[self.random.below(among as u64) as usize]
     }
 
     fn choose(&mut self, members: &[usize]) -> usize {

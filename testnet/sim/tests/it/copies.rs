@@ -1,7 +1,7 @@
 //! Members with stale views lose no path, bring none back, and come to rest.
 
 use attic_p2p::record::CopyPolicy;
-use testnet_sim::copies::{Invariant, Mutant, run};
+use testnet_sim::copies::{Invariant, Mutant, TROUBLES_FROM, run};
 
 #[test]
 fn nothing_is_lost_and_nothing_comes_back() {
@@ -13,10 +13,19 @@ fn nothing_is_lost_and_nothing_comes_back() {
 }
 
 #[test]
+fn full_disks_a_failing_bucket_and_rebuilds_break_nothing() {
+    for seed in TROUBLES_FROM..TROUBLES_FROM + SEEDS {
+        if let Err(violation) = run(seed, None) {
+            panic!("seed {seed}:\n{violation}");
+        }
+    }
+}
+
+#[test]
 fn every_broken_member_is_caught() {
     for &(mutant, invariant, first) in MUTANTS {
         let mut violations =
-            (first..MUTANT_SEEDS_MAX).filter_map(|seed| run(seed, Some(mutant)).err());
+            (first..first + MUTANT_SEEDS_MAX).filter_map(|seed| run(seed, Some(mutant)).err());
         assert!(
             violations.any(|violation| violation.invariant == invariant),
             "{mutant:?}"
@@ -60,6 +69,10 @@ const MUTANTS: &[(Mutant, Invariant, u64)] = &[
     (Mutant::IgnoresReads, Invariant::UsesOutliveExpiry, 0),
     (Mutant::IgnoresPins, Invariant::UsesOutliveExpiry, 0),
     (Mutant::UndoesExpiry, Invariant::UnusedPathsGo, 0),
+    (Mutant::DropsUnwritten, Invariant::NewsArrives, 1000),
+    (Mutant::PromisesUnwritten, Invariant::RecordsAreOnDisk, 1067),
+    (Mutant::TrustsDurable, Invariant::NothingIsLost, 1010),
+    (Mutant::RebuildLiftsAll, Invariant::QuarantineLasts, 1004),
 ];
 /// A member starts with one checkpoint in force and a later one that waits for other logs.
 const RESTARTS_AMID_CHECKPOINTS: [u64; 2] = [113, 289];
