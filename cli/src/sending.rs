@@ -165,7 +165,8 @@ pub(crate) fn warn_of_disclosed(ui: &Ui, plan: &Plan) {
 
 /// Names the quarantined paths that a push brings back.
 pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &Plan) {
-    for (path, _) in plan.quarantined() {
+    let quarantined = plan.quarantined();
+    for (path, _) in quarantined.filter(|(path, at)| !is_built_since(path, None, *at)) {
         ui.warn(format_args!(
             "{} was quarantined: this push brings it back into \"{}\"",
             path.info.path, plan.cache

@@ -1,5 +1,6 @@
 //! The local node: its configuration, identity, store and caches. It works without a network.
 
+use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use crate::local::removals::Removals;
 use crate::local::traffic::TrafficFile;
 use crate::metrics::Metrics;
 use crate::nix_store::NixStore;
-use crate::sys::data_dir::DataDir;
+use crate::sys::data_dir::{DataDir, FileError};
 use crate::sys::log::chain;
 
 pub(crate) mod attachments;
@@ -124,6 +125,15 @@ impl Local {
         config.store_dir = settings.store_dir.clone();
         config.retention = retention.map(|period| period.as_secs());
         config.keep_references = settings.keep_references;
+    }
+
+    /// Writes a small file that must be written even on a full disk.
+    pub(crate) fn write_with_ballast(
+        &self,
+        write: impl Fn() -> Result<(), FileError>,
+    ) -> io::Result<()> {
+        self.store
+            .with_ballast(|| write().map_err(|error| io::Error::new(error.kind(), error)))
     }
 
     pub(crate) fn identity(&self) -> Identity {

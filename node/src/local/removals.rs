@@ -33,10 +33,12 @@ impl Removals {
     pub(crate) fn add_quarantines(
         &self,
         cache: &CacheName,
-        hashes: &[StorePathHash],
-        at: u64,
+        quarantines: &Quarantines,
     ) -> Result<(), FileError> {
-        let lines = hashes.iter().map(|hash| format!("{hash} {at}"));
+        if quarantines.is_empty() {
+            return Ok(());
+        }
+        let lines = quarantines.iter().map(|(hash, at)| format!("{hash} {at}"));
         self.prepend(&self.quarantines_file(cache), lines)
     }
 

@@ -48,3 +48,19 @@ async fn a_node_without_a_cluster_remembers_a_quarantine_after_a_restart() {
     assert!(is_quarantined(&node, hash, &bad).await);
     assert!(!is_quarantined(&node, hash, &clean).await);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quarantine_outlasts_its_cluster_and_reaches_the_members_of_the_next() {
+    let admin = Member::start().await;
+    admin.post("/cluster/init", json!({})).await;
+    let (hash, bad) = admin.publish("main", 1, noise("bad", 1000)).await;
+    let removal = json!({ "paths": [hash], "quarantine": true });
+    admin.post("/caches/main/remove", removal).await;
+    admin.post("/cluster/refound", json!({})).await;
+
+    let newcomer = Member::start().await;
+    admin.admit(&newcomer, "*", &["*"]).await;
+    for member in [&admin, &newcomer] {
+        assert!(is_quarantined(member, hash, &bad).await);
+    }
+}

@@ -94,17 +94,14 @@ fn remember(
     hashes: &[StorePathHash],
     request: &RemoveRequest,
 ) -> io::Result<()> {
-    let write = || {
+    local.write_with_ballast(|| {
         if request.quarantine {
-            local
-                .removals
-                .add_quarantines(&cache.name, hashes, unix_now())?;
+            let now = unix_now();
+            let quarantines = hashes.iter().map(|hash| (*hash, now)).collect();
+            local.removals.add_quarantines(&cache.name, &quarantines)?;
         }
         local.removals.add(&cache.name, hashes)
-    };
-    local
-        .store
-        .with_ballast(|| write().map_err(|error| io::Error::new(error.kind(), error)))
+    })
 }
 
 /// The closure of `roots`, without what other paths of the cache need, on whichever node they are.

@@ -120,6 +120,14 @@ fn members_without_copies(cluster: &Cluster) -> Vec<String> {
 
 /// Ends the membership, and makes the shared caches local. The caller holds the membership lock.
 pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
+    let announcer = Arc::clone(&cluster.owners.announcer);
+    // Leaving must work on a full disk.
+    if let Err(error) = blocking(move || announcer.save_quarantines()).await {
+        tracing::warn!(
+            cause = chain(&error),
+            "an unattended push may bring quarantined paths back"
+        );
+    }
     let shares_id = shares_id(&cluster).await;
     if !shares_id {
         depart(&cluster.owners.member_records, &cluster.context).await;

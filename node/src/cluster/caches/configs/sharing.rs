@@ -57,8 +57,9 @@ impl CacheConfigs {
     ) -> Result<Commit, ShareError> {
         let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
         self.versions.lock().insert(cache.id, config.version);
-        let commit = self.writer.append_for(cache, vec![Record::Cache(signed)]);
+        let mut commit = self.writer.append_for(cache, vec![Record::Cache(signed)]);
         self.give_keys(cache, &config, seed)?;
+        commit.add(self.announcer.announce_quarantines(cache)?);
         Ok(commit)
     }
 

@@ -1,18 +1,21 @@
 //! Removes paths: from the cluster on request, and from this node once the cluster has lost them.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use attic_p2p::directory::Standing;
 use attic_p2p::ids::{CacheId, Dot};
+use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Del, DelReason, Record, Tombstones};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 
-use crate::caches::SharedCache;
+use crate::caches::{CacheError, SharedCache};
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{Commit, Unlogged};
+use crate::local::removals::Quarantines;
 
 impl PathAnnouncer {
     /// Removes paths from the cluster, and returns when the log has the removal.
@@ -40,8 +43,52 @@ impl PathAnnouncer {
             dots.extend(records);
             by_time.entry(at).or_default().push(*hash);
         }
-        let mut commit = Commit::default();
         // The tombstones come first, so that no member sees a removal without one.
+        let mut commit = self.write_tombstones(cache, reason, by_time);
+        commit.add(self.remove_records(&dots, reason));
+        Ok(commit.wait()?)
+    }
+
+    /// Tells the cluster of the quarantines from before a cache was shared. Leaves out the paths that
+    /// were pushed again since, which a tombstone would end.
+    pub(crate) fn announce_quarantines(&self, cache: &SharedCache) -> Result<Commit, ShareError> {
+        let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
+        let quarantines = self.local.removals.quarantines(&cache.name);
+        for (hash, at) in quarantines.map_err(CacheError::from)? {
+            if self.local.store.listed_path(&cache.name, &hash)?.is_none() {
+                by_time.entry(UnixTime(at)).or_default().push(hash);
+            }
+        }
+        Ok(self.write_tombstones(cache, DelReason::Quarantine, by_time))
+    }
+
+    /// Saves the cluster's quarantines on this node, which is about to leave it.
+    pub(crate) fn save_quarantines(&self) -> io::Result<()> {
+        for cache in self.local.caches.shared() {
+            let directory = self.view.directory();
+            let mut quarantines = Quarantines::new();
+            for hash in directory.paths_ever(cache.id) {
+                if let Some(at) = directory.quarantined_at(cache.id, hash) {
+                    quarantines.insert(hash, at.0);
+                }
+            }
+            drop(directory);
+            self.local.write_with_ballast(|| {
+                self.local
+                    .removals
+                    .add_quarantines(&cache.name, &quarantines)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn write_tombstones(
+        &self,
+        cache: &SharedCache,
+        reason: DelReason,
+        by_time: BTreeMap<UnixTime, Vec<StorePathHash>>,
+    ) -> Commit {
+        let mut commit = Commit::default();
         for (at, paths) in by_time {
             for paths in paths.chunks(TOMBSTONES_MAX) {
                 let tombstones = Tombstones {
@@ -56,8 +103,7 @@ impl PathAnnouncer {
                 );
             }
         }
-        commit.add(self.remove_records(&dots, reason));
-        Ok(commit.wait()?)
+        commit
     }
 
     pub(crate) fn remove_records(&self, dots: &[Dot], reason: DelReason) -> Commit {
