@@ -255,12 +255,13 @@ impl Node {
     }
 
     /// Writes the address file for local clients.
-    fn write_address(&self) -> Result<(), FileError> {
+    fn write_address(&self) -> io::Result<()> {
         let path = self.data.address();
         let text = format!("{}\n", self.tcp);
-        // On a full disk, overwriting the existing file still works.
-        replace_file(&path, &text, Secrecy::Public)
-            .or_else(|error| overwrite_file(&path, &text).map_err(|_| error))
+        let replace = || replace_file(&path, &text, Secrecy::Public);
+        // Without any space, overwriting the existing file still works.
+        let replaced = self.services.local.write_with_ballast(replace);
+        replaced.or_else(|error| overwrite_file(&path, &text).map_err(|_| error))
     }
 }
 

@@ -53,6 +53,47 @@ fn a_full_disk_refuses_writes_and_goes_on_reading() {
     }
 }
 
+#[test]
+fn commands_find_a_node_that_has_started_on_a_full_disk() {
+    let (disk, mut node) = on_small_disk("");
+    for round in 0..2 {
+        node.stop();
+        fill_to_the_last_byte(&disk.path().join(format!("foreign-{round}")));
+        node.start_again();
+        node.run_ok(&["du"]);
+    }
+}
+
+/// Each pack has a pinned path, so none can be deleted without copying.
+#[test]
+fn a_lower_size_cap_frees_a_nearly_full_disk() {
+    let disk = Disk::tmpfs(96 << 20);
+    let mut node = TestNode::at(&disk.path().join("data"), "");
+    let mut seed = Seed::for_test("lower_cap");
+    for number in 0..6 {
+        let small = Upload::random(&mut seed, "small", 1000);
+        node.publish("main", &small);
+        node.run_ok(&[
+            "pin",
+            "add",
+            "main",
+            &format!("small-{number}"),
+            &small.path(),
+        ]);
+        node.publish("main", &Upload::random(&mut seed, "large", 10 << 20));
+    }
+    node.stop();
+    let gap = disk.path().join("gap");
+    std::fs::write(&gap, vec![0; 2 << 20]).expect("there is space");
+    fill_to_the_last_byte(&disk.path().join("foreign"));
+    std::fs::remove_file(gap).expect("make space");
+
+    node.configure("[store]\nsize-cap = \"12 MiB\"\n");
+    node.start_again();
+    until("the store to shrink", || node.pack_bytes() <= 12 << 20);
+    node.publish("main", &Upload::random(&mut seed, "after", 1 << 20));
+}
+
 /// Pushes cached paths again on a full disk. A standalone node writes nothing. A member must record
 /// that the paths are still wanted, so that a removal in flight spares them, and fails if it
 /// cannot.
