@@ -94,7 +94,7 @@ fn warn_of_lost(ui: &Ui, lost: &LostPaths) {
             .map(|LostPath { cache, path }| format!("  {path} in \"{cache}\"")),
     );
     ui.hint(format_args!(
-        "push them again from a machine that has or builds them, or remove them: {}",
+        "push each again from a machine that has or builds it, or remove it: {}",
         ui.command(format_args!("rm {} PATH...", first.cache))
     ));
 }

@@ -553,7 +553,7 @@ impl DirectoryView {
 
     /// Whether this node's records for a path are all durable or, if it has none, any record is.
     /// Of several builds only the one that is served counts.
-    fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
+    pub(crate) fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let mut dots = self.dots(cache, &hash);
         let has_several_builds = dots.len() > 1 && self.directory().builds(cache, hash).len() > 1;
         if has_several_builds && let Some(served) = self.path(cache, &hash) {

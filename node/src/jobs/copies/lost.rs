@@ -66,8 +66,11 @@ fn path_if_lost(
     {
         return None;
     }
-    // A node that is alone evicts like one without a cluster.
-    if is_alone(context) && view.announced_here(cache.id, &hash).is_some() {
+    // A node that is alone evicts like one without a cluster, unless it has counted on a bucket.
+    if is_alone(context)
+        && view.announced_here(cache.id, &hash).is_some()
+        && !view.was_made_durable(cache.id, hash)
+    {
         return None;
     }
     let info = view.unverified_path(cache.id, &hash)?.info;
