@@ -105,6 +105,40 @@ fn the_pushes_of_a_stolen_member_go_and_all_others_stay() {
 }
 
 #[test]
+fn commands_that_reach_no_member_say_so() {
+    let mut cluster = office(3);
+    let [bad, old] = ["bad", "old"].map(|name| random_path(name, 1000));
+    cluster[1].push(&[&bad]).succeeds();
+    cluster[0].push(&[&old]).succeeds();
+    pushed_by(&cluster[0], &bad);
+    let thief = cluster[1].id();
+    cluster[1].kill();
+    cluster[2].kill();
+
+    let unheard = "no other member was reached";
+    cluster[0]
+        .run_ok(&["revoke", &thief, "--no-confirm"])
+        .prints(unheard);
+    cluster[0].run_ok(&["rm", "main", &old]).prints(unheard);
+    let quarantine = ["quarantine", "main", "--by-member", &thief];
+    cluster[0]
+        .run(&quarantine)
+        .exits_with(1)
+        .prints("run this again");
+    all_answer(&cluster, &[0], &bad, 404);
+
+    cluster[2].start_again();
+    until("the command to succeed", || {
+        cluster[0].run(&quarantine).status.success()
+    });
+    cluster[0].push(&[&bad]).succeeds().prints(&format!(
+        "{} was quarantined",
+        bad.trim_start_matches("/nix/store/")
+    ));
+    all_answer(&cluster, &[0, 2], &bad, 200);
+}
+
+#[test]
 fn an_unattended_push_brings_a_quarantined_path_back_only_as_a_new_build() {
     let cluster = office(2);
     let node = &cluster[1];

@@ -26,6 +26,7 @@ mod offline;
 mod one_owner;
 mod packages;
 mod sharing;
+mod stolen;
 mod team;
 mod token;
 mod tutorial;

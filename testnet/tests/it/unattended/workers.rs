@@ -308,12 +308,14 @@ mod long {
             nar_hash: NarHash::of(b""),
             nar_size: Some(1),
         };
-        let len_with_comma = serde_json::to_vec(&path).expect("JSON").len() as u64 + 1;
+        // Nix has not built them, so a plan names each as a reference too.
+        let both = serde_json::to_vec(&(&path, path.hash)).expect("JSON");
+        let len_with_commas = both.len() as u64 - 1;
         let log = proxy.log();
         let plans = log
             .iter()
             .filter(|sent| sent.head.target.ends_with("/push"));
-        plans.map(|plan| plan.request_bytes / len_with_comma).sum()
+        plans.map(|plan| plan.request_bytes / len_with_commas).sum()
     }
 
     fn resident_kib(worker: &Running) -> u64 {
