@@ -77,7 +77,7 @@ impl Journal {
         shared
             .blocking(|shared| shared.losses.note_objects_found())
             .await;
-        let entries = lines
+        let saved_entries = lines
             .clone()
             .find_map(|line| line.strip_prefix(ENTRIES)?.parse().ok());
         let is_current = end.last.as_deref() == last_saved && !is_lost;
@@ -93,7 +93,11 @@ impl Journal {
             identity: configs.local.identity(),
             next: number.saturating_add(1),
             journaled: journaled.collect(),
-            entries: entries.filter(|_| !is_lost).unwrap_or(0),
+            entries: if is_lost {
+                0
+            } else {
+                saved_entries.unwrap_or(0)
+            },
             has_lost_references: is_lost,
         })
     }

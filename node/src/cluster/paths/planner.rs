@@ -25,7 +25,7 @@ use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::expected::ExpectedRecords;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::retention::{Needed, Retention};
-use crate::cluster::paths::survey::Survey;
+use crate::cluster::paths::survey::{Survey, awaits_record};
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::local::rows::each_page;
@@ -209,10 +209,9 @@ impl Planner {
             .evict_paths(&cache.name, unpinned)?)
     }
 
-    /// Whether a record of a stored path is on its way: from the outbox, or from the member that
-    /// sent or signed the path.
+    /// See [`awaits_record`].
     pub(crate) fn awaits_record(&self, path: PathKey) -> bool {
-        self.announcer.is_noted(path.0, &path.1) || self.expected.contains(path)
+        awaits_record(&self.announcer, &self.expected, path)
     }
 
     /// The number of paths that this node keeps without a record, since it may not announce them.

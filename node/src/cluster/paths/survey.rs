@@ -8,6 +8,7 @@ use attic_store::{StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::caches::signatures::is_signed;
+use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
@@ -93,8 +94,7 @@ impl Survey<'_> {
         let cache = self.cache;
         let Build { hash, nar } = Build::of(&row.info);
         let is_needed = |needed| self.retention.is_needed_here(cache, &hash, needed);
-        let awaits_record =
-            self.announcer.is_noted(cache.id, &hash) || self.expected.contains((cache.id, hash));
+        let awaits_record = awaits_record(self.announcer, self.expected, (cache.id, hash));
         Ok(match (standing, self.rejoined(row)) {
             (Standing::Alive(record), _) => Difference::Signatures(Box::new(record.info)),
             (Standing::Unverified, _) => Difference::Unverified,
@@ -149,4 +149,14 @@ pub(crate) fn left_long_ago(cache: &SharedCache) -> Option<u64> {
 
 fn left_at(cache: &SharedCache) -> Option<u64> {
     cache.settings.left?.at
+}
+
+/// Whether a record of a stored path is on its way: from the outbox, or from the member that sent or
+/// signed the path.
+pub(super) fn awaits_record(
+    announcer: &PathAnnouncer,
+    expected: &ExpectedRecords,
+    path: PathKey,
+) -> bool {
+    announcer.is_noted(path.0, &path.1) || expected.contains(path)
 }
