@@ -744,7 +744,7 @@ pub struct PushPlan {
     /// cached, and the node announces them to its cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
-    /// Those of the paths that the client has only fetched, and sends because others need them. That
+    /// The paths that the client has only fetched, and sends because others need them. That
     /// does not make it their pusher. Nodes before 0.4.0 refuse a plan that has any.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub references: BTreeSet<StorePathHash>,

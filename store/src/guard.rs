@@ -3,7 +3,7 @@
 use crate::cache_name::CacheName;
 use crate::store_path::StorePathHash;
 
-/// What the [eviction guard](crate::Store::guard_eviction) says of a path.
+/// The answer of the [eviction guard](crate::Store::guard_eviction) for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clearance {
     /// The path may be evicted.

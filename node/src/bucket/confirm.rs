@@ -20,8 +20,8 @@ use crate::bucket::{ReadError, SharedBucket, at_once};
 pub(crate) type WantedNars = BTreeMap<ManifestId, Option<Manifest>>;
 
 impl SharedBucket {
-    /// Those of `nars` that are whole. The packs in `seen` are not asked for, and those that are
-    /// found are added to it.
+    /// The NARs among `nars` that are whole. The packs in `seen` are not asked for, and newly found
+    /// packs are added to it.
     pub(crate) async fn confirm(
         self: &Arc<Self>,
         nars: WantedNars,
@@ -62,7 +62,7 @@ impl SharedBucket {
         Ok(whole)
     }
 
-    /// Those of `packs` that exist. The others leave the index.
+    /// The packs among `packs` that exist. The others leave the index.
     pub(crate) async fn existing(
         self: &Arc<Self>,
         packs: &BTreeSet<PackId>,

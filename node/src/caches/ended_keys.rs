@@ -15,7 +15,7 @@ use crate::sys::log::chain;
 pub(crate) struct EndedKeys {
     file: PathBuf,
     keys: RwLock<Vec<EndedKey>>,
-    /// What the file has. Held while writing.
+    /// The keys in the file. Held while writing.
     saved: Mutex<Vec<EndedKey>>,
 }
 

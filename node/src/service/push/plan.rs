@@ -88,7 +88,7 @@ pub(crate) fn plan(
     let removed = removed(services, cache, &paths.absent)?;
     let quarantined = quarantines.keys().copied().collect();
     let mut quarantined_at = quarantines;
-    // Such a time comes from a clock that is ahead, and would make a new build look old.
+    // A time in the future comes from a clock that is ahead, and would make a new build look old.
     quarantined_at.retain(|_, at| *at <= unix_now());
     let view = cache.view();
     Ok(PushSession {

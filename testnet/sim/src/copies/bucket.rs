@@ -48,7 +48,7 @@ impl World {
     fn lose_object(&mut self, build: Build) {
         self.tell(format!("the bucket loses {build}"));
         self.bucket.remove(&build);
-        // Those that have promised it may have evicted it while the bucket had it.
+        // Members may have evicted the build while the bucket had it.
         let mut members = self.members.iter();
         if !members.any(|member| member.state != State::Left && member.keeps_build(build)) {
             self.history.alive.remove(&build.path);

@@ -10,7 +10,7 @@ use crate::copies::member::{IN_MEMORY, Member, Row};
 use crate::copies::path::{Build, Path};
 use crate::copies::{Checked, LEN, Mutant, OWNER, World};
 
-/// What a push brings.
+/// The origin of the contents that are pushed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Contents {
     Fresh,

@@ -31,7 +31,7 @@ struct Pass {
     ahead: Steps,
     /// The steps that have run.
     done: Steps,
-    /// Those of them that have failed, or have to wait.
+    /// The steps that have run and failed, or have to wait.
     left: Steps,
     errors: Vec<StepError>,
 }

@@ -61,7 +61,7 @@ impl BucketCopies {
         self.context.view.bucket.get().is_some() && !self.reaches_bucket()
     }
 
-    /// Those of `hashes` that the bucket has, as this node or a keeper has just seen. It asks for no
+    /// The paths among `hashes` that the bucket has, as this node or a keeper has just seen. It asks for no
     /// more after [`CONFIRM_FOR`].
     pub(crate) async fn confirm(
         &self,
@@ -198,7 +198,7 @@ impl BucketCopies {
     }
 }
 
-/// Those of `paths` of whose served build this node's bucket has all. See
+/// The paths whose served build is whole in this node's bucket. See
 /// [`SharedBucket::confirm`](crate::bucket::SharedBucket::confirm) for `seen`.
 pub(crate) async fn find_in_bucket(
     context: &ClusterContext,

@@ -1,4 +1,4 @@
-//! What the plans of a session have said, for its commits.
+//! The quarantines and references in a session's plans, which its commits need.
 
 use std::collections::BTreeSet;
 
