@@ -260,7 +260,8 @@ impl Publisher {
     }
 
     /// Replaces a replica's signatures with those in the cluster's record. Any others were dropped,
-    /// or came from an older record.
+    /// or came from an older record. One by the cache's newest key stays, as the record may not
+    /// have it yet.
     ///
     /// Does nothing if the contents differ, or if no valid cache signature would remain.
     pub(crate) fn follow(&self, cache: &Cache, announced: &PathInfo) -> Result<(), StoreError> {
@@ -268,7 +269,11 @@ impl Publisher {
         let fingerprint = announced.fingerprint(store_dir);
         let follow = |cache: &Cache, info: &mut PathInfo| {
             let mut followed = info.clone();
-            followed.signatures = announced.signatures.clone();
+            followed.signatures.retain(|signature| {
+                let newest = cache.public_key();
+                newest.is_some_and(|key| key.verify(fingerprint.as_ref(), signature))
+            });
+            followed.signatures.extend_from_slice(&announced.signatures);
             sign(cache, &mut followed);
             let followed = sorted(followed);
             let is_same = info.fingerprint(store_dir).as_ref() == fingerprint.as_ref();

@@ -1,4 +1,4 @@
-//! Settings and keys that cannot be saved are reported, and saved later without another event.
+//! Settings, keys and signatures follow the logs, also if they cannot be saved at first.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,6 +7,7 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::tests::lifetimes::{main_cache, pair};
+use crate::tests::member::Member;
 use crate::tests::world::until;
 
 const FOLLOWER: &str = "follower of the logs";
@@ -55,4 +56,29 @@ async fn a_new_key_is_installed_when_that_is_possible() {
     })
     .await;
     until("the fault is over", || !member.is_failing(FOLLOWER)).await;
+}
+
+/// A reader can get the new signature from a signer before it is in the logs.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_record_does_not_take_the_newest_signature_from_a_copy() {
+    let admin = Member::start().await;
+    let reader = Member::start().await;
+    admin.admit(&reader, "*", &[]).await;
+    let (hash, _) = admin.publish("main", 1, b"signed".to_vec()).await;
+    reader.until_known(admin.cache_id("main"), &hash).await;
+    reader.store_copy("main", 1, b"signed".to_vec()).await;
+    let stored = || reader.row("main", &hash).unwrap().info;
+    let older = stored();
+    admin.post("/caches/main/key/rotate", json!({})).await;
+    until("the copy has both signatures", || {
+        reader.cache("main").public_key() == admin.cache("main").public_key()
+            && stored().signatures.len() == 2
+    })
+    .await;
+
+    let cache = reader.cache("main");
+    reader
+        .work(move |services| services.local.publisher.follow(&cache, &older).unwrap())
+        .await;
+    assert_eq!(stored().signatures.len(), 2);
 }

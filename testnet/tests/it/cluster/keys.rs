@@ -107,6 +107,7 @@ fn an_imported_key_signs_old_and_new_paths_on_all_signers() {
     all_answer(&cluster, &[0, 1, 2], &old_two, 200);
     // Store one of the paths on the reader's disk.
     realise(&cluster, 2, &[&old_one]);
+    cluster.wait_held(2, 1);
     let before = cluster[0].public_key("main");
     let imported = KeyPair::generate("office.example.org-1");
     let import = ["key", "import", "main", &imported.secret_file()];
