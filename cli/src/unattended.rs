@@ -2,6 +2,7 @@
 //!
 //! A hook or socket only makes a push early. At its end, a run asks Nix's database what was built.
 
+mod burst;
 pub(crate) mod job;
 mod process;
 pub(crate) mod run;

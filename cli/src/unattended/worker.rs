@@ -1,7 +1,6 @@
 //! Pushes the paths of a queue.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::time::Duration;
 
 use attic_store::store_path::StorePath;
@@ -11,9 +10,10 @@ use tokio::time::sleep;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::queue::backlog::{Backlog, Batch, Entry};
-use crate::queue::{INCOMING, LockedQueue, Queue};
+use crate::queue::{LockedQueue, Queue};
 use crate::sending::{BatchPusher, Outcome};
 use crate::ui::{Ui, unix_now};
+use crate::unattended::burst::{Burst, incoming};
 use crate::unattended::watch::{Change, DirWatch};
 
 /// Calls `before_push` while the paths of a batch still have their roots. Cancel safe: paths in flight
@@ -24,11 +24,17 @@ pub(crate) async fn push_forever(
     pusher: &mut BatchPusher<'_>,
     before_push: impl AsyncFn(),
 ) -> Result<()> {
-    let mut watch = DirWatch::new(queue.dir(), Change::Written)
-        .map_err(CliError::file("watch", queue.dir()))?;
-
+    let watch_failed = |error| CliError::file("watch", queue.dir())(error);
+    let mut watch = DirWatch::new(queue.dir(), Change::Written).map_err(watch_failed)?;
+    let mut gathered = None;
     loop {
-        let wait = match push_next(context, queue, pusher, &before_push).await {
+        let mut burst = Burst::new(queue, &pusher.store.physical_dir);
+        let pushed = tokio::select! {
+            pushed = push_next(context, queue, pusher, &before_push) => pushed,
+            error = burst.follow(&mut watch) => return Err(watch_failed(error)),
+        };
+        drop(gathered.take());
+        let wait = match pushed {
             // For example a full disk. The queue is left unchanged.
             Err(error @ CliError::Queue(_)) => {
                 pusher.back_off(&error);
@@ -40,21 +46,13 @@ pub(crate) async fn push_forever(
         if !rest.is_zero() {
             // New paths do not cut the backoff short.
             sleep(rest).await;
-            continue;
-        }
-        tokio::select! {
-            events = incoming(&mut watch) => events.map_err(CliError::file("watch", queue.dir()))?,
-            () = sleep(wait.unwrap_or(Duration::MAX)) => {}
-        }
-    }
-}
-
-/// Returns when a hook has queued paths. Cancel safe.
-async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
-    loop {
-        let events = watch.next().await?;
-        if events.missed_since.is_some() || events.names.iter().any(|name| name == INCOMING) {
-            return Ok(());
+        } else if burst.gather(&mut watch).await.map_err(watch_failed)? {
+            gathered = Some(burst);
+        } else {
+            tokio::select! {
+                events = incoming(&mut watch) => events.map_err(watch_failed)?,
+                () = sleep(wait.unwrap_or(Duration::MAX)) => {}
+            }
         }
     }
 }

@@ -106,6 +106,31 @@ fn built_paths_are_queued_and_flushed() {
     assert_eq!(narinfo_status(&node, &path), 200);
 }
 
+#[test]
+fn a_build_that_waits_behind_a_push_is_not_collected_before_it_is_pushed() {
+    let node = TestNode::start();
+    let dir = temp_dir();
+    let queue = node.data_dir().join("queue");
+    let nix = nix_with_hook(dir.path(), &queue);
+    let worker = program::start(&mut node.cli().command(&["queue", "run", "main"]));
+    worker.wait_for_stderr("Pushing the paths");
+
+    node.freeze();
+    fresh_path(&nix, "burst-first");
+    until("the push to begin", || queue.join("taken").exists());
+    let waiting = fresh_path(&nix, "burst-second");
+    let is_rooted = || {
+        let roots = nix.run_ok("nix-store", &["--gc", "--print-roots"]);
+        roots
+            .lines()
+            .any(|root| root.starts_with("/proc/") && root.ends_with(&waiting))
+    };
+    until("the second build to have a root", is_rooted);
+    node.thaw();
+    until("its root to end", || !is_rooted());
+    assert_eq!(narinfo_status(&node, &waiting), 200);
+}
+
 /// Another store sends the text of the derivation, and the builder does not keep it as a file.
 #[test]
 fn a_remote_builder_queues_what_it_builds_for_others() {
