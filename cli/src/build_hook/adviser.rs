@@ -122,7 +122,13 @@ impl Adviser {
         };
         let has_slot = question.is_local && !is_full && can_build(&self.settings, request);
         let would_start = has_slot && self.running.len() < self.slots.users;
-        if self.has_news() {
+        // The end of another build changes no advice, so Nix need not wait for its report.
+        if self.has_news()
+            && self
+                .events
+                .iter()
+                .any(|(build, event)| *build == outputs || *event != BuildEvent::Ended)
+        {
             self.send_report(Vec::new());
         }
         if self.fetches.is_running(&outputs) {

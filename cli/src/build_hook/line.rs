@@ -14,7 +14,7 @@ pub(super) struct Line {
     is_stalled: Arc<AtomicBool>,
     /// The unused part of [`SPARE_TIME`].
     spare: Duration,
-    /// When all slots were last found taken.
+    /// The last question of a burst in which all slots were found taken.
     full_at: Option<Instant>,
 }
 
@@ -40,6 +40,7 @@ impl Line {
             return None;
         }
         if question.needs_slot() && self.full_at.is_some_and(|at| at.elapsed() < FULL_FOR) {
+            self.full_at = Some(Instant::now());
             return Some(Answer::default());
         }
         let (sender, answer) = mpsc::channel();
