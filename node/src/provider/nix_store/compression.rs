@@ -24,7 +24,7 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) fn new(now: Instant) -> Pace {
-        Pace::at_step(FIRST_STEP, now)
+        Pace::at_step(0, now)
     }
 
     /// On a slow link the pieces may be too far apart to make a sample.
@@ -83,10 +83,9 @@ pub(super) fn compress(piece: &[u8], level: i32) -> io::Result<Vec<u8>> {
     })
 }
 
-/// zstd's levels, each with about the time that reading and compressing take at it.
-const LEVELS: [(i32, f64); 5] = [(-10, 0.75), (-2, 1.0), (1, 1.3), (3, 1.8), (6, 4.5)];
-/// A small closure has crossed a fast link before the first sample is complete.
-const FIRST_STEP: usize = 1;
+/// zstd's levels, each with about the time that reading and compressing take at it. Lower levels
+/// send up to half as many bytes again, which other machines on the line pay for too.
+const LEVELS: [(i32, f64); 3] = [(1, 1.0), (3, 1.4), (6, 3.5)];
 const LOAD_MAX: f64 = 0.75;
 /// Well below [`LOAD_MAX`], since the owner's processor time is not free.
 const LOAD_TO_RISE: f64 = 0.4;
@@ -99,7 +98,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 mod tests {
     use super::*;
 
-    /// The level after 200 pieces. Each takes the link `link_ms`, and at level -2 the
+    /// The level after 200 pieces. Each takes the link `link_ms`, and at level 1 the
     /// processor `work_ms`.
     fn level_after(pace: &mut Pace, now: &mut Instant, link_ms: f64, work_ms: f64) -> i32 {
         for _ in 0..200 {
@@ -114,29 +113,29 @@ mod tests {
     fn a_slow_link_gets_a_high_level_and_a_fast_one_a_low_level() {
         let mut now = Instant::now();
         let mut pace = Pace::new(now);
-        assert_eq!(level_after(&mut pace, &mut now, 70.0, 2.0), 6);
-        assert_eq!(level_after(&mut pace, &mut now, 10.0, 2.0), 3);
-        assert_eq!(level_after(&mut pace, &mut now, 1.0, 2.0), -10);
+        assert_eq!(level_after(&mut pace, &mut now, 70.0, 2.6), 6);
+        assert_eq!(level_after(&mut pace, &mut now, 10.0, 2.6), 3);
+        assert_eq!(level_after(&mut pace, &mut now, 1.0, 2.6), 1);
     }
 
     #[test]
     fn a_busy_owner_does_not_compress_harder() {
         let mut now = Instant::now();
         let mut pace = Pace::new(now);
-        assert_eq!(level_after(&mut pace, &mut now, 1.5, 60.0), -10);
+        assert_eq!(level_after(&mut pace, &mut now, 1.5, 60.0), 1);
     }
 
     #[test]
     fn bursts_with_time_between_them_do_not_lower_the_level() {
         let mut now = Instant::now();
-        let mut pace = Pace::at_step(2, now);
+        let mut pace = Pace::at_step(1, now);
         for _ in 0..20 {
             for place in 1..=16 {
                 pace.prepared(now, now + Duration::from_millis(3) * place);
             }
             now += Duration::from_millis(100);
         }
-        assert_eq!(pace.level(), 1);
+        assert_eq!(pace.level(), 3);
     }
 
     #[test]
@@ -147,6 +146,6 @@ mod tests {
             pace.prepared(now, now + Duration::from_millis(2));
             now += Duration::from_secs(60);
         }
-        assert_eq!(pace.level(), -10);
+        assert_eq!(pace.level(), 1);
     }
 }
