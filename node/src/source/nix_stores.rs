@@ -50,6 +50,7 @@ use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 mod bases;
+mod later;
 mod link;
 mod lookups;
 mod member;
@@ -301,7 +302,7 @@ impl NixStores {
         }
         let context = self.context.clone();
         let mut ranked = rank(hash.as_bytes(), nodes);
-        ranked.sort_by_cached_key(|node| context.tier(node));
+        ranked.sort_by_cached_key(|node| context.source_tier(node));
         let allowed = self.check_privacy(move || store_audience(&context, (cache, hash), ranked));
         let members = allowed.await.into_iter().map(|node| self.member(node));
         let usable = members.filter(|member| !member.link.is_banned() && !member.link.is_silent());

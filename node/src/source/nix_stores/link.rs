@@ -18,6 +18,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::exchange::{BanCause, Exchange};
 use crate::nix_store::archive::PIECE_LEN;
+use crate::source::nix_stores::later::{self, Later};
 use crate::source::nix_stores::window::{PIECES_MAX, Permit, Piece, Window};
 use crate::sys::task::spawn;
 
@@ -67,7 +68,7 @@ impl StoreLink {
     }
 
     pub(super) fn tier(&self) -> Tier {
-        self.context.tier(&self.node).unwrap_or(Tier::Wan)
+        self.context.source_tier(&self.node).unwrap_or(Tier::Wan)
     }
 
     pub(super) fn round_trip(&self) -> Duration {
@@ -127,6 +128,21 @@ impl StoreLink {
     pub(super) async fn send(self: &Arc<Self>, query: StoreQuery) -> Option<StoreReply> {
         let link = Arc::clone(self);
         spawn(async move { link.request(query).await }).await.ok()?
+    }
+
+    /// Like `send`, but asks again while the member puts the query off, for up to `wait_max`.
+    pub(super) async fn send_until_ready(
+        self: &Arc<Self>,
+        query: &StoreQuery,
+        wait_max: Duration,
+    ) -> Result<Option<StoreReply>, Later> {
+        let request = || async {
+            match self.send(query.clone()).await {
+                Some(StoreReply::Later) => Err(Later),
+                reply => Ok(reply),
+            }
+        };
+        later::repeat(|waited| waited < wait_max, request).await
     }
 
     /// If this is dropped the permit stays taken, since the piece is on its way all the same.

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_paths, path_weight};
 use crate::cluster::network::query::HASHES_MAX;
+use crate::source::nix_stores::later::Later;
 use crate::source::nix_stores::link::StoreLink;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::spawn;
@@ -150,16 +151,15 @@ impl Lookups {
         hashes.sort_unstable();
         hashes.dedup();
         let query = StoreQuery::Paths { cache, hashes };
-        for _ in 0..ATTEMPTS_MAX {
-            match self.link.send(query.clone()).await? {
-                StoreReply::Later => {}
-                StoreReply::Bytes(frame) => return decode_paths(&frame),
-                _ => return None,
+        match self.link.send_until_ready(&query, READ_TIME_MAX).await {
+            Ok(Some(StoreReply::Bytes(frame))) => decode_paths(&frame),
+            Ok(_) => None,
+            Err(Later) => {
+                tracing::warn!(peer = %self.link.node, "a member cannot read its Nix store in time: it is skipped for five minutes");
+                *self.unreadable_at.lock() = Some(Instant::now());
+                None
             }
         }
-        tracing::warn!(peer = %self.link.node, "a member cannot read its Nix store in time: it is skipped for five minutes");
-        *self.unreadable_at.lock() = Some(Instant::now());
-        None
     }
 
     async fn send_single(&self, waiter: Waiter) {
@@ -199,8 +199,8 @@ const ANSWERS: Bounds = Bounds {
 const REQUESTS_MAX: usize = 4;
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(20);
 const GATHER_MAX: Duration = Duration::from_millis(100);
-/// The member works for a quarter of a second on each.
-const ATTEMPTS_MAX: usize = 60;
+/// How long a member may put a look-up off.
+const READ_TIME_MAX: Duration = Duration::from_secs(17);
 const UNREADABLE_FOR: Duration = Duration::from_secs(300);
 /// Well below the five minutes after which Nix gives a request up.
 const WAIT_MAX: Duration = Duration::from_secs(120);

@@ -33,6 +33,7 @@ use crate::nix_store::checked::Check;
 use crate::source::Source;
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::PieceBases;
+use crate::source::nix_stores::later::{self, Later};
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::unhashed::UnhashedSenders;
 use crate::source::nix_stores::window::{Permit, Piece, Precedence};
@@ -187,13 +188,17 @@ struct PieceFetcher {
     width: usize,
 }
 
+/// A piece and its sender.
+type FetchedPiece = Result<(Arc<MemberStore>, Block), DownloadError>;
+
 impl PieceFetcher {
-    async fn fetch(
-        self: Arc<Self>,
-        number: u64,
-    ) -> Result<(Arc<MemberStore>, Block), DownloadError> {
+    async fn fetch(self: Arc<Self>, number: u64) -> FetchedPiece {
+        let started = Instant::now();
+        let may_wait = |waited| waited < STALL_MAX || self.is_delivering();
         tokio::select! {
-            piece = self.ask_until_answered(number) => piece,
+            piece = later::repeat(may_wait, || self.ask_until_answered(number, started)) => {
+                piece.map_err(|Later| DownloadError::unavailable("the members stay busy"))?
+            }
             () = self.all_asleep() => Err(DownloadError::unavailable("the members do not answer")),
         }
     }
@@ -217,6 +222,13 @@ impl PieceFetcher {
             .all(|member| member.link.window.is_slow())
     }
 
+    fn is_delivering(&self) -> bool {
+        self.members
+            .lock()
+            .iter()
+            .any(|member| member.link.window.has_delivered_within(STALL_MAX))
+    }
+
     async fn is_at(&self, alternative: Option<&Alternative>) -> bool {
         let Some(Alternative { source, cache }) = alternative else {
             return false;
@@ -238,7 +250,8 @@ impl PieceFetcher {
     async fn ask_until_answered(
         &self,
         number: u64,
-    ) -> Result<(Arc<MemberStore>, Block), DownloadError> {
+        started: Instant,
+    ) -> Result<FetchedPiece, Later> {
         let range = piece_range(number, self.info.nar_size);
         let len = range.end - range.start;
         let piece = Piece {
@@ -246,7 +259,6 @@ impl PieceFetcher {
             number,
             len,
         };
-        let started = Instant::now();
         let mut asked: Vec<NodeId> = Vec::new();
         let mut retries = 0;
         let mut answers = FuturesUnordered::new();
@@ -259,25 +271,26 @@ impl PieceFetcher {
                 Some((peer, region, reply)) = answers.next() => {
                     let node = peer.link.node;
                     asked.retain(|asked| *asked != node);
-                    let is_working = started.elapsed() < STALL_MAX
-                        || peer.link.window.has_delivered_within(STALL_MAX);
-                    if reply == Some(StoreReply::Later) && is_working {
+                    if reply == Some(StoreReply::Later) {
                         self.put_last(node);
+                        if answers.is_empty() {
+                            return Err(Later);
+                        }
                     } else if reply.is_none() && retries < RETRIES_MAX && peer.link.is_worth_retrying() {
                         retries += 1;
                         self.put_last(node);
                     } else if let (Some(region), Some(StoreReply::Delta(delta))) = (region, &reply) {
                         // After a delta that does not decode, the member is asked without the base.
                         if let Some(block) = self.decode(region, delta.clone(), len).await {
-                            return Ok((peer, block?));
+                            return Ok(block.map(|block| (peer, block)));
                         }
                     } else if let Some(block) = self.unpack(reply, len).await {
-                        return Ok((peer, block?));
+                        return Ok(block.map(|block| (peer, block)));
                     } else {
                         self.members.lock().retain(|source| source.link.node != node);
                     }
                 }
-                else => return Err(DownloadError::unavailable("no member's Nix store has it")),
+                else => return Ok(Err(DownloadError::unavailable("no member's Nix store has it"))),
             }
         }
     }

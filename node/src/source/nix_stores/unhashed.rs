@@ -92,15 +92,7 @@ impl UnhashedSenders {
     fn has_intact_copy(&self, member: &MemberStore) -> impl Future<Output = bool> + use<> {
         let link = Arc::clone(&member.link);
         let query = self.query.clone();
-        async move {
-            let asked_at = Instant::now();
-            loop {
-                match link.send(query.clone()).await {
-                    Some(StoreReply::Later) if asked_at.elapsed() < HOLDBACK_MAX => {}
-                    reply => return reply == Some(StoreReply::Intact),
-                }
-            }
-        }
+        async move { link.send_until_ready(&query, HOLDBACK_MAX).await == Ok(Some(StoreReply::Intact)) }
     }
 }
 

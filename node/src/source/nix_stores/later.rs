@@ -1,0 +1,24 @@
+//! Repeats a request that a member's Nix store has put off.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The member is awake, but is still reading its store or has reached its upload limit.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Later;
+
+/// Repeats `request` for as long as `may_wait` allows, given the time since the first attempt.
+/// The link pauses after each such reply.
+pub(super) async fn repeat<T, F: Future<Output = Result<T, Later>>>(
+    may_wait: impl Fn(Duration) -> bool,
+    request: impl Fn() -> F,
+) -> Result<T, Later> {
+    let started = Instant::now();
+    loop {
+        match request().await {
+            Err(Later) if may_wait(started.elapsed()) => {}
+            outcome => return outcome,
+        }
+    }
+}
