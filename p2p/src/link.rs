@@ -183,17 +183,29 @@ impl Link {
         self.stalls_at(since, patience) <= Instant::now()
     }
 
+    /// Whether the link has met its quota after `since`, which short answers alone do not.
+    pub fn has_delivered_since(&self, since: Instant) -> bool {
+        self.peer()
+            .progress
+            .has_delivered_since(since - self.links.epoch)
+    }
+
     /// The time since the last progress, less the line's delay.
     pub fn silence(&self) -> Duration {
         self.progress().silence(self.links.now(), Duration::ZERO)
     }
 
-    /// A snapshot, which takes the node's other links into account.
+    /// A snapshot. That of a far link takes the node's other links into account.
     pub fn progress(&self) -> Progress {
-        let mut progress = self.peer().progress;
-        if !progress.is_far() {
-            return progress;
+        let progress = self.peer().progress;
+        if progress.is_far() {
+            self.beside_others(progress)
+        } else {
+            progress
         }
+    }
+
+    fn beside_others(&self, mut progress: Progress) -> Progress {
         for other in self.links.by_node.lock().values().filter_map(Weak::upgrade) {
             if !Arc::ptr_eq(&other, &self.state) {
                 progress.beside(&other.peer.lock().progress);
@@ -239,10 +251,18 @@ impl Link {
 
     fn stalls_at(&self, since: Instant, patience: Duration) -> Instant {
         let epoch = self.links.epoch;
+        let now = self.links.now();
+        let progress = self.progress();
+        let at = progress.stalls_at(now, since - epoch, patience);
+        if at > now || patience < REQUEST_DEADLINE {
+            return epoch + at;
+        }
+        // Another link may have shut this one out of a slow line. A shorter wait takes no notice
+        // of that, since it only leads to another peer.
         epoch
             + self
-                .progress()
-                .stalls_at(self.links.now(), since - epoch, patience)
+                .beside_others(progress)
+                .stalls_at(now, since - epoch, patience)
     }
 }
 
@@ -265,5 +285,28 @@ async fn unless<T>(stalled: impl Future, answer: impl Future<Output = T>) -> Res
         biased;
         answer = answer => Ok(answer),
         _ = stalled => Err(Stalled),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_to_a_near_peer_waits_longer_while_another_fills_a_slow_line() {
+        let second = Duration::from_secs(1);
+        for (patience, seconds) in [(second, 1), (REQUEST_DEADLINE, 15)] {
+            let links = Links::default();
+            let [silent, busy] = [1, 2].map(|number| links.to(NodeId::from_bytes([number; 32])));
+            sleep(second).await;
+            busy.moved(links.epoch);
+            let asked_at = Instant::now();
+            assert_eq!(silent.wait(patience, pending::<()>()).await, Err(Stalled));
+            assert_eq!(asked_at.elapsed().as_secs(), seconds);
+        }
     }
 }

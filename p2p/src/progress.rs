@@ -76,10 +76,12 @@ impl Progress {
     }
 
     /// Takes another link of this node into account. Two far links may share a line, whose queue
-    /// one of them fills.
+    /// one of them fills. So may two near ones, if it is slow.
     pub fn beside(&mut self, other: &Progress) {
         if self.is_far() && other.is_far() {
             self.line_busy_at = self.line_busy_at.max(other.quota_met_at);
+        }
+        if self.is_far() == other.is_far() {
             self.congested_at = self.congested_at.max(other.congested_at);
         }
     }
@@ -104,6 +106,10 @@ impl Progress {
     /// The unexplained silence for a caller that waits `since` then.
     pub fn silence(&self, now: Duration, since: Duration) -> Duration {
         now.saturating_sub(since.max(self.heard_at) + self.delay(now))
+    }
+
+    pub(crate) fn has_delivered_since(&self, since: Duration) -> bool {
+        self.quota_met_at > Some(since)
     }
 
     /// When the link trickles for a caller that waits `since` then, unless more arrives.
