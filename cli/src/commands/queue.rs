@@ -25,20 +25,46 @@ mod script;
 
 pub(super) async fn run(context: &Context, verb: QueueVerb) -> Result<()> {
     match verb {
-        QueueVerb::Run(args) => Signals::new().stop(work(context, &args)).await,
+        QueueVerb::Run(args) => work(context, &args).await,
         QueueVerb::Flush(args) => interruptible(flush(context, &args)).await,
         QueueVerb::Hook(args) => script::write(context, &args),
         QueueVerb::List { queue, json } => list(context, &queue, json.json),
     }
 }
 
+/// Pushes until a signal comes, and then briefly goes on with the builds that it has gathered.
 async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
+    let signals = Signals::new();
     let queue = open(context, &args.queue)?;
     let observer = observer(&context.ui, args.json, false);
     let send = send_args(&queue, &args.send);
     let mut pusher = BatchPusher::new(context, &args.cache, &send, observer)?;
+    signals
+        .stop(push_all(context, args, &queue, &mut pusher))
+        .await?;
+    if pusher.pause().is_zero() {
+        let patience = Patience {
+            waits: false,
+            retries_since: 0,
+        };
+        // What is not pushed stays queued.
+        let _ = timeout(
+            STOP_MAX,
+            push_queued(&context.ui, &queue, &mut pusher, patience),
+        )
+        .await;
+    }
+    Ok(())
+}
+
+async fn push_all(
+    context: &Context,
+    args: &QueueRunArgs,
+    queue: &Queue,
+    pusher: &mut BatchPusher<'_>,
+) -> Result<()> {
     let checked = pusher.check_cache_or_warn().await;
-    if let Err(error) = start_over(&queue, checked.as_ref().err().map(|error| chain(error))).await {
+    if let Err(error) = start_over(queue, checked.as_ref().err().map(|error| chain(error))).await {
         context.ui.warn(chain(&error));
     }
     checked?;
@@ -47,7 +73,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
         queue.dir().display(),
         args.cache
     ));
-    push_forever(context, &queue, &mut pusher, async || {}).await
+    push_forever(context, queue, pusher, async || {}).await
 }
 
 /// The hook queues all builds, so the service's queue needs the filter of `install --push`.
@@ -174,3 +200,5 @@ fn open(context: &Context, args: &QueueDirArgs) -> Result<Queue> {
     queue.create()?;
     Ok(queue)
 }
+
+const STOP_MAX: Duration = Duration::from_secs(10);

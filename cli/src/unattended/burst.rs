@@ -98,4 +98,4 @@ const ACCESS: OFlags = OFlags::RDONLY;
 const PATHS_MAX: usize = if cfg!(target_os = "linux") { 256 } else { 64 };
 const PAUSE: Duration = Duration::from_millis(250);
 /// A colleague's Nix may be waiting for one of the builds.
-const GATHER_MAX: Duration = Duration::from_secs(5);
+const GATHER_MAX: Duration = Duration::from_secs(2);

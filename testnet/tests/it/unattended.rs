@@ -131,6 +131,23 @@ fn a_build_that_waits_behind_a_push_is_not_collected_before_it_is_pushed() {
     assert_eq!(narinfo_status(&node, &waiting), 200);
 }
 
+#[test]
+fn a_worker_that_is_stopped_first_pushes_what_it_has_gathered() {
+    let node = TestNode::start();
+    let dir = temp_dir();
+    let nix = nix_with_hook(dir.path(), &node.data_dir().join("queue"));
+    let worker = program::start(&mut node.cli().command(&["queue", "run", "main"]));
+    worker.wait_for_stderr("Pushing the paths");
+    node.freeze();
+    let paths = ["stop-first", "stop-second"].map(|name| fresh_path(&nix, name));
+    kill_process(worker.pid(), Signal::TERM).expect("signal the worker");
+    node.thaw();
+    worker.wait().succeeds();
+    for path in paths {
+        assert_eq!(narinfo_status(&node, &path), 200);
+    }
+}
+
 /// Another store sends the text of the derivation, and the builder does not keep it as a file.
 #[test]
 fn a_remote_builder_queues_what_it_builds_for_others() {
