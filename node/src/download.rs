@@ -4,8 +4,8 @@
 //! holds a [`Handle`]. A download has three steps:
 //!
 //! 1. The source's [`Transfer`](remote::Transfer) hands over blocks, which wait in the [`spool`].
-//! 2. [`verify`] hashes them. Clients read meanwhile, but a [`Reader`](reader::Reader) holds the end
-//!    back until the hash matches.
+//! 2. [`verify`] checks them. Clients read meanwhile, but a [`Reader`](reader::Reader) holds the end
+//!    back until the whole NAR is verified.
 //! 3. If the NAR is to be kept, the [`store_queue`] stores it and its paths are published. No
 //!    client waits for that.
 //!
@@ -17,7 +17,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::nar::Listing;
 use attic_store::{Store, StorePathHash};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -34,7 +33,7 @@ use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadSpec, Holdback, Key, Purpose};
 use crate::download::store_queue::StoreQueue;
 use crate::download::table::{Stats, Table};
-use crate::download::verify::transfer_and_verify;
+use crate::download::verify::{Verified, transfer_and_verify};
 use crate::metrics::Origin;
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, spawn};
@@ -284,7 +283,7 @@ impl DownloadTask {
     async fn run(self, source: Arc<dyn RemoteNar>) {
         let DownloadTask(downloads, download) = &self;
         let outcome = tokio::select! {
-            outcome = transfer_and_verify(download, Arc::clone(&source).transfer()) => outcome,
+            outcome = transfer_and_verify(download, &source) => outcome,
             () = self.abandoned() => Err(DownloadError::Cancelled),
             () = downloads.stop.cancelled() => Err(DownloadError::Cancelled),
         };
@@ -298,8 +297,8 @@ impl DownloadTask {
             Ok(_) if download.spec.keep_as.is_none() => {
                 downloads.stop.run_until_cancelled(self.abandoned()).await;
             }
-            Ok(listing) => {
-                let stored = self.store_and_publish(source, listing).await;
+            Ok(verified) => {
+                let stored = self.store_and_publish(source, verified).await;
                 if let Err(error) = &stored {
                     tracing::info!(%nar, cause = chain(error), "store downloaded NAR");
                 }
@@ -330,12 +329,12 @@ impl DownloadTask {
     async fn store_and_publish(
         &self,
         source: Arc<dyn RemoteNar>,
-        listing: Option<Listing>,
+        verified: Verified,
     ) -> Result<(), DownloadError> {
         let DownloadTask(downloads, download) = self;
         downloads
             .store_queue
-            .store(download, source, listing)
+            .store(download, source, verified)
             .await?;
         // Requests may add paths until the download has left the table.
         loop {

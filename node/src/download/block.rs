@@ -97,7 +97,7 @@ impl BlockStorage {
             .is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Whether the rest of the cache should be left to blocks that are not hashed yet.
+    /// Whether the rest of the cache should be left to blocks that are not checked yet.
     pub(super) fn is_cache_low(&self) -> bool {
         self.cache.available_permits() < CACHE_MAX / 4
     }

@@ -28,6 +28,12 @@ pub(crate) trait RemoteNar: Send + Sync {
         false
     }
 
+    /// Whether the transfer checks each block against a manifest that a writer of the cache has
+    /// signed. Clients then need not wait for the NAR's hash. Blocks.
+    fn is_vouched_for(&self) -> bool {
+        false
+    }
+
     /// How the path enters its cache. Called when the NAR is stored.
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
         Box::pin(async { None })

@@ -75,7 +75,7 @@ impl Key {
     }
 }
 
-/// The bytes that no reader gets before the NAR's hash is verified.
+/// The bytes that no reader gets before the NAR is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Holdback {
     /// The last block of the NAR.

@@ -19,8 +19,10 @@ pub(super) struct State {
     pub(super) holdback: Holdback,
     /// Whether every block has arrived or has a source.
     pub(super) is_available: bool,
-    /// The number of blocks that are hashed.
-    pub(super) hashed: usize,
+    /// Whether a source is sending chunks, so that this download only waits for its turn.
+    pub(super) is_queued: bool,
+    /// The number of blocks that are checked.
+    pub(super) checked: usize,
     /// Set if a pass-through skips the chunks before its reader. The others are then checked only
     /// against the manifest.
     pub(super) is_partial: bool,
@@ -65,7 +67,8 @@ impl State {
             is_pass_through,
             holdback,
             is_available: false,
-            hashed: 0,
+            is_queued: false,
+            checked: 0,
             is_partial: false,
             released: 0,
             handles: Vec::new(),
@@ -125,21 +128,21 @@ impl State {
         self.is_available = true;
     }
 
-    /// The next `count` blocks are hashed.
-    pub(super) fn set_hashed(&mut self, count: usize, uncache: bool) {
+    /// The next `count` blocks are checked.
+    pub(super) fn set_checked(&mut self, count: usize, uncache: bool) {
         if uncache {
-            let slots = self.slots.iter_mut().skip(self.hashed).take(count);
+            let slots = self.slots.iter_mut().skip(self.checked).take(count);
             slots
                 .flat_map(|slot| &mut slot.block)
                 .for_each(Block::uncache);
         }
-        self.hashed += count;
+        self.checked += count;
     }
 
     /// Forgets all blocks.
     pub(super) fn restart(&mut self, holdback: Holdback) {
         self.slots.clear();
-        self.hashed = 0;
+        self.checked = 0;
         self.released = 0;
         self.holdback = holdback;
     }
@@ -190,7 +193,7 @@ impl State {
         if self.is_pass_through {
             return self.released;
         }
-        let gap = |from: usize| (from.max(self.hashed)..).find(|at| self.block(*at).is_none());
+        let gap = |from: usize| (from.max(self.checked)..).find(|at| self.block(*at).is_none());
         let positions = self.positions().chain(self.awaits_reader().then_some(0));
         let first = positions.filter_map(gap).min();
         first.unwrap_or(self.slots.len())
@@ -209,7 +212,7 @@ impl State {
         readers.map(|(encoding, position)| self.index_at(*encoding, *position))
     }
 
-    /// Frees the memory of the blocks that are hashed and read.
+    /// Frees the memory of the blocks that are checked and read.
     pub(super) fn release(&mut self) {
         let unread = if self.awaits_reader() {
             0
@@ -218,11 +221,11 @@ impl State {
         };
         let read = self.positions().min().unwrap_or(unread);
         let is_chunked_pass_through = self.is_pass_through && self.segments.is_some();
-        self.is_partial |= is_chunked_pass_through && !self.was_read && read > self.hashed;
+        self.is_partial |= is_chunked_pass_through && !self.was_read && read > self.checked;
         let end = if self.is_partial {
             read
         } else {
-            read.min(self.hashed)
+            read.min(self.checked)
         };
         for slot in self.slots.iter_mut().take(end).skip(self.released) {
             match &mut slot.block {

@@ -22,6 +22,7 @@ use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::NarEncoding;
+use crate::download::verify::{NarHasher, Verified};
 use crate::sys::task::blocking;
 
 pub(super) struct StoreQueue {
@@ -52,7 +53,7 @@ impl StoreQueue {
         &self,
         download: &Arc<Download>,
         source: Arc<dyn RemoteNar>,
-        listing: Option<Listing>,
+        verified: Verified,
     ) -> Result<(), DownloadError> {
         let job = self.job(download, Instant::now() + DEFERRED_MAX);
         let urgent = async {
@@ -63,7 +64,7 @@ impl StoreQueue {
             permit = self.permits.acquire() => permit,
             permit = urgent => permit,
         };
-        blocking(move || job.store(&*source, listing)).await
+        blocking(move || job.store(&*source, verified)).await
     }
 
     /// Stores the chunks of a failed download, so that the next attempt need not fetch them.
@@ -97,8 +98,12 @@ struct StoreJob {
 }
 
 impl StoreJob {
-    fn store(&self, source: &dyn RemoteNar, listing: Option<Listing>) -> Result<(), DownloadError> {
+    fn store(&self, source: &dyn RemoteNar, verified: Verified) -> Result<(), DownloadError> {
         self.yield_to_clients()?;
+        let listing = match verified {
+            Verified::ByHash(listing) => listing,
+            Verified::ByManifest => self.hash()?,
+        };
         let spec = &self.download.spec;
         let imported = match self.download.chunk_map() {
             Some(map) => {
@@ -113,6 +118,17 @@ impl StoreJob {
             return Err(DownloadError::WrongNar);
         }
         Ok(())
+    }
+
+    /// Compares the NAR with its hash, and returns its listing.
+    fn hash(&self) -> Result<Option<Listing>, DownloadError> {
+        let mut hasher = NarHasher::new(&self.download);
+        let blocks = self.download.state.borrow().all_blocks();
+        for block in blocks.into_iter().flatten() {
+            self.yield_to_clients()?;
+            hasher.update(&self.download.storage.read(&block, NarEncoding::Plain)?);
+        }
+        hasher.finish(&self.download.spec)
     }
 
     fn store_chunks(&self, map: &ChunkMap) -> Result<(), DownloadError> {

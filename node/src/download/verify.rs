@@ -1,4 +1,7 @@
 //! Runs a transfer, and hashes and parses its blocks as they arrive.
+//!
+//! For a NAR that is [vouched for](RemoteNar::is_vouched_for), that waits until it is stored. Its
+//! manifest already finds a lying sender, and Nix computes the hash itself.
 
 use std::sync::Arc;
 
@@ -9,24 +12,32 @@ use futures::future::try_join;
 use crate::download::active::Download;
 use crate::download::block::Block;
 use crate::download::error::DownloadError;
-use crate::download::remote::Transfer;
-use crate::download::spec::NarEncoding;
+use crate::download::remote::RemoteNar;
+use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::download::state::State;
 use crate::sys::task::blocking;
 
-/// Succeeds when the whole NAR has arrived and has its hash. Returns its listing if the store will
-/// need that, and the NAR is well-formed.
+/// What a NAR that has arrived was checked against.
+pub(super) enum Verified {
+    /// With its listing, if the store will need that and the NAR is well-formed.
+    ByHash(Option<Listing>),
+    /// Enough for readers. The store is shared by all caches, and needs the hash.
+    ByManifest,
+}
+
+/// Succeeds when the whole NAR has arrived and is verified.
 pub(super) async fn transfer_and_verify(
     download: &Arc<Download>,
-    mut transfer: Box<dyn Transfer>,
-) -> Result<Option<Listing>, DownloadError> {
+    source: &Arc<dyn RemoteNar>,
+) -> Result<Verified, DownloadError> {
+    let mut transfer = Arc::clone(source).transfer();
     loop {
-        let error = match try_join(transfer.run(download), check(download)).await {
-            Ok(((), Checked::Right(listing))) => {
+        let error = match try_join(transfer.run(download), check(download, source)).await {
+            Ok(((), Some(verified))) => {
                 transfer.verified();
-                return Ok(listing);
+                return Ok(verified);
             }
-            Ok(((), Checked::Wrong)) => DownloadError::WrongNar,
+            Ok(((), None)) => DownloadError::WrongNar,
             Err(error) => error,
         };
         if !(transfer.failed(&error) && download.restart()) {
@@ -35,68 +46,115 @@ pub(super) async fn transfer_and_verify(
     }
 }
 
-enum Checked {
-    Right(Option<Listing>),
-    Wrong,
+/// Computes the hash of a NAR and, if the store will need it, its listing.
+pub(super) struct NarHasher {
+    digest: Sha256,
+    parser: Option<NarParser>,
+    len: u64,
 }
 
-async fn check(download: &Download) -> Result<Checked, DownloadError> {
-    let needs_listing = download.spec.file.is_some() && !download.is_pass_through();
-    let mut parser = needs_listing.then(|| NarParser::new(NarLimits::default()));
-    let mut digest = Sha256::default();
+impl NarHasher {
+    pub(super) fn new(download: &Download) -> NarHasher {
+        let needs_listing = download.spec.file.is_some() && !download.is_pass_through();
+        NarHasher {
+            digest: Sha256::default(),
+            parser: needs_listing.then(|| NarParser::new(NarLimits::default())),
+            len: 0,
+        }
+    }
+
+    pub(super) fn update(&mut self, plain: &[u8]) {
+        self.digest.update(plain);
+        self.len += plain.len() as u64;
+        if let Some(parser) = &mut self.parser {
+            // It repeats its error at the end.
+            let _ = parser.push(plain);
+        }
+    }
+
+    pub(super) fn finish(self, spec: &DownloadSpec) -> Result<Option<Listing>, DownloadError> {
+        if self.len != spec.nar_size || self.digest.finish() != *spec.key.nar.as_bytes() {
+            return Err(DownloadError::WrongNar);
+        }
+        Ok(self.parser.and_then(|parser| parser.finish().ok()))
+    }
+}
+
+/// `None` if the NAR is wrong.
+async fn check(
+    download: &Download,
+    source: &Arc<dyn RemoteNar>,
+) -> Result<Option<Verified>, DownloadError> {
+    let mut hasher = None;
+    if !may_hash_later(download, source).await {
+        hasher = Some(NarHasher::new(download));
+    }
     let mut len = 0;
     while len < download.spec.nar_size {
-        let Some(blocks) = download.until(unhashed).await else {
-            return Ok(Checked::Right(None));
+        let Some(mut blocks) = download.until(unchecked).await else {
+            return Ok(Some(Verified::ByManifest));
         };
-        let new_len: u64 = blocks.iter().map(|block| u64::from(block.plain_len)).sum();
-        len += new_len;
-        let is_quick = new_len <= QUICK_LEN_MAX
+        len += plain_len(&blocks);
+        let count = blocks.len();
+        if hasher.is_none() {
+            // A damaged chunk in the store must fail this download, so that the next one fetches it.
+            blocks.retain(Block::is_stored);
+        }
+        let is_quick = plain_len(&blocks) <= QUICK_LEN_MAX
             && blocks
                 .iter()
                 .all(|block| block.in_memory(NarEncoding::Plain).is_some());
         let storage = Arc::clone(&download.storage);
-        let count = blocks.len();
-        let hash = move || -> Result<_, DownloadError> {
+        let read = move || -> Result<_, DownloadError> {
             for block in blocks {
-                let plain = storage.read(&block, NarEncoding::Plain)?;
-                digest.update(&plain);
-                if let Some(parser) = &mut parser {
-                    // It repeats its error at the end.
-                    let _ = parser.push(&plain);
+                match &mut hasher {
+                    Some(hasher) => hasher.update(&storage.read(&block, NarEncoding::Plain)?),
+                    None => drop(storage.read(&block, NarEncoding::Frames)?),
                 }
             }
-            Ok((digest, parser))
+            Ok(hasher)
         };
-        (digest, parser) = if is_quick {
-            hash()?
+        hasher = if is_quick {
+            read()?
         } else {
-            blocking(hash).await?
+            blocking(read).await?
         };
         let uncache = download.storage.is_cache_low();
-        download.update(|state| state.set_hashed(count, uncache));
+        download.update(|state| state.set_checked(count, uncache));
     }
-    if len != download.spec.nar_size || digest.finish() != *download.spec.key.nar.as_bytes() {
-        return Ok(Checked::Wrong);
-    }
-    Ok(Checked::Right(
-        parser.and_then(|parser| parser.finish().ok()),
-    ))
+    Ok(match hasher {
+        Some(hasher) => hasher.finish(&download.spec).ok().map(Verified::ByHash),
+        None => Some(Verified::ByManifest),
+    })
 }
 
-/// The next blocks to hash, once there are any. `Some(None)` if the NAR cannot be hashed.
-fn unhashed(state: &State) -> Option<Option<Vec<Block>>> {
+/// Hashing later costs a look into the logs and one more decoding, so it must save a client time.
+async fn may_hash_later(download: &Download, source: &Arc<dyn RemoteNar>) -> bool {
+    let spec = &download.spec;
+    if spec.key.manifest.is_none() || spec.nar_size <= QUICK_LEN_MAX || !download.has_client() {
+        return false;
+    }
+    let source = Arc::clone(source);
+    blocking(move || source.is_vouched_for()).await
+}
+
+fn plain_len(blocks: &[Block]) -> u64 {
+    blocks.iter().map(|block| u64::from(block.plain_len)).sum()
+}
+
+/// The next blocks to check, once there are any. `Some(None)` if the NAR cannot be hashed.
+fn unchecked(state: &State) -> Option<Option<Vec<Block>>> {
     if state.is_partial {
         return Some(None);
     }
     let blocks: Vec<_> = state
-        .run(state.hashed, NarEncoding::Plain)
-        .take(HASHED_AT_ONCE)
+        .run(state.checked, NarEncoding::Plain)
+        .take(CHECKED_AT_ONCE)
         .map(|(_, block)| block.clone())
         .collect();
     (!blocks.is_empty()).then_some(Some(blocks))
 }
 
-const HASHED_AT_ONCE: usize = 32;
+const CHECKED_AT_ONCE: usize = 32;
 /// Hashing this much takes about as long as handing it to another thread.
 const QUICK_LEN_MAX: u64 = 128 << 10;

@@ -126,6 +126,10 @@ impl RemoteNar for ClusterNar {
         self.paths.provenance.has_trusted_frames(&self.record)
     }
 
+    fn is_vouched_for(&self) -> bool {
+        self.paths.provenance.is_vouched_for(&self.record)
+    }
+
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
         let ClusterNar { paths, record, .. } = self;
         paths.provenance.note(AnnouncedNar::of(record).object());

@@ -108,13 +108,24 @@ impl Provenance {
         {
             return false;
         }
+        self.is_pushed_to(record, |node| self.view.may_write_any(node))
+    }
+
+    /// Whether a member that may still write the cache has named this manifest in its signed log.
+    /// A record from a query is not enough, since Nix's signature does not cover the manifest. Blocks.
+    pub(crate) fn is_vouched_for(&self, record: &PathRecord) -> bool {
+        self.is_pushed_to(record, |node| self.view.may_write(node, record.cache))
+    }
+
+    /// Whether a trusted member has announced the record's manifest first-hand.
+    fn is_pushed_to(&self, record: &PathRecord, is_trusted: impl Fn(NodeId) -> bool) -> bool {
         let nar = NarTag::of(&record.info.nar_hash);
         let dots = self
             .view
             .directory()
             .dots_of_build(record.cache, *record.info.path.hash(), nar);
         dots.into_iter().any(|dot| {
-            self.view.may_write_any(dot.node)
+            is_trusted(dot.node)
                 && self.view.path_of(dot).is_some_and(|signed| {
                     signed.manifest == record.manifest && is_first_hand(&signed, dot.node)
                 })
