@@ -165,6 +165,15 @@ impl Provider {
         }
     }
 
+    /// Whether a request for the object is queued. The caller must be able to read it until then.
+    pub fn is_sending(&self, object: &Object) -> bool {
+        let mut jobs = self
+            .requesters
+            .values()
+            .flat_map(|requester| &requester.jobs);
+        jobs.any(|job| job.object == *object)
+    }
+
     fn frame(&mut self, now: Duration, peer: NodeId, frame: Frame) {
         match frame {
             Frame::HaveQuery { req, object } => self.watch(peer, req, object),

@@ -187,8 +187,9 @@ impl Server {
         } else {
             KEPT_FOR
         };
-        self.open_nars
-            .retain(|_, (_, used)| used.elapsed() < kept_for);
+        self.open_nars.retain(|object, (_, used)| {
+            used.elapsed() < kept_for || self.provider.is_sending(object)
+        });
         self.ahead.forget_old();
         self.parts.deltas.close_idle();
         self.report.send_replace(self.provider.stats());
@@ -286,7 +287,7 @@ impl Server {
         });
     }
 
-    /// Caches an open object for later reads, evicting the least recently used.
+    /// Caches an open object for later reads. If too many are open, the idle ones are closed.
     fn keep(&mut self, object: Object, nar: OpenNar) {
         if self
             .open_nars
@@ -296,13 +297,11 @@ impl Server {
             return;
         }
         let len = |(nar, _): &(OpenNar, Instant)| nar.holding.manifest.len();
-        while self.open_nars.len() > SERVED_MAX
-            || self.open_nars.len() > 1
-                && self.open_nars.values().map(len).sum::<usize>() > SERVED_LEN_MAX
+        if self.open_nars.len() > SERVED_MAX
+            || self.open_nars.values().map(len).sum::<usize>() > SERVED_LEN_MAX
         {
-            let oldest = self.open_nars.iter().min_by_key(|(_, (_, used))| *used);
-            let oldest = *oldest.expect("there are several").0;
-            self.open_nars.remove(&oldest);
+            self.open_nars
+                .retain(|other, _| *other == object || self.provider.is_sending(other));
         }
     }
 
@@ -332,8 +331,8 @@ const JOBS_MAX: usize = 512;
 /// Maximum frames queued per stream, above the provider's allowance of unsent chunks. Overflow
 /// closes the stream.
 const QUEUE_MAX: usize = 64 << 10;
-/// Maximum open NARs and total manifest bytes. A read of an evicted NAR is answered as not found,
-/// and the peer retries.
+/// Maximum open NARs and total manifest bytes. A NAR with queued requests stays open beyond them,
+/// since its peer would take it for lost.
 const SERVED_MAX: usize = 256;
 const SERVED_LEN_MAX: usize = 128 << 20;
 /// Idle time after which a NAR is closed. Open NARs cannot be collected.
