@@ -21,6 +21,7 @@ mod adversaries;
 mod again;
 mod backlog;
 mod bucket;
+mod crowds;
 mod deltas;
 mod escrow;
 mod following;
@@ -41,8 +42,10 @@ mod quota;
 mod required_keys;
 mod secrecy;
 mod signing;
+mod small_nars;
 mod start;
 mod tokens;
+mod vouched;
 mod world;
 
 /// A client, and peers that all hold the same NAR.

@@ -185,12 +185,21 @@ impl Fetch {
     pub fn next_wake(&self) -> Option<Duration> {
         let checked_at = self.checked_at.unwrap_or_default();
         (!self.over).then(|| {
-            if self.requests.is_empty() {
+            if self.requests.is_empty() || self.only_waits() {
                 checked_at + IDLE_CHECK_EVERY
             } else {
                 checked_at + CHECK_EVERY
             }
         })
+    }
+
+    /// Whether all chunks are asked for, and no request may go elsewhere soon.
+    fn only_waits(&self) -> bool {
+        let has_choice = self.sources.iter().count() > 1 && !self.sources.has_crowded_holder();
+        !has_choice
+            && self
+                .needed()
+                .all(|segment| self.chunks.open_in(segment) == 0)
     }
 
     /// Ends the download and cancels all requests.
@@ -224,6 +233,9 @@ impl Fetch {
                 Some(have) => {
                     self.sources.set(node, tier, have);
                     self.rendezvous.moved = now;
+                    if tier.is_far() {
+                        self.claim_requests_to(node);
+                    }
                 }
                 None => {
                     self.withdraw(node, peers);
@@ -436,7 +448,7 @@ impl Fetch {
 
 /// How often requests are looked at while some are under way.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
-/// How often, when none is.
+/// How often, when none is or nothing can be done about them.
 const IDLE_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The least hedging budget of a NAR: a small one is worth a second request.
 const HEDGE_LEFT_MIN: u64 = 512 << 10;

@@ -76,11 +76,13 @@ impl BucketChunks {
     }
 
     async fn answer(self: &Arc<Self>, request: Request, to: &Caller) -> Result<(), ReadError> {
-        let (Request::Have(object) | Request::Manifest(object) | Request::Chunks { object, .. }) =
-            request;
+        let (Request::Have(object)
+        | Request::Manifest(object)
+        | Request::Whole(object)
+        | Request::Chunks { object, .. }) = request;
         let answer = match (request, self.locate(object).await?) {
             (Request::Have(_), None) => ResponseBody::Have(Have::Nothing),
-            (_, None) => ResponseBody::NotFound(None),
+            (_, None) | (Request::Whole(_), _) => ResponseBody::NotFound(None),
             (Request::Have(_), Some(located)) => ResponseBody::Have(located.have.clone()),
             (Request::Manifest(_), Some(located)) => ResponseBody::Manifest {
                 offset: 0,

@@ -113,6 +113,13 @@ impl Download {
             .send_if_modified(|state| !std::mem::replace(&mut state.is_available, true));
     }
 
+    /// Says whether a source is sending chunks, to whichever download.
+    pub(crate) fn set_queued(&self, is_queued: bool) {
+        self.state.send_if_modified(|state| {
+            std::mem::replace(&mut state.is_queued, is_queued) != is_queued
+        });
+    }
+
     pub(crate) fn is_available(&self) -> bool {
         self.state.borrow().is_available
     }

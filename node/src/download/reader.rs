@@ -1,7 +1,7 @@
 //! Reads a NAR while it is downloaded.
 //!
-//! The end of a NAR is held back until its hash is verified. So whatever the source, a client that
-//! receives a whole NAR has the right bytes. Each source says how much more waits: [`Holdback`].
+//! The end of a NAR is held back until it is verified. So whatever the source, a client that
+//! receives a whole NAR has the signed bytes. Each source says how much more waits: [`Holdback`].
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -57,13 +57,14 @@ impl Reader {
 
     /// Waits for the first bytes, so that most failures come before a status line.
     ///
-    /// After [`STATUS_AFTER`], succeeds without them once every chunk of a known manifest has a source.
+    /// After [`STATUS_AFTER`], succeeds without them if every chunk has a source and only waits for its
+    /// turn. An older Nix builds after a 404, but fails after a body that breaks off.
     pub(crate) async fn start(&mut self, deadline: Instant) -> Result<(), DownloadError> {
         let download = self.handle.download();
         let has_sources = async {
             sleep(STATUS_AFTER).await;
             download
-                .until(|state| (state.segments.is_some() && state.is_available).then_some(()))
+                .until(|state| (state.is_available && state.is_queued).then_some(()))
                 .await;
         };
         tokio::select! {

@@ -29,7 +29,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-use crate::exchange::stream::{FrameReader, LinkError, Violation, greeting, send};
+use crate::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, Violation, greeting, send};
 use crate::exchange::traffic::Traffic;
 
 /// A request to a peer.
@@ -39,6 +39,8 @@ pub(crate) enum Request {
     Have(Object),
     /// The encoded manifest.
     Manifest(Object),
+    /// The manifest of a small NAR, and then all its chunks.
+    Whole(Object),
     Chunks {
         object: Object,
         ranges: Vec<ChunkRange>,
@@ -334,7 +336,13 @@ impl Link {
                     Frame::Credit { bytes }.encode()
                 }
             };
-            send(&mut sender, frame).await?;
+            let mut batch = frame.to_vec();
+            while batch.len() < BATCH_LEN_MAX
+                && let Ok(frame) = queue.try_recv()
+            {
+                batch.extend(frame.to_vec());
+            }
+            sender.send(&batch, &[]).await?;
         }
     }
 
@@ -397,7 +405,7 @@ impl Link {
         };
         let late = match route.request {
             Request::Have(_) => DELTAS_LATE_MAX,
-            Request::Manifest(_) | Request::Chunks { .. } => route.left,
+            Request::Manifest(_) | Request::Whole(_) | Request::Chunks { .. } => route.left,
         };
         routes.late = (routes.late + u64::from(late)).min(LATE_MAX);
         routes.used = Instant::now();
@@ -439,7 +447,11 @@ impl Routes {
         }
         let to = route.caller.clone();
         let all_chunks = matches!(route.request, Request::Chunks { .. }) && route.left == 0;
-        if over || all_chunks {
+        let chunks_follow = matches!(
+            (&route.request, answer),
+            (Request::Whole(_), ResponseBody::Manifest { .. })
+        );
+        if (over && !chunks_follow) || all_chunks {
             self.open.remove(&number);
         }
         Ok(Some(to))
@@ -503,7 +515,11 @@ impl Request {
             ResponseBody::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
             ResponseBody::Chunk { chunk, .. } | ResponseBody::NotFound(Some(chunk)) => {
                 let has = |of: &ChunkRange| chunk >= of.first && chunk - of.first < of.count;
-                matches!(self, Request::Chunks { ranges, .. } if ranges.iter().any(has))
+                match self {
+                    Request::Chunks { ranges, .. } => ranges.iter().any(has),
+                    Request::Whole(_) => true,
+                    Request::Have(_) | Request::Manifest(_) => false,
+                }
             }
             ResponseBody::Have(_)
             | ResponseBody::Gained(_)
@@ -511,7 +527,9 @@ impl Request {
             | ResponseBody::Others(_) => {
                 matches!(self, Request::Have(_))
             }
-            ResponseBody::Manifest { .. } => matches!(self, Request::Manifest(_)),
+            ResponseBody::Manifest { .. } => {
+                matches!(self, Request::Manifest(_) | Request::Whole(_))
+            }
             ResponseBody::Busy(_)
             | ResponseBody::NotFound(None)
             | ResponseBody::Error
@@ -523,6 +541,7 @@ impl Request {
         match self {
             Request::Have(_) => HAVES_MAX,
             Request::Manifest(_) => MANIFEST_PARTS_MAX,
+            Request::Whole(_) => WHOLE_ANSWERS_MAX,
             Request::Chunks { ranges, .. } => ranges.iter().map(|range| range.count).sum(),
         }
     }
@@ -531,6 +550,10 @@ impl Request {
         match self {
             Request::Have(object) => Frame::HaveQuery { req, object },
             Request::Manifest(object) => Frame::ManifestQuery { req, object },
+            Request::Whole(object) => Frame::GetMany {
+                req,
+                objects: vec![object],
+            },
             Request::Chunks {
                 object,
                 ranges,
@@ -562,6 +585,8 @@ const HAVES_MAX: u32 = 1 << 16;
 /// The shortest part of a manifest, except for its last. Tiny parts would pass for progress.
 pub(crate) const MANIFEST_PART_LEN_MIN: usize = 64 << 10;
 const MANIFEST_PARTS_MAX: u32 = (MANIFEST_LEN_MAX / MANIFEST_PART_LEN_MIN) as u32;
+/// More than the chunks that the manifest of a small NAR may have.
+const WHOLE_ANSWERS_MAX: u32 = 128;
 /// Late answers tolerated in total, and per cancelled `Have` query.
 const LATE_MAX: u64 = 1 << 20;
 const DELTAS_LATE_MAX: u32 = 1024;

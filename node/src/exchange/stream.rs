@@ -6,6 +6,9 @@ use attic_p2p::link::Stalled;
 use attic_p2p::wire::{CREDIT_WINDOW, Decoder, Encoded, Frame, Hello, PROTOCOL, WireError};
 use thiserror::Error;
 
+/// Frames that are queued share one write of about this length, as each write costs a packet.
+pub(crate) const BATCH_LEN_MAX: usize = 16 << 10;
+
 /// The first frame that each side sends.
 pub(crate) fn greeting(cluster: ClusterId) -> Frame {
     Frame::Hello(Hello {

@@ -50,6 +50,10 @@ impl Uploads {
         self.0.per_second()
     }
 
+    pub(crate) fn is_limited(&self) -> bool {
+        self.0.per_second() < u64::MAX
+    }
+
     fn check_backlog(&self) -> Result<(), Busy> {
         if self.0.backlog() > WAIT_MAX {
             return Err(Busy);

@@ -24,12 +24,14 @@ use crate::download::spec::{DownloadSpec, Holdback, Key};
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
 use crate::source::chunks::context::{ChunkContext, ChunkTotals};
+use crate::source::chunks::crowd::Crowds;
 use crate::source::chunks::holders::Holders;
 use crate::source::chunks::transfer::ChunkTransfer;
 
 mod arrival;
 mod base;
 pub(crate) mod context;
+mod crowd;
 pub(crate) mod holders;
 mod manifest;
 mod manifest_requests;
@@ -54,6 +56,7 @@ impl ChunkFetcher {
             exchange,
             bucket,
             holders,
+            crowds: Crowds::new(),
             progress,
             room: Notify::new(),
             totals: Mutex::default(),

@@ -51,7 +51,7 @@ impl FarMembers {
     /// How long `len` bytes take from a member; `None` if it is near.
     fn time_from(&self, node: &NodeId, len: u64) -> Option<Duration> {
         match self.context.source_tier(node) {
-            Some(Tier::Lan | Tier::Origin) => None,
+            Some(Tier::Lan | Tier::Crowded | Tier::Wireless | Tier::Origin) => None,
             Some(Tier::Paused) | None => Some(Duration::MAX),
             Some(Tier::Site | Tier::Wan) => {
                 let (speed, round_trip) = self.exchange.link_to(node).unwrap_or_default();

@@ -1,8 +1,9 @@
-//! Which of this machine's addresses other machines are likely to reach.
+//! Which of this machine's addresses other machines are likely to reach, and whether by Wi-Fi.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
+use std::path::Path;
 
 use if_addrs::{IfAddr, Interface};
 
@@ -38,10 +39,40 @@ impl Rank {
 
 /// Ranks the addresses of this machine. Empty if they cannot be listed.
 pub(crate) fn ranks() -> BTreeMap<IpAddr, Rank> {
+    rank(if_addrs::get_if_addrs().unwrap_or_default(), &routes())
+}
+
+/// Whether this machine reaches its local network by Wi-Fi alone. Only Linux tells.
+///
+/// **Source**: cfg80211 gives each of its interfaces a link `phy80211`, and older drivers make `wireless`.
+pub(crate) fn is_wireless() -> bool {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
-    // Without this table of Linux, the other criteria decide.
-    let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
-    rank(interfaces, &routes)
+    let uplinks = uplinks(interfaces, &routes());
+    !uplinks.is_empty()
+        && uplinks.iter().all(|name| {
+            let dir = Path::new("/sys/class/net").join(name);
+            dir.join("phy80211").exists() || dir.join("wireless").exists()
+        })
+}
+
+/// Without this table of Linux, the other criteria decide.
+fn routes() -> String {
+    fs::read_to_string("/proc/net/route").unwrap_or_default()
+}
+
+/// The interfaces to the local network. A tunnel is none, as it runs over one of them.
+fn uplinks(mut interfaces: Vec<Interface>, routes: &str) -> BTreeSet<String> {
+    interfaces.retain(|interface| {
+        !(interface.is_loopback()
+            || interface.is_link_local()
+            || interface.is_p2p()
+            || is_internal(interface, routes))
+    });
+    let (routed, others): (BTreeSet<_>, _) = interfaces
+        .into_iter()
+        .map(|interface| interface.name)
+        .partition(|name| has_default_route(routes, name));
+    if routed.is_empty() { others } else { routed }
 }
 
 fn rank(mut interfaces: Vec<Interface>, routes: &str) -> BTreeMap<IpAddr, Rank> {
@@ -56,9 +87,8 @@ fn rank(mut interfaces: Vec<Interface>, routes: &str) -> BTreeMap<IpAddr, Rank> 
     let rank = |interface: &'_ Interface, place, is_first_of_version: bool| {
         let name = &*interface.name;
         let lacks_default_route = !has_default_route(routes, name);
-        let is_virtual = VIRTUAL.iter().any(|prefix| name.starts_with(prefix));
         Rank {
-            is_internal: !interface.is_oper_up() || (is_virtual && lacks_default_route),
+            is_internal: is_internal(interface, routes),
             is_spare: place >= 2 && !is_first_of_version,
             is_gateway: gateways.contains(&name) && lacks_default_route,
             place,
@@ -74,6 +104,12 @@ fn rank(mut interfaces: Vec<Interface>, routes: &str) -> BTreeMap<IpAddr, Rank> 
         *count += 1;
     }
     ranks
+}
+
+fn is_internal(interface: &Interface, routes: &str) -> bool {
+    let name = &interface.name;
+    let is_virtual = VIRTUAL.iter().any(|prefix| name.starts_with(prefix));
+    !interface.is_oper_up() || (is_virtual && !has_default_route(routes, name))
 }
 
 fn is_gateway(interface: &Interface) -> bool {
@@ -151,6 +187,25 @@ mod tests {
         let ranks = rank(listed.to_vec(), routes);
         let ranks = best_first.map(|text| ranks[&interface(text).ip()]);
         assert!(ranks.is_sorted_by(|one, next| one < next), "{ranks:#?}");
+    }
+
+    #[test]
+    fn tunnels_bridges_and_unplugged_cables_are_no_uplinks() {
+        let mut all = [
+            "tun0 10.8.0.2",
+            "lo 127.0.0.1",
+            "docker0 172.17.0.1",
+            "eth0! 10.0.0.7",
+            "usb0 192.168.7.2",
+            "wlan0 10.0.0.8",
+        ]
+        .map(interface);
+        all[0].is_p2p = true;
+        for (routed, expected) in [("wlan0", &["wlan0"][..]), ("tun0", &["usb0", "wlan0"])] {
+            let routes = format!("{routed} 00000000 0100000A 0003 0 0 600 00000000 0 0 0");
+            let found = uplinks(all.to_vec(), &routes);
+            assert!(found.iter().eq(expected), "{found:?}");
+        }
     }
 
     #[test]

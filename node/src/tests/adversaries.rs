@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::fetch::NO_SOURCE_AFTER;
+use attic_p2p::provider::RETRY;
 use attic_p2p::wire::{Decoder, Frame, Have, Object};
 use attic_store::Store;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::exchange::stream::greeting;
@@ -72,6 +73,54 @@ pub(super) fn changes_routes(stream: BulkStream, store: Store) -> BoxFuture<'sta
             vec![data(req, chunk, frames[chunk as usize].clone())]
         });
         broken.run_until_cancelled(serving).await;
+    })
+}
+
+/// Answers only requests for whole NARs of one chunk.
+pub(super) fn sends_only_whole(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut requester = Requester::greet(stream).await;
+        while let Some(frame) = requester.next().await {
+            if let Frame::GetMany { req, objects } = frame {
+                requester.send(manifest(&store, req, &objects[0])).await;
+                requester
+                    .send(data(req, 0, frames(&store, &objects[0]).remove(0)))
+                    .await;
+            }
+        }
+    })
+}
+
+/// Refuses whole NARs. Says what it has only long after the manifest, and keeps its link busy
+/// meanwhile. Serves one NAR of one chunk.
+pub(super) fn is_crowded(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut requester = Requester::greet(stream).await;
+        let mut query = 0;
+        while let Some(frame) = requester.next().await {
+            match frame {
+                Frame::GetMany { req, .. } => {
+                    requester.send(Frame::Busy { req, retry: RETRY }).await
+                }
+                Frame::HaveQuery { req, .. } => query = req,
+                Frame::ManifestQuery { req, object } => {
+                    requester.send(manifest(&store, req, &object)).await;
+                    let answer_at = Instant::now() + NO_SOURCE_AFTER + Duration::from_secs(1);
+                    while Instant::now() < answer_at {
+                        requester.send(Frame::Credit { bytes: 1 }).await;
+                        sleep(RETRY).await;
+                    }
+                    let have = Have::Complete;
+                    requester.send(Frame::Have { req: query, have }).await;
+                }
+                Frame::Get { req, object, .. } => {
+                    requester
+                        .send(data(req, 0, frames(&store, &object).remove(0)))
+                        .await;
+                }
+                _ => {}
+            }
+        }
     })
 }
 
@@ -194,14 +243,13 @@ async fn serve(
                 requester.send(Frame::Have { req, have }).await;
             }
             Frame::ManifestQuery { req, object } => {
-                let manifest = store.manifest(&object.nar).unwrap().unwrap().encode();
-                let answer = Frame::Manifest {
-                    req,
-                    offset: 0,
-                    total: manifest.len() as u32,
-                    bytes: manifest.into(),
-                };
-                requester.send(answer).await;
+                requester.send(manifest(&store, req, &object)).await;
+            }
+            Frame::GetMany { req, objects } => {
+                requester.send(manifest(&store, req, &objects[0])).await;
+                for frame in answer(&frames(&store, &objects[0]), req, 0, false) {
+                    requester.send(frame).await;
+                }
             }
             Frame::Get {
                 req,
@@ -222,6 +270,16 @@ async fn serve(
             }
             _ => {}
         }
+    }
+}
+
+fn manifest(store: &Store, req: u32, object: &Object) -> Frame {
+    let manifest = store.manifest(&object.nar).unwrap().unwrap().encode();
+    Frame::Manifest {
+        req,
+        offset: 0,
+        total: manifest.len() as u32,
+        bytes: manifest.into(),
     }
 }
 

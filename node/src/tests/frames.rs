@@ -39,7 +39,7 @@ async fn copies_odd_frame(founder: &Member, write: &str) -> bool {
     founder.admit(&writer, "*", &[write]).await;
     let id = founder.cache_id("main");
     writer.until_signer(id).await;
-    let odd_hash = store_odd_frame(&writer).await;
+    let odd_hash = store_odd_frame(&writer, CONTENTS, NarHash::of(&nar_of_file(CONTENTS))).await;
     let (hash, announced) = writer.publish("main", 1, CONTENTS.to_vec()).await;
     assert_eq!(announced.file.0, odd_hash);
     founder.until_known(id, &hash).await;
@@ -48,8 +48,9 @@ async fn copies_odd_frame(founder: &Member, write: &str) -> bool {
     cluster.paths().copy(record).await
 }
 
-async fn store_odd_frame(member: &Member) -> FileHash {
-    let nar = nar_of_file(CONTENTS);
+/// Stores a file as one uncompressed chunk, under a hash that is not checked.
+pub(super) async fn store_odd_frame(member: &Member, contents: &[u8], hash: NarHash) -> FileHash {
+    let nar = nar_of_file(contents);
     let frame = Bytes::from(FrameEncoder::uncompressed().encode(&nar).unwrap());
     let entry = ManifestEntry {
         id: ChunkId::of(&nar),
@@ -57,8 +58,7 @@ async fn store_odd_frame(member: &Member) -> FileHash {
         frame_len: frame.len() as u32,
         frame_check: check(&frame),
     };
-    let manifest =
-        Manifest::new(NarHash::of(&nar), FileHash::of(&frame), vec![entry], vec![]).unwrap();
+    let manifest = Manifest::new(hash, FileHash::of(&frame), vec![entry], vec![]).unwrap();
     let mut parser = NarParser::new(NarLimits::default());
     parser.push(&nar).unwrap();
     let listing = parser.finish().unwrap();

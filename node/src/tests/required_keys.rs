@@ -147,6 +147,7 @@ async fn setting_the_limit_names_the_writers_that_cannot_enforce_it() {
         policy: CopyPolicy::default(),
         is_paused: false,
         is_spared_as_relay: false,
+        is_wireless: false,
     };
     writer.append(vec![Record::Presence(older)]).await;
     until("the writer seems older", || !is_able()).await;

@@ -13,6 +13,10 @@ use crate::wire::{ChunkRange, Have};
 pub enum Tier {
     /// On the same network segment.
     Lan,
+    /// On the same segment, but many nodes there fetch from it, so they share its cable.
+    Crowded,
+    /// On the same segment by Wi-Fi, where its bytes take air time from all others.
+    Wireless,
     /// At the same site.
     Site,
     /// Anywhere else.
@@ -26,7 +30,7 @@ pub enum Tier {
 impl Tier {
     /// Whether this is a member from which a local network should fetch each byte only once.
     pub fn is_far(self) -> bool {
-        matches!(self, Tier::Site | Tier::Wan | Tier::Paused)
+        !matches!(self, Tier::Lan | Tier::Origin)
     }
 }
 
@@ -79,7 +83,7 @@ pub enum Event {
         /// The source.
         node: NodeId,
     },
-    /// A source whose stream broke is still connected, so it may be back soon.
+    /// A holder may soon be a source: its stream broke, or its answer is queued on a living link.
     Resuming,
     /// A chunk arrived and was verified; it counts even if the request is over.
     Arrived {

@@ -17,13 +17,17 @@ impl Fetch {
         peers: &PeerTable,
     ) -> Vec<NodeId> {
         let tier = self.sources.tier(node).unwrap_or(Tier::Lan);
+        let goodput = self.expected_goodput(now, node, peers);
+        let is_fast_enough = |near: &NodeId| !is_much_slower(&peers.snapshot(now, near), goodput);
         let is_preferred = |near: &NodeId, source: &Source| match tier {
             Tier::Lan | Tier::Origin => source.is_ready(now),
-            Tier::Site | Tier::Wan => {
-                source.is_worth_waiting_for(now, BUSY_BEFORE_FAR)
-                    && !is_much_slower(&peers.snapshot(now, near), &peers.snapshot(now, node))
+            Tier::Crowded | Tier::Site | Tier::Wan => {
+                source.is_worth_waiting_for(now, BUSY_BEFORE_FAR) && is_fast_enough(near)
             }
-            Tier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_PAUSED),
+            Tier::Wireless => {
+                source.is_worth_waiting_for(now, BUSY_BEFORE_SPARED) && is_fast_enough(near)
+            }
+            Tier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_SPARED),
         };
         self.sources
             .iter()
@@ -32,7 +36,22 @@ impl Fetch {
             .collect()
     }
 
+    /// Zero if it has to be tried. Wireless sources share the air, so one of them speaks for the others.
+    fn expected_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> u64 {
+        let measured = peers.snapshot(now, node).goodput;
+        if measured > 0 || self.sources.tier(node) != Some(Tier::Wireless) {
+            return measured;
+        }
+        self.sources
+            .iter()
+            .filter(|(_, source)| source.tier == Tier::Wireless)
+            .map(|(other, _)| peers.snapshot(now, other).goodput)
+            .max()
+            .unwrap_or(0)
+    }
+
     /// Whether a late request may go to a source of `tier`. For a farther member it must have stalled.
+    /// So it must in a crowd, where every answer is queued and would come twice.
     pub(super) fn may_move(
         &self,
         now: Duration,
@@ -40,15 +59,25 @@ impl Fetch {
         tier: Tier,
         peers: &PeerTable,
     ) -> bool {
-        if !tier.is_far() || self.sources.tier(&request.node) >= Some(tier) {
+        let is_farther = tier.is_far() && self.sources.tier(&request.node) < Some(tier);
+        if !is_farther && !self.sources.has_crowded_holder() {
             return true;
         }
         let patience = if tier == Tier::Paused {
-            BUSY_BEFORE_PAUSED
+            BUSY_BEFORE_SPARED
         } else {
             BUSY_BEFORE_FAR
         };
         is_stalled(now, request, peers) || now >= request.issued + patience
+    }
+
+    /// Claims what was asked of a source before it turned out to be far.
+    pub(super) fn claim_requests_to(&mut self, node: NodeId) {
+        for request in self.requests.live.values() {
+            if request.node == node {
+                self.claims.add_own(request.segment);
+            }
+        }
     }
 
     /// Takes a neighbour's claim. Of two nodes that claim a segment at once, the lower id goes on.
@@ -102,11 +131,12 @@ fn is_stalled(now: Duration, request: &Request, peers: &PeerTable) -> bool {
 }
 
 /// Whether a near source has a queue of over half a second, and a far one may be four times as fast.
-fn is_much_slower(near: &PeerSnapshot, far: &PeerSnapshot) -> bool {
+fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
     let has_queue = near.goodput > 0 && near.outstanding > near.goodput / 2;
-    has_queue && (far.goodput == 0 || far.goodput / 4 > near.goodput)
+    has_queue && (far_goodput == 0 || far_goodput / 4 > near.goodput)
 }
 
 /// How long a nearer source may be busy before the other is asked.
 const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
-const BUSY_BEFORE_PAUSED: Duration = Duration::from_secs(20);
+/// Longer than a turn at a provider.
+const BUSY_BEFORE_SPARED: Duration = Duration::from_secs(20);

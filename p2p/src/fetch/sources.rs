@@ -233,6 +233,10 @@ impl Sources {
         (1..=self.crowd().count()).contains(&self.complete().count()) || self.shares_line()
     }
 
+    pub(super) fn has_crowded_holder(&self) -> bool {
+        self.map.values().any(|source| source.tier == Tier::Crowded)
+    }
+
     /// Whether a neighbour is fetching too, and the nearest complete source is far.
     pub(super) fn shares_line(&self) -> bool {
         self.crowd_tier() == Tier::Lan && self.nearest_complete().is_some_and(Tier::is_far)

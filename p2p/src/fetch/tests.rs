@@ -189,13 +189,28 @@ fn a_claim_is_not_repeated_once_its_source_is_silent() {
 }
 
 #[test]
-fn a_paused_source_is_asked_when_the_other_has_stalled_and_not_when_it_is_late() {
-    let (mut fetch, mut peers) = fetch(20, u64::MAX);
-    fetch.handle(at(0), source(1, Tier::Wan), &mut peers);
-    assert_eq!(fetch.handle(at(0), source(2, Tier::Paused), &mut peers), []);
-    assert!(requested(&fetch.handle(at(900), Event::Tick, &mut peers)).is_empty());
-    let actions = fetch.handle(STALLED_AFTER, Event::Tick, &mut peers);
-    assert_eq!(requested(&actions)[0].0, node(2));
+fn a_request_is_claimed_when_its_source_turns_out_to_be_crowded() {
+    let (mut fetch, mut peers) = fetch(1, u64::MAX);
+    assert_eq!(
+        fetch.handle(at(0), source(2, Tier::Lan), &mut peers).len(),
+        1
+    );
+    assert_eq!(
+        fetch.handle(at(1), source(2, Tier::Crowded), &mut peers),
+        [Action::Claim { segments: vec![0] }]
+    );
+}
+
+#[test]
+fn a_paused_or_wireless_source_is_asked_when_the_other_has_stalled_and_not_when_it_is_late() {
+    for (first, spared) in [(Tier::Wan, Tier::Paused), (Tier::Lan, Tier::Wireless)] {
+        let (mut fetch, mut peers) = fetch(20, u64::MAX);
+        fetch.handle(at(0), source(1, first), &mut peers);
+        assert_eq!(fetch.handle(at(0), source(2, spared), &mut peers), []);
+        assert!(requested(&fetch.handle(at(900), Event::Tick, &mut peers)).is_empty());
+        let actions = fetch.handle(STALLED_AFTER, Event::Tick, &mut peers);
+        assert_eq!(requested(&actions)[0].0, node(2));
+    }
 }
 
 #[test]

@@ -19,6 +19,8 @@ pub struct Presence {
     pub is_paused: bool,
     /// Whether it relays only if no other member can.
     pub is_spared_as_relay: bool,
+    /// Whether it reaches its local network by Wi-Fi.
+    pub is_wireless: bool,
 }
 
 impl Presence {
@@ -33,14 +35,18 @@ impl Presence {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let encoded = postcard::to_stdvec(&(self.at, self.is_temporary)).expect("plain data");
-        if self.is_paused || self.is_spared_as_relay {
+        if self.is_paused || self.is_spared_as_relay || self.is_wireless {
             let rest = (
                 self.abilities,
                 self.policy,
                 self.is_paused,
                 self.is_spared_as_relay,
             );
-            return postcard::to_extend(&rest, encoded).expect("plain data");
+            let mut encoded = postcard::to_extend(&rest, encoded).expect("plain data");
+            if self.is_wireless {
+                encoded.push(true.into());
+            }
+            return encoded;
         }
         if self.abilities == Abilities::default() && self.policy == CopyPolicy::default() {
             return encoded;
@@ -53,7 +59,9 @@ impl Presence {
         // Version 0.2.0 ended here.
         let (abilities, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (policy, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let (is_paused, is_spared_as_relay) = postcard::from_bytes(rest).unwrap_or_default();
+        let ((is_paused, is_spared_as_relay), rest) =
+            postcard::take_from_bytes(rest).unwrap_or_default();
+        let is_wireless = postcard::from_bytes(rest).unwrap_or_default();
         Some(Presence {
             at,
             is_temporary,
@@ -61,6 +69,7 @@ impl Presence {
             policy,
             is_paused,
             is_spared_as_relay,
+            is_wireless,
         })
     }
 }

@@ -81,6 +81,7 @@ fn a_tombstone_outlasts_checkpoints_until_its_time_is_over() {
                 policy: Default::default(),
                 is_paused: false,
                 is_spared_as_relay: false,
+                is_wireless: false,
             };
             author
                 .writer

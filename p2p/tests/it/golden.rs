@@ -460,6 +460,7 @@ fn golden_records_of_copies_and_removals() {
         policy: Default::default(),
         is_paused: false,
         is_spared_as_relay: false,
+        is_wireless: false,
     };
     for (name, record) in [
         ("path-pushed", with_origin(PathOrigin::Push(NOW))),
@@ -469,6 +470,13 @@ fn golden_records_of_copies_and_removals() {
         ("promise", Record::Promise(promises.clone())),
         ("withdraw", Record::Withdraw(promises)),
         ("presence", Record::Presence(presence)),
+        (
+            "presence-wireless",
+            Record::Presence(Presence {
+                is_wireless: true,
+                ..presence
+            }),
+        ),
         (
             "presence-paused",
             Record::Presence(Presence {
@@ -502,6 +510,7 @@ fn golden_records_of_policies_quarantines_and_attachments() {
             policy,
             is_paused: false,
             is_spared_as_relay: false,
+            is_wireless: false,
         })
     };
     let attachment = Attachment {

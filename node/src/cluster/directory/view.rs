@@ -648,6 +648,12 @@ impl DirectoryView {
             .is_some_and(|presence| presence.is_paused)
     }
 
+    pub(crate) fn is_wireless(&self, node: NodeId) -> bool {
+        self.directory()
+            .presence(node)
+            .is_some_and(|presence| presence.is_wireless)
+    }
+
     /// The cluster's caches, each with the name it goes by.
     pub(crate) fn caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
         let directory = self.directory();

@@ -75,7 +75,7 @@ impl ClusterContext {
     }
 
     /// The connected ones of `nodes`, each with its place among the sources of a NAR: its distance,
-    /// unless it is paused.
+    /// unless it is paused or on Wi-Fi.
     pub(crate) fn source_tiers(&self, nodes: &[NodeId]) -> Vec<(NodeId, Tier)> {
         let mut tiers: Vec<_> = nodes
             .iter()
@@ -83,11 +83,10 @@ impl ClusterContext {
             .collect();
         let directory = self.view.directory();
         for (node, tier) in &mut tiers {
-            if directory
-                .presence(*node)
-                .is_some_and(|presence| presence.is_paused)
-            {
-                *tier = Tier::Paused;
+            match directory.presence(*node) {
+                Some(presence) if presence.is_paused => *tier = Tier::Paused,
+                Some(presence) if presence.is_wireless => *tier = Tier::Wireless.max(*tier),
+                Some(_) | None => {}
             }
         }
         tiers

@@ -14,6 +14,7 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::{Members, now};
 use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
 use crate::local::Local;
+use crate::sys::interfaces;
 
 /// Its methods block.
 pub(crate) struct MemberRecords {
@@ -55,6 +56,7 @@ impl MemberRecords {
             return;
         }
         let me = self.view.me;
+        let is_wireless = interfaces::is_wireless();
         let mut records = Vec::new();
         let directory = self.view.directory();
         if directory.member(me) != Some(certificate.value()) || directory.left_at(me).is_some() {
@@ -74,6 +76,7 @@ impl MemberRecords {
             policy: config.copies,
             is_paused,
             is_spared_as_relay: is_limited && config.relay_server != Some(true),
+            is_wireless,
         };
         let is_current = directory.presence(me).is_some_and(|last| {
             last.agrees_with(&presence)

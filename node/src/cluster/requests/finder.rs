@@ -223,7 +223,12 @@ impl Finder {
             holders.retain(|node| context.is_connected(node));
         }
         let mut holders = rank(context.me.as_bytes(), holders);
-        holders.sort_by_cached_key(|node| context.view.is_paused(*node));
+        holders.sort_by_cached_key(|node| {
+            (
+                context.view.is_paused(*node),
+                context.view.is_wireless(*node),
+            )
+        });
         holders
     }
 

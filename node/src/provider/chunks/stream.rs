@@ -1,13 +1,15 @@
 //! Serves one peer's request stream.
 
-use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
+use std::mem::take;
+
+use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream, FRAME_LEN_MAX};
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::provider::Event;
 use attic_p2p::wire::{Encoded, Frame};
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::exchange::Exchange;
-use crate::exchange::stream::{FrameReader, LinkError, greeting, send};
+use crate::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, greeting, send};
 
 /// A message from a stream to the server task.
 pub(super) enum Incoming {
@@ -57,33 +59,44 @@ impl StreamParts {
     /// Sends the provider's frames until the channel closes.
     async fn write(&self, mut to: BulkSender, mut queue: Receiver<Frame>) -> Result<(), LinkError> {
         send(&mut to, greeting(self.cluster).encode()).await?;
+        let peer = self.id.peer;
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while let Some(frame) = queue.recv().await {
-            let (Frame::Data { bytes, .. }
-            | Frame::Delta { bytes, .. }
-            | Frame::Manifest { bytes, .. }) = &frame
-            else {
-                send(&mut to, frame.encode()).await?;
-                continue;
-            };
-            let peer = self.id.peer;
-            let bytes = bytes.len() as u64;
-            self.send_within_limit(&mut to, frame.encode()).await?;
-            self.exchange.traffic().sent(peer, bytes);
-            self.report(Event::Sent { peer, bytes }).await;
+            let frame = frame.encode();
+            bytes += frame.body.len() as u64;
+            self.add(&mut to, &mut batch, frame).await?;
+            if !batch.is_empty() && (queue.is_empty() || batch.len() >= BATCH_LEN_MAX) {
+                to.send(&take(&mut batch), &[]).await?;
+            }
+            if batch.is_empty() && bytes > 0 {
+                let bytes = take(&mut bytes);
+                self.exchange.traffic().sent(peer, bytes);
+                self.report(Event::Sent { peer, bytes }).await;
+            }
         }
         Ok(())
     }
 
-    async fn send_within_limit(
+    /// Adds a short frame to the batch. A body that is long, or has to keep to the upload limit, is
+    /// sent at once, behind the batch.
+    async fn add(
         &self,
         to: &mut BulkSender,
+        batch: &mut Vec<u8>,
         frame: Encoded,
     ) -> Result<(), LinkError> {
-        let mut head = &frame.head[..];
+        let uploads = self.exchange.uploads();
+        batch.extend_from_slice(&frame.head);
+        if frame.body.len() < BATCH_LEN_MAX && !uploads.is_limited() {
+            batch.extend_from_slice(&frame.body);
+            return Ok(());
+        }
         let mut rest = &frame.body[..];
-        while !head.is_empty() || !rest.is_empty() {
-            let slice = self.exchange.uploads().admit_slice(rest).await;
-            to.send(std::mem::take(&mut head), slice).await?;
+        while !rest.is_empty() {
+            let room = rest.len().min(FRAME_LEN_MAX - batch.len());
+            let slice = uploads.admit_slice(&rest[..room]).await;
+            to.send(&take(batch), slice).await?;
             rest = &rest[slice.len()..];
         }
         Ok(())

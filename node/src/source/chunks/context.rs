@@ -11,12 +11,14 @@ use tokio_util::sync::CancellationToken;
 use crate::bucket::chunks::{BUCKET, BucketChunks};
 use crate::exchange::Exchange;
 use crate::exchange::link::{Call, Listener, Request};
+use crate::source::chunks::crowd::Crowds;
 use crate::source::chunks::holders::Holders;
 
 pub(super) struct ChunkContext {
     pub(super) exchange: Exchange,
     pub(super) bucket: Option<Arc<BucketChunks>>,
     pub(super) holders: Arc<dyn Holders>,
+    pub(super) crowds: Crowds,
     pub(super) progress: mpsc::Sender<provider::Event>,
     /// Wakes a transfer that has no request open, when a peer may have room for one.
     pub(super) room: Notify,

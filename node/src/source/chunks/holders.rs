@@ -130,7 +130,8 @@ impl Holders for ClusterHolders {
     fn readers(&self, nar: &AnnouncedNar, holders: &[(NodeId, Tier)]) -> Vec<NodeId> {
         let farthest = match holders.iter().map(|(_, tier)| *tier).min() {
             _ if self.bucket.is_some() => Tier::Wan,
-            Some(nearest) if nearest.is_far() => Tier::Lan,
+            Some(Tier::Crowded) => Tier::Lan,
+            Some(nearest) if nearest.is_far() => Tier::Wireless,
             Some(_) | None => return Vec::new(),
         };
         let mut nodes = self.context.sources_within(farthest);

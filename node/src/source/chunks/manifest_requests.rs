@@ -59,19 +59,17 @@ impl ManifestRequests {
 
     /// Whether nothing has come for a while, and no peer is still to answer over a living link.
     pub(super) fn have_failed(&self) -> bool {
-        let is_awaited = |node: &NodeId| {
-            let has_refused = self
-                .refused
-                .get(node)
-                .is_some_and(|retry_at| *retry_at > self.deferred_at + STALLED_AFTER);
-            !has_refused
-                && !self
-                    .links
-                    .to(*node)
-                    .is_stalled(self.deferred_at, NO_SOURCE_AFTER)
+        let is_awaited = |(node, open): (&NodeId, &OpenRequest)| {
+            let since = match self.refused.get(node) {
+                None => self.deferred_at,
+                Some(retry_at) if *retry_at > self.deferred_at + STALLED_AFTER => return false,
+                // It was busy, and owed nothing until it was asked again.
+                Some(_) => self.deferred_at.max(open.active_at),
+            };
+            !self.links.to(*node).is_stalled(since, NO_SOURCE_AFTER)
         };
         let is_starved =
-            self.deferred_at.elapsed() >= NO_SOURCE_AFTER && !self.open.keys().any(is_awaited);
+            self.deferred_at.elapsed() >= NO_SOURCE_AFTER && !self.open.iter().any(is_awaited);
         is_starved || self.progressed_at.elapsed() >= WAIT_MAX
     }
 
@@ -137,6 +135,11 @@ impl ManifestRequests {
         if self.progressed_at.elapsed() < RATE_SPAN {
             self.deferred_at = Instant::now();
         }
+    }
+
+    /// Cancels all requests but the one to `node`.
+    pub(super) fn into_call(mut self, node: NodeId) -> Option<Call> {
+        Some(self.open.remove(&node)?.request)
     }
 
     /// Ends a peer's request. The peer is not asked again within `retry`.

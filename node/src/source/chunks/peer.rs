@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::fetch::{STALLED_AFTER, Tier};
+use attic_p2p::fetch::{STALLED_AFTER, Tier, WAIT_MAX};
 use attic_p2p::link::Link;
 use attic_p2p::wire::Have;
 use tokio::time::Instant;
@@ -67,9 +67,36 @@ impl Peer {
         self.asked_at.elapsed() < HOLD_BACK_MAX && !self.link.is_stalled(self.asked_at, patience)
     }
 
+    /// Whether this is a holder whose answer waits behind others on a living link.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.is_holder
+            && self.have.is_none()
+            && self.tier != Tier::Origin
+            && self.asked_at.elapsed() < WAIT_MAX
+            && !self.is_silent()
+    }
+
+    pub(super) fn may_deliver(&self) -> bool {
+        self.have != Some(Have::Nothing) && !self.is_silent()
+    }
+
+    fn is_silent(&self) -> bool {
+        self.link.is_stalled(self.asked_at, STALLED_AFTER)
+    }
+
+    /// Whether it has chunks, and its link carries more than short answers, to whichever download.
+    pub(super) fn is_delivering(&self) -> bool {
+        let is_alive = self.link.has_delivered_since(self.asked_at) && !self.is_silent();
+        self.has_chunks() && (is_alive || self.tier == Tier::Origin)
+    }
+
+    fn has_chunks(&self) -> bool {
+        matches!(self.have, Some(Have::Complete | Have::Partial(_)))
+    }
+
     /// The peer of the lowest rank is asked for the manifest first.
     pub(super) fn manifest_rank(&self) -> impl Ord + use<> {
-        let has_chunks = matches!(self.have, Some(Have::Complete | Have::Partial(_)));
+        let has_chunks = self.has_chunks();
         let is_guess = !has_chunks && !self.is_holder;
         (!has_chunks, self.tier == Tier::Origin, is_guess, self.tier)
     }

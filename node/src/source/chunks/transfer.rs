@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::{Event, FetchError, SOURCES_MAX, Tier};
+use attic_p2p::fetch::{Event, FetchError, Tier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider;
 use attic_p2p::wire::{Have, SegmentSet};
@@ -15,7 +15,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::bucket::chunks::BUCKET;
 use crate::cluster::directory::events::Subscription;
 use crate::download::active::{Changes, Download};
 use crate::download::chunk_map::ChunkMap;
@@ -23,7 +22,7 @@ use crate::download::error::DownloadError;
 use crate::download::remote::Transfer;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::link::{Listener, Request, Response, ResponseBody, matches_entry};
+use crate::exchange::link::{Call, Listener, Request, Response, ResponseBody, matches_entry};
 use crate::source::chunks::arrival::accept;
 use crate::source::chunks::base::ChunkBase;
 use crate::source::chunks::context::ChunkContext;
@@ -32,6 +31,9 @@ use crate::source::chunks::manifest_requests::{ManifestRequests, NEXT_REQUEST_AF
 use crate::source::chunks::peer::Peer;
 use crate::source::chunks::scheduler::Scheduler;
 use crate::sys::task::{blocking, joined};
+
+mod search;
+mod whole;
 
 pub(super) struct ChunkTransfer {
     pub(super) context: Arc<ChunkContext>,
@@ -55,6 +57,8 @@ impl Transfer for ChunkTransfer {
             peers: BTreeMap::new(),
             downloaders: BTreeSet::new(),
             stream_broke_at: BTreeMap::new(),
+            has_searched: false,
+            nearest: None,
             reuses: false,
             has_sought_base: false,
             is_reported: false,
@@ -81,6 +85,9 @@ struct ChunkSession {
     downloaders: BTreeSet<NodeId>,
     /// When the stream of each holder broke that has not answered since.
     stream_broke_at: BTreeMap<NodeId, Instant>,
+    has_searched: bool,
+    /// The tier of the nearest holder that may deliver.
+    nearest: Option<Tier>,
     /// Whether local chunks and the bucket may be used.
     reuses: bool,
     has_sought_base: bool,
@@ -95,13 +102,19 @@ impl ChunkSession {
         let holders = Arc::clone(&self.context.holders);
         let nar = self.nar.clone();
         self.reuses = holders.may_reuse_all() || blocking(move || holders.may_reuse(&nar)).await;
-        let mut map = self.find_manifest().await?;
+        let (mut map, rest) = self.find_manifest().await?;
         if self.download.is_pass_through() {
             // A duplicate chunk may occur much later, and its frame would have to stay in memory.
             map.duplicates.clear();
         }
         let map = Arc::new(map);
         self.download.set_chunk_map(Arc::clone(&map));
+        if let Some((node, call)) = rest {
+            if self.receive_whole(node, call, &map).await? {
+                return Ok(());
+            }
+            self.find_peers();
+        }
         let mut scheduler = Scheduler::new(
             Arc::clone(&self.download),
             self.nar.object(),
@@ -113,39 +126,46 @@ impl ChunkSession {
         self.fetch(&mut scheduler).await
     }
 
-    /// Requests the manifest from one peer, and from more while those are slow.
-    async fn find_manifest(&mut self) -> Result<ChunkMap, DownloadError> {
+    /// Requests the manifest from one peer, and from more while those are slow. Also returns the
+    /// request that brought it, if that brings the chunks too.
+    async fn find_manifest(&mut self) -> Result<(ChunkMap, Option<(NodeId, Call)>), DownloadError> {
         let mut requests = ManifestRequests::new(self.context.exchange.links().clone());
-        self.find_peers();
+        let whole_call = self.request_whole(&mut requests);
         loop {
             if requests.need_another() {
+                if !self.has_searched {
+                    self.find_peers();
+                }
                 self.request_manifest(&mut requests);
-            }
-            tokio::select! {
-                Some(response) = self.inbox.recv() => {
-                    let node = response.node;
-                    let announced = &self.nar;
-                    let Some(parts) = requests.parts_for(&response) else {
-                        self.handle(response, None);
-                        continue;
-                    };
-                    match self.part(parts, response) {
-                        Ok(Some(whole)) => return chunk_map(announced, whole).ok_or(DownloadError::WrongManifest),
-                        Ok(None) => requests.note_part(node),
-                        Err(retry) => requests.refuse(node, retry),
-                    }
-                }
-                () = self.holders_changed.next() => self.find_peers(),
-                () = self.download_changed.next() => {
-                    self.add_downloaders(self.download.take_requesters());
-                }
-                () = sleep(NEXT_REQUEST_AFTER) => self.find_peers(),
             }
             if self.is_resuming() {
                 requests.defer();
             }
             if requests.have_failed() {
                 return Err(DownloadError::unavailable(FetchError::NoSource));
+            }
+            tokio::select! {
+                Some(response) = self.inbox.recv() => {
+                    let node = response.node;
+                    let Some(parts) = requests.parts_for(&response) else {
+                        self.handle(response, None);
+                        continue;
+                    };
+                    match self.part(parts, response) {
+                        Ok(Some(encoded)) => {
+                            let map = chunk_map(&self.nar, encoded).ok_or(DownloadError::WrongManifest)?;
+                            let rest = requests.into_call(node).filter(|call| Some(call.id) == whole_call);
+                            return Ok((map, rest.map(|call| (node, call))));
+                        }
+                        Ok(None) => requests.note_part(node),
+                        Err(retry) => requests.refuse(node, retry),
+                    }
+                }
+                () = self.holders_changed.next(), if self.has_searched => self.find_peers(),
+                () = self.download_changed.next() => {
+                    self.add_downloaders(self.download.take_requesters());
+                }
+                () = sleep(NEXT_REQUEST_AFTER) => self.find_peers(),
             }
         }
     }
@@ -162,6 +182,7 @@ impl ChunkSession {
         let ranked = self
             .peers
             .iter()
+            .filter(|(_, peer)| peer.is_holder || peer.have != Some(Have::Nothing))
             .filter(|(node, peer)| !is_queued || (peer.is_answered && is_idle(*node)))
             .map(|(node, peer)| (*node, peer.manifest_rank()));
         let request = Request::Manifest(self.nar.object());
@@ -283,7 +304,8 @@ impl ChunkSession {
                 () = context.room.notified(), if is_idle => scheduler.room_freed(),
                 () = sleep_until(search_at) => {
                     self.find_peers();
-                    if self.is_resuming() {
+                    self.download.set_queued(self.peers.values().any(Peer::is_delivering));
+                    if self.is_resuming() || self.peers.values().any(Peer::is_awaited) {
                         scheduler.step(Event::Resuming);
                     }
                     self.find_base(scheduler).await;
@@ -410,69 +432,6 @@ impl ChunkSession {
         }
     }
 
-    /// Sends a `Have` query to each possible source.
-    fn find_peers(&mut self) {
-        let holders = self.context.holders.of(&self.nar);
-        for &(node, tier) in &holders {
-            self.query_have(node, tier);
-            if let Some(peer) = self.peers.get_mut(&node) {
-                peer.is_holder = true;
-            }
-        }
-        for node in self.context.holders.readers(&self.nar, &holders) {
-            if let Some(tier) = self.context.holders.tier(&node) {
-                self.query_have(node, tier);
-            }
-        }
-        self.add_downloaders(self.downloaders.clone());
-        self.query_bucket_again();
-    }
-
-    /// A peer reports the chunks that it gains, but the bucket does not.
-    fn query_bucket_again(&mut self) {
-        let request = Request::Have(self.nar.object());
-        if let Some(bucket) = self.peers.get_mut(&BUCKET)
-            && matches!(bucket.have, Some(Have::Nothing | Have::Partial(_)))
-            && bucket.is_answered
-            && let Some(query) = self.context.send(BUCKET, request, &self.listener)
-        {
-            bucket.query = query;
-            bucket.is_answered = false;
-        }
-    }
-
-    /// Queries peers that fetch the same NAR, and keeps them for a retry after a disconnect.
-    fn add_downloaders(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        for node in nodes {
-            if self.downloaders.len() < PEERS_MAX {
-                self.downloaders.insert(node);
-            }
-            if let Some(tier) = self.context.holders.tier(&node) {
-                self.query_have(node, tier);
-            }
-            if let Some(peer) = self.peers.get_mut(&node) {
-                peer.mark_as_downloader();
-            }
-        }
-    }
-
-    /// Sends a `Have` query, unless one is open to this peer.
-    fn query_have(&mut self, node: NodeId, tier: Tier) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.set_tier(tier);
-            return;
-        }
-        let is_barred = tier == Tier::Origin && !self.reuses;
-        if node == self.context.exchange.me() || is_barred || self.peers.len() >= PEERS_MAX {
-            return;
-        }
-        let request = Request::Have(self.nar.object());
-        if let Some(query) = self.context.send(node, request, &self.listener) {
-            let link = self.context.exchange.links().to(node);
-            self.peers.insert(node, Peer::new(tier, query, link));
-        }
-    }
-
     /// Handles a peer's answer and passes it to the scheduler, if that has started.
     fn handle(&mut self, response: Response, scheduler: Option<&mut Scheduler>) {
         let node = response.node;
@@ -521,7 +480,7 @@ impl ChunkSession {
                 peer.is_scheduled = false;
                 return;
             }
-            (ResponseBody::Others(nodes), _) => return self.add_downloaders(nodes),
+            (ResponseBody::Others(nodes), _) => return self.note_others(node, nodes),
             // The next search for sources queries this peer again.
             (
                 ResponseBody::Gone
@@ -556,8 +515,6 @@ fn insert_all(set: &mut SegmentSet, segments: impl IntoIterator<Item = u32>) {
 const BATCH_MAX: usize = 32;
 /// Maximum answers queued for a transfer. Links wait when the queue is full.
 const INBOX_MAX: usize = 256;
-/// Maximum peers queried per NAR.
-const PEERS_MAX: usize = SOURCES_MAX;
 /// Longer than the network looks for another relay.
 const RESUME_MAX: Duration = Duration::from_secs(10);
 const RETRY_AFTER_NOTHING: Duration = Duration::from_millis(500);

@@ -77,12 +77,15 @@ impl Delegates {
     ) -> VecDeque<Delegate> {
         let context = &self.context;
         let key = (cache, *info.path.hash());
-        let mut nodes = context.audience(key, context.sources_within(Tier::Lan));
+        let mut nodes = context.audience(key, context.sources_within(Tier::Wireless));
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let mut ranked = rank(info.nar_hash.as_bytes(), nodes);
         // A delegate stores the NAR.
-        ranked.sort_by_cached_key(|node| context.view.copy_policy(*node) == CopyPolicy::Own);
+        ranked.sort_by_cached_key(|node| {
+            let takes_no_copies = context.view.copy_policy(*node) == CopyPolicy::Own;
+            (takes_no_copies, context.view.is_wireless(*node))
+        });
         let above = ranked.into_iter().take_while(|node| *node != context.me);
         let skipped = self.skipped.lock();
         let now = Instant::now();

@@ -73,5 +73,6 @@ pub(super) fn presence(on: u64, is_temporary: bool) -> Record {
         policy: Default::default(),
         is_paused: false,
         is_spared_as_relay: false,
+        is_wireless: false,
     })
 }

@@ -179,6 +179,7 @@ impl Office {
             policy,
             is_paused,
             is_spared_as_relay: false,
+            is_wireless: false,
         };
         let records = [
             Record::Member(CLUSTER.certificate(number, scopes)),

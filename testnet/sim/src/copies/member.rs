@@ -234,6 +234,7 @@ impl Member {
                 policy,
                 is_paused: false,
                 is_spared_as_relay: false,
+                is_wireless: false,
             })]);
         }
     }

@@ -52,6 +52,7 @@ pub(super) fn presence(at: UnixTime, is_temporary: bool) -> Record {
         policy: Default::default(),
         is_paused: false,
         is_spared_as_relay: false,
+        is_wireless: false,
     })
 }
 

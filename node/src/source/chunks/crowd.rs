@@ -1,0 +1,47 @@
+//! Finds the holders whose cable a crowd shares.
+//!
+//! A crowd divides the segments of a large NAR. A small one is on its way before its fetchers have
+//! met. So a holder that had a crowd lately counts as far for small NARs: the node asks its
+//! neighbours first, and waits for their claims.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use attic_p2p::fetch::Tier;
+use attic_p2p::ids::NodeId;
+use parking_lot::Mutex;
+
+use crate::exchange::announced::AnnouncedNar;
+use crate::sys::recent::{Recent, recent};
+
+/// The holders that have lately named a crowd, for any NAR.
+pub(super) struct Crowds(Mutex<Recent<NodeId, ()>>);
+
+impl Crowds {
+    pub(super) fn new() -> Crowds {
+        Crowds(Mutex::new(recent(CROWDED_FOR, CROWDED_MAX)))
+    }
+
+    pub(super) fn note(&self, holder: NodeId) {
+        self.0.lock().keep(holder, (), 1, Instant::now());
+    }
+
+    /// Moves the crowded ones among the wired holders of a small NAR to their tier.
+    pub(super) fn mark(&self, nar: &AnnouncedNar, holders: &mut [(NodeId, Tier)]) {
+        let (_, len) = nar.file;
+        if !SMALL_LEN.contains(&len) {
+            return;
+        }
+        let crowded = self.0.lock();
+        for (node, tier) in holders {
+            if *tier == Tier::Lan && crowded.find(node, Instant::now()).is_some() {
+                *tier = Tier::Crowded;
+            }
+        }
+    }
+}
+
+/// Compressed bytes. For a shorter NAR, asking the neighbours costs much of what it saves.
+pub(super) const SMALL_LEN: Range<u64> = 32 << 10..4 << 20;
+const CROWDED_FOR: Duration = Duration::from_secs(5);
+const CROWDED_MAX: usize = 64;

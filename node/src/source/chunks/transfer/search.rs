@@ -1,0 +1,138 @@
+//! Finds the peers that may have chunks of a NAR, and gives each its tier.
+
+use attic_p2p::fetch::{SOURCES_MAX, Tier};
+use attic_p2p::ids::NodeId;
+use attic_p2p::wire::Have;
+
+use crate::bucket::chunks::BUCKET;
+use crate::exchange::announced::AnnouncedNar;
+use crate::exchange::link::Request;
+use crate::source::chunks::crowd::SMALL_LEN;
+use crate::source::chunks::peer::Peer;
+use crate::source::chunks::transfer::ChunkSession;
+
+impl ChunkSession {
+    /// Sends a `Have` query to each possible source.
+    pub(super) fn find_peers(&mut self) {
+        let mut holders = self.context.holders.of(&self.nar);
+        self.context.crowds.mark(&self.nar, &mut holders);
+        self.nearest = holders
+            .iter()
+            .filter(|(node, _)| self.peers.get(node).is_none_or(Peer::may_deliver))
+            .map(|(_, tier)| *tier)
+            .min();
+        self.has_searched = true;
+        for (_, tier) in &mut holders {
+            *tier = beside(*tier, self.nearest);
+        }
+        for &(node, tier) in &holders {
+            self.query_have(node, tier);
+            if let Some(peer) = self.peers.get_mut(&node) {
+                peer.is_holder = true;
+            }
+        }
+        for node in self.context.holders.readers(&self.nar, &holders) {
+            self.query_neighbour(node);
+        }
+        self.add_downloaders(self.downloaders.clone());
+        self.query_bucket_again();
+    }
+
+    /// A peer reports the chunks that it gains, but the bucket does not.
+    fn query_bucket_again(&mut self) {
+        let request = Request::Have(self.nar.object());
+        if let Some(bucket) = self.peers.get_mut(&BUCKET)
+            && matches!(bucket.have, Some(Have::Nothing | Have::Partial(_)))
+            && bucket.is_answered
+            && let Some(query) = self.context.send(BUCKET, request, &self.listener)
+        {
+            bucket.query = query;
+            bucket.is_answered = false;
+        }
+    }
+
+    /// Queries peers that fetch the same NAR, and keeps them for a retry after a disconnect.
+    pub(super) fn add_downloaders(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        for node in nodes {
+            if self.downloaders.len() < PEERS_MAX {
+                self.downloaders.insert(node);
+            }
+            self.query_neighbour(node);
+            if let Some(peer) = self.peers.get_mut(&node) {
+                peer.mark_as_downloader();
+            }
+        }
+    }
+
+    /// Queries a peer that may have chunks, although the directory does not say so.
+    fn query_neighbour(&mut self, node: NodeId) {
+        if self.has_searched
+            && !self.peers.get(&node).is_some_and(|peer| peer.is_holder)
+            && let Some(tier) = self.context.holders.tier(&node)
+            && is_worth_trading(&self.nar, tier, self.nearest)
+        {
+            self.query_have(node, beside(tier, self.nearest));
+        }
+    }
+
+    /// `others` fetch the NAR from `node` too. They are a crowd if they outnumber its wired holders.
+    pub(super) fn note_others(&mut self, node: NodeId, others: Vec<NodeId>) {
+        let is_wired = |node: &NodeId| self.context.holders.tier(node) == Some(Tier::Lan);
+        let holders: Vec<&NodeId> = self
+            .peers
+            .iter()
+            .filter(|(node, peer)| peer.is_holder && is_wired(node))
+            .map(|(node, _)| node)
+            .collect();
+        if holders.contains(&&node)
+            && others.iter().filter(|node| is_wired(node)).count() > holders.len()
+        {
+            self.context.crowds.note(node);
+            if self.nearest != Some(Tier::Crowded) {
+                self.find_peers();
+            }
+        }
+        self.add_downloaders(others);
+    }
+
+    /// Sends a `Have` query, unless one is open to this peer.
+    fn query_have(&mut self, node: NodeId, tier: Tier) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.set_tier(tier);
+            return;
+        }
+        let is_barred = tier == Tier::Origin && !self.reuses;
+        if node == self.context.exchange.me() || is_barred || self.peers.len() >= PEERS_MAX {
+            return;
+        }
+        let request = Request::Have(self.nar.object());
+        if let Some(query) = self.context.send(node, request, &self.listener) {
+            let link = self.context.exchange.links().to(node);
+            self.peers.insert(node, Peer::new(tier, query, link));
+        }
+    }
+}
+
+/// The tier of a source beside the `nearest` holder. Without a wired one, neighbours on Wi-Fi are as
+/// near as any.
+fn beside(tier: Tier, nearest: Option<Tier>) -> Tier {
+    if tier == Tier::Wireless && !matches!(nearest, Some(Tier::Lan | Tier::Crowded)) {
+        Tier::Lan
+    } else {
+        tier
+    }
+}
+
+/// Whether a NAR is worth the messages to another node that fetches it. `nearest` is the tier of
+/// its nearest holder.
+fn is_worth_trading(nar: &AnnouncedNar, other: Tier, nearest: Option<Tier>) -> bool {
+    let (_, len) = nar.file;
+    match nearest {
+        Some(Tier::Lan | Tier::Crowded) if other > Tier::Lan => len >= SMALL_LEN.end,
+        Some(Tier::Lan) => len >= SMALL_LEN.start,
+        Some(_) | None => true,
+    }
+}
+
+/// Maximum peers queried per NAR.
+const PEERS_MAX: usize = SOURCES_MAX;

@@ -1,0 +1,117 @@
+//! Fetches a NAR of a few kilobytes with one request, instead of four and a scheduler.
+//!
+//! The link sends the requests and answers of many such NARs in one batch. If the holder refuses or
+//! is late, the transfer goes on in the usual way.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::fetch::{Event, RequestId, STALLED_AFTER, Tier};
+use attic_p2p::ids::NodeId;
+use attic_p2p::placement::weight;
+use tokio::time::timeout;
+
+use crate::download::chunk_map::ChunkMap;
+use crate::download::error::DownloadError;
+use crate::exchange::BanCause;
+use crate::exchange::link::{Call, CallId, Request, ResponseBody};
+use crate::source::chunks::arrival::{UncheckedFrame, accept};
+use crate::source::chunks::crowd::SMALL_LEN;
+use crate::source::chunks::manifest_requests::ManifestRequests;
+use crate::source::chunks::transfer::ChunkSession;
+use crate::sys::task::blocking;
+
+impl ChunkSession {
+    /// Asks no far or slow holder: there deltas, local chunks and neighbours save more.
+    pub(super) fn request_whole(&self, requests: &mut ManifestRequests) -> Option<CallId> {
+        let (_, len) = self.nar.file;
+        if len >= SMALL_LEN.start || self.nar.nar_size > NAR_LEN_MAX {
+            return None;
+        }
+        let exchange = &self.context.exchange;
+        let holders = self.context.holders.of(&self.nar);
+        // Only the scheduler leaves a slow holder for another, and a tiny NAR is not worth that.
+        if holders
+            .iter()
+            .filter(|(_, tier)| *tier < Tier::Origin)
+            .count()
+            > 1
+            && !self.download.is_tiny()
+        {
+            return None;
+        }
+        let (node, tier) = holders
+            .into_iter()
+            .min_by_key(|(node, tier)| (*tier, weight(exchange.me().as_bytes(), node)))?;
+        // A near member's round trip shows only how busy it is.
+        let (speed, _) = exchange.link_to(&node)?;
+        if tier > Tier::Wireless || speed.is_slow(None, Instant::now()) {
+            return None;
+        }
+        let call = exchange.send(node, Request::Whole(self.nar.object()), &self.listener)?;
+        let id = call.id;
+        requests.add(node, call);
+        Some(id)
+    }
+
+    /// Hands the frames that follow the manifest to the download. Returns whether all came and were right.
+    pub(super) async fn receive_whole(
+        &mut self,
+        node: NodeId,
+        call: Call,
+        map: &Arc<ChunkMap>,
+    ) -> Result<bool, DownloadError> {
+        let Ok(Some(frames)) = timeout(WAIT_MAX, self.receive_frames(node, call, map)).await else {
+            return Ok(false);
+        };
+        let events = if self.download.is_tiny() {
+            accept(&self.download, map, None, frames)?
+        } else {
+            let download = Arc::clone(&self.download);
+            let map = Arc::clone(map);
+            blocking(move || accept(&download, &map, None, frames)).await?
+        };
+        if events.contains(&Event::Bad { node }) {
+            let why = "sent bytes that do not match the request";
+            self.context.exchange.ban(node, BanCause::WrongBytes, why);
+            return Ok(false);
+        }
+        self.context.totals.lock().arrived += map.layout.bytes();
+        self.download.set_available();
+        Ok(true)
+    }
+
+    async fn receive_frames(
+        &mut self,
+        node: NodeId,
+        call: Call,
+        map: &ChunkMap,
+    ) -> Option<Vec<UncheckedFrame>> {
+        let link = self.context.exchange.links().to(node);
+        let mut frames = Vec::new();
+        while frames.len() < map.layout.chunks() as usize {
+            let response = link.wait(STALLED_AFTER, self.inbox.recv()).await.ok()??;
+            if response.call != call.id {
+                self.handle(response, None);
+            } else if let ResponseBody::Chunk { chunk, bytes } = response.body
+                && chunk as usize == frames.len()
+            {
+                let request = RequestId::from_number(0);
+                frames.push(UncheckedFrame {
+                    node,
+                    request,
+                    chunk,
+                    frame: bytes,
+                });
+            } else {
+                return None;
+            }
+        }
+        Some(frames)
+    }
+}
+
+/// Bounds the number of chunks, however well they compress.
+const NAR_LEN_MAX: u64 = 512 << 10;
+/// The chunks soon follow the manifest, unless the holder withholds them.
+const WAIT_MAX: Duration = Duration::from_secs(20);
