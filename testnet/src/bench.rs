@@ -19,7 +19,7 @@ mod cluster;
 mod collection;
 mod cpu;
 mod dead;
-mod hook;
+mod hooks;
 mod huge;
 pub mod locators;
 mod memory;
@@ -58,8 +58,12 @@ pub enum Subject {
     ClosureMemory,
     /// Push of L1, and push again: CPU time, stored size, requests
     Push,
-    /// How long Nix waits for the post-build hook
-    Hook,
+    /// Ten laptops (`ATTIC_NODE_BENCH_LAPTOPS`) fetch S (`ATTIC_NODE_BENCH_CORPUS`) at once, on a switch
+    /// and on Wi-Fi (`ATTIC_NODE_BENCH_MBIT`), against nginx: three minutes a round; not among `all`
+    Crowd,
+    /// 150 tiny builds (`ATTIC_NODE_BENCH_PATHS`) on a laptop with the README's recipe, against a machine
+    /// without a node
+    Hooks,
     /// What `build-once on` adds to each of 200 trivial derivations (`ATTIC_NODE_BENCH_PATHS`), on machines
     /// with systemd; not among `all`
     BuildOnce,
@@ -168,15 +172,16 @@ impl Row {
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 21] = [
+    let benchmarks: [(Subject, bool, Measure); 22] = [
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
         (Subject::Closure, true, closure::closure),
-        (Subject::Hook, true, |_| hook::hook()),
+        (Subject::Hooks, true, hooks::hooks),
         (Subject::Memory, true, |_| memory::memory()),
         (Subject::Locators, true, |_| locators::locators()),
         (Subject::Mesh, true, cluster::cluster),
+        (Subject::Crowd, false, closure::crowd::crowd),
         (Subject::Update, false, closure::update::update),
         (Subject::Lines, false, |_| closure::lines::lines()),
         (Subject::ClosureMemory, false, |_| closure::memory::memory()),

@@ -158,6 +158,13 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
+    /// Starts a node again, on a host that it takes for wireless.
+    #[track_caller]
+    pub fn make_wireless(&mut self, node: usize) {
+        self.network().make_wireless(node);
+        self[node].crash_and_restart();
+    }
+
     /// The number of nodes, running or not.
     pub fn size(&self) -> usize {
         self.nodes.len()

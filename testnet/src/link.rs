@@ -1,7 +1,6 @@
 //! Two hosts and the link between them. Nix and the receiver run on the near one.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
-use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
@@ -88,29 +87,14 @@ impl Link {
 
     /// The bytes of all packets on the link so far, in both directions.
     pub fn bytes(&self) -> u64 {
-        self.bytes_on(|interface| interface != "lo")
+        let (sent, received) = self.network.traffic(NEAR, "eth0");
+        sent + received
     }
 
     /// The bytes of all packets within the near host so far.
     pub fn loopback_bytes(&self) -> u64 {
-        // Each is both sent and received.
-        self.bytes_on(|interface| interface == "lo") / 2
-    }
-
-    fn bytes_on(&self, is_counted: fn(&str) -> bool) -> u64 {
-        let table = self
-            .near()
-            .enter(|| fs::read_to_string("/proc/thread-self/net/dev"));
-        let mut bytes = 0;
-        for line in table.expect("read the counters").lines() {
-            if let Some((name, counters)) = line.split_once(':')
-                && is_counted(name.trim())
-            {
-                let counters: Vec<u64> = counters.split_whitespace().flat_map(str::parse).collect();
-                bytes += counters[RECEIVED_BYTES] + counters[SENT_BYTES];
-            }
-        }
-        bytes
+        let (sent, _) = self.network.traffic(NEAR, "lo");
+        sent
     }
 
     /// nginx on the near host.
@@ -245,6 +229,3 @@ pub(crate) const GIGABIT: u64 = 125_000_000;
 const NEAR: usize = 0;
 const FAR: usize = 1;
 const HUB: usize = 2;
-/// Columns of `/proc/net/dev`.
-const RECEIVED_BYTES: usize = 0;
-const SENT_BYTES: usize = 8;

@@ -6,7 +6,7 @@ use std::panic::resume_unwind;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,6 +19,7 @@ use crate::sys::{process_stat, require_root};
 #[derive(Debug)]
 pub struct Namespace {
     name: String,
+    is_wireless: AtomicBool,
 }
 
 impl Namespace {
@@ -32,7 +33,10 @@ impl Namespace {
         let start = start_time("self").expect("a process");
         let name = format!("{PREFIX}{pid}-{start}-{number}-{role}");
         program::run(Command::new("ip").args(["netns", "add", &name])).succeeds();
-        let namespace = Namespace { name };
+        let namespace = Namespace {
+            name,
+            is_wireless: AtomicBool::new(false),
+        };
         namespace.ip("link set lo up");
         namespace
     }
@@ -69,6 +73,10 @@ impl Namespace {
             format!("tbf rate {rate}bps burst {burst} latency 50ms")
         });
         self.run("tc", &format!("qdisc replace dev {interface} root {queue}"));
+    }
+
+    pub(crate) fn make_wireless(&self) {
+        self.is_wireless.store(true, Ordering::Relaxed);
     }
 
     /// Lays a cable from a new `interface` to a new `port` of a bridge in `switch`.
@@ -112,7 +120,11 @@ impl Place {
             return Command::new(program);
         };
         let mut ip = Command::new("ip");
-        ip.args(["netns", "exec", &namespace.name]).arg(program);
+        ip.args(["netns", "exec", &namespace.name]);
+        if namespace.is_wireless.load(Ordering::Relaxed) {
+            ip.args(["sh", "-ec", AS_WIRELESS, "-"]);
+        }
+        ip.arg(program);
         ip
     }
 
@@ -176,6 +188,9 @@ fn remove(name: &str) {
 
 /// The state directory of `ip netns`.
 const DIRECTORY: &str = "/run/netns";
+/// `ip netns exec` gives each program mounts of its own.
+const AS_WIRELESS: &str =
+    r#"mount -t tmpfs none /sys/class/net; mkdir -p /sys/class/net/eth0/phy80211; exec "$@""#;
 const PREFIX: &str = "attic-";
 /// The largest packet that the kernel hands to an interface at once.
 const BURST_MIN: u64 = 64 << 10;

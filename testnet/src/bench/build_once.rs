@@ -1,21 +1,17 @@
 //! What the build hook costs a machine while nobody else builds.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
-
+use super::hooks::{dir_with_program, graph};
 use super::{Row, medians, progress, timed};
 use crate::cluster::Network;
 use crate::machine::Machine;
-use crate::program::{attic_node, be_patient, until};
-use crate::sys::{env_number, temp_dir};
+use crate::program::{be_patient, until};
+use crate::sys::env_number;
 use crate::tools::newer_nix;
 
 pub(super) fn build_once(repeat: u32) -> Vec<Row> {
     be_patient();
     let mut network = Network::new();
-    let files = temp_dir();
-    fs::set_permissions(&files, Permissions::from_mode(0o755)).expect("open the directory");
-    fs::copy(attic_node(), files.path().join("attic-node")).expect("copy the program");
+    let files = dir_with_program();
     let [builder, member] = [(); 2].map(|()| Machine::boot(&mut network, files.path()));
     // Otherwise systemd would end the sleep below.
     member.root_ok("mkdir /etc/systemd/system/attic-node.service.d; printf '[Service]\\nWatchdogSec=0\\n' > /etc/systemd/system/attic-node.service.d/sleep.conf");
@@ -38,7 +34,7 @@ pub(super) fn build_once(repeat: u32) -> Vec<Row> {
         });
         let derivations = builder.user(&format!(
             "nix-instantiate -E '{}'",
-            graph(serial, count, inputs)
+            graph(serial, count, &format!("inputs = {inputs};"))
         ));
         let build = format!(
             "nix-store --realise {}",
@@ -79,13 +75,6 @@ pub(super) fn build_once(repeat: u32) -> Vec<Row> {
         }
     }
     rows
-}
-
-fn graph(serial: u32, count: u64, inputs: &str) -> String {
-    format!(
-        r#"let all = builtins.genList (n: derivation {{ name = "trivial-{serial}-${{toString n}}"; inputs = {inputs};
-        system = builtins.currentSystem; builder = "/bin/sh"; args = [ "-c" "echo > $out" ]; }}) {count}; in all"#
-    )
 }
 
 const CHAIN: &str = "if n == 0 then [ ] else [ (builtins.elemAt all (n - 1)) ]";

@@ -13,6 +13,7 @@ use crate::nix::NixClient;
 use crate::node::TestNode;
 
 mod case;
+pub(super) mod crowd;
 mod fetch;
 pub(super) mod lines;
 pub(super) mod memory;

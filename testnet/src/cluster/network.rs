@@ -1,6 +1,8 @@
 //! Hosts on one switch, which can be unplugged, partitioned, throttled and delayed.
 
+use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,6 +152,41 @@ impl Network {
         self.switch.limit(&port(host), bytes_per_second);
     }
 
+    /// Has the programs that start on a host from now on take its interface for Wi-Fi.
+    pub fn make_wireless(&self, host: usize) {
+        self.hosts[host].make_wireless();
+    }
+
+    /// Has hosts share one rate for both directions, as behind an access point. Call it once.
+    #[track_caller]
+    pub fn share_air(&self, hosts: Range<usize>, bytes_per_second: u64) {
+        self.switch
+            .ip("link add name air up txqueuelen 1000 type ifb");
+        self.switch.limit("air", Some(bytes_per_second));
+        for port in hosts.map(port) {
+            self.switch
+                .run("tc", &format!("qdisc add dev {port} clsact"));
+            for way in ["ingress", "egress"] {
+                let rule = "u32 match u32 0 0 action mirred egress redirect dev air";
+                self.switch
+                    .run("tc", &format!("filter add dev {port} {way} {rule}"));
+            }
+        }
+    }
+
+    /// The bytes of all packets that an interface of a host has sent and received so far.
+    pub fn traffic(&self, host: usize, interface: &str) -> (u64, u64) {
+        let table = self
+            .place(host)
+            .enter(|| fs::read_to_string("/proc/thread-self/net/dev"))
+            .expect("read the counters");
+        let (_, counters) = table
+            .split_once(&format!(" {interface}:"))
+            .expect("the interface");
+        let counters: Vec<u64> = counters.split_whitespace().flat_map(str::parse).collect();
+        (counters[SENT_BYTES], counters[RECEIVED_BYTES])
+    }
+
     /// Puts a long line between a host and the switch, once. [`heal`](Network::heal) and
     /// [`partition`](Network::partition) bypass it again. It loses packets in both directions.
     #[track_caller]
@@ -212,3 +249,6 @@ fn has_ipv6() -> bool {
 /// The bridge for hosts outside any partition group.
 const COMMON: &str = "lan0";
 const HOSTS_MAX: usize = 250;
+/// Columns of `/proc/net/dev`.
+const RECEIVED_BYTES: usize = 0;
+const SENT_BYTES: usize = 8;

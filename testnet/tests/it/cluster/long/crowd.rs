@@ -34,6 +34,45 @@ fn five_concurrent_fetchers_exchange_chunks() {
     assert!(traded >= 2 * LEN, "the others sent {traded}");
 }
 
+#[test]
+fn a_crowd_passes_small_nars_on() {
+    let mut cluster = Cluster::joined_with_config(6, ONE_COPY);
+    let paths: Vec<String> = (0..60)
+        .map(|number| random_path(&format!("crowd-{number}"), 100_000))
+        .collect();
+    let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
+    cluster[0].push(&paths).succeeds();
+    cluster.wait_listed(60);
+    cluster.network().limit(0, Some(500_000));
+
+    in_parallel(1..6, |node| realise(&cluster, node, &paths));
+    let (sent, _) = moved(&cluster, 0);
+    assert!(sent < 15_000_000, "the holder sent {sent} of 30 MB");
+}
+
+#[test]
+fn a_laptop_on_wifi_serves_only_while_no_wired_member_does() {
+    let mut cluster = Cluster::with_config(3, ONE_COPY);
+    cluster.make_wireless(1);
+    cluster.make_wireless(2);
+    let mut cluster = cluster.join_all();
+    let paths = ["wifi-one", "wifi-two"].map(|name| random_path(name, 8 << 20));
+    cluster[0].push(&paths).succeeds();
+    cluster[1].push(&paths).succeeds();
+    // The laptop's log has the others before this one.
+    cluster[1]
+        .push(&[random_path("wifi-last", 1000)])
+        .succeeds();
+    cluster.wait_listed(3);
+    cluster.network().limit(0, Some(UPLINK / 3));
+
+    cluster[2].read_whole(&paths[0]);
+    let (sent, _) = moved(&cluster, 1);
+    assert!(sent < 2 << 20, "the laptop sent {sent}");
+    cluster[0].freeze();
+    cluster[2].read_whole(&paths[1]);
+}
+
 /// A client that disconnects does not affect the others.
 #[test]
 fn clients_of_a_node_share_one_download() {

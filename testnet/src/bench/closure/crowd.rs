@@ -1,0 +1,146 @@
+//! Laptops fetch one closure at once, from a wired member and from nginx on the same host.
+
+use std::env;
+
+use super::fetch::Nix;
+use super::origin::Origin;
+use crate::bench::{Row, medians, progress, timed};
+use crate::cluster::{Cluster, ONE_COPY};
+use crate::link::GIGABIT;
+use crate::nginx::Nginx;
+use crate::nix::NixClient;
+use crate::program::{self, be_patient};
+use crate::sys::{env_number, in_parallel};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Medium {
+    /// Each port has the rate.
+    Switch,
+    /// All laptops share the rate.
+    Air,
+}
+
+/// The rates are so low that the processors are not the limit.
+pub(in crate::bench) fn crowd(repeat: u32) -> Vec<Row> {
+    be_patient();
+    let corpus = env::var("ATTIC_NODE_BENCH_CORPUS").unwrap_or("S".to_owned());
+    let origin = Origin::of(&corpus);
+    let laptops = env_number("ATTIC_NODE_BENCH_LAPTOPS", 10) as usize;
+    let mut rows = Vec::new();
+    for (medium, name, mbit, goal) in [
+        (Medium::Switch, "a switch", 40, 0.35),
+        (Medium::Air, "Wi-Fi", 60, 1.1),
+    ] {
+        let mbit = env_number("ATTIC_NODE_BENCH_MBIT", mbit);
+        let what = format!("{laptops} laptops fetch {corpus} on {name}, {mbit} Mbit/s");
+        progress(&what);
+        let rounds: Vec<_> = (0..repeat)
+            .map(|_| {
+                round(
+                    office(&origin, laptops, medium, GIGABIT * mbit / 1000),
+                    &origin,
+                )
+            })
+            .collect();
+        let [seconds, nginx_seconds, copies, received] = medians(&rounds);
+        rows.push(
+            Row::new(what, seconds, "s")
+                .detail("the holder sent", copies, "copies")
+                .detail("the laptops received", received, "times nginx's bytes")
+                .against("nginx", nginx_seconds)
+                .at_most(goal),
+        );
+    }
+    rows
+}
+
+/// Node 0 has the closure, and the others are the laptops.
+fn office(origin: &Origin, laptops: usize, medium: Medium, bytes_per_second: u64) -> Cluster {
+    let mut cluster = Cluster::with_config(laptops + 1, ONE_COPY);
+    if medium == Medium::Air {
+        for laptop in 1..=laptops {
+            cluster.make_wireless(laptop);
+        }
+    }
+    let mut cluster = cluster.join_all();
+    cluster[0].push(&[&origin.root]).succeeds();
+    cluster.wait_listed(origin.path_count as u64);
+    let network = cluster.network();
+    match medium {
+        Medium::Air => network.share_air(1..laptops + 1, bytes_per_second),
+        Medium::Switch => {
+            for host in 0..=laptops {
+                network.limit(host, Some(bytes_per_second));
+            }
+        }
+    }
+    cluster
+}
+
+fn round(mut cluster: Cluster, origin: &Origin) -> [f64; 4] {
+    let laptops = 1..cluster.size();
+    let clients: Vec<_> = laptops
+        .clone()
+        .map(|laptop| cluster.nix(laptop, "main"))
+        .collect();
+    let ours = fetch_all(&mut cluster, &clients, origin);
+    for node in 0..cluster.size() {
+        cluster[node].kill();
+    }
+
+    let address = cluster.network().address(0);
+    let files = origin.static_cache("zstd");
+    let nginx = cluster[0]
+        .place()
+        .enter(|| Nginx::serve_at(address, &files));
+    let clients: Vec<_> = laptops
+        .map(|laptop| {
+            NixClient::empty()
+                .at(cluster[laptop].place().clone())
+                .substituter(&nginx.url())
+                .trusting(&origin.key.public)
+        })
+        .collect();
+    let theirs = fetch_all(&mut cluster, &clients, origin);
+    let copies = ours.sent / theirs.sent * clients.len() as f64;
+    [
+        ours.seconds,
+        theirs.seconds,
+        copies,
+        ours.received / theirs.received,
+    ]
+}
+
+struct Fetched {
+    /// Until the last laptop has the closure.
+    seconds: f64,
+    /// Bytes, by the host that has the closure.
+    sent: f64,
+    /// Bytes, by all laptops.
+    received: f64,
+}
+
+fn fetch_all(cluster: &mut Cluster, clients: &[NixClient], origin: &Origin) -> Fetched {
+    let network = cluster.network();
+    let sent = || network.traffic(0, "eth0").0 as f64;
+    let received = || -> f64 {
+        let laptops = 1..network.size();
+        laptops
+            .map(|host| network.traffic(host, "eth0").1 as f64)
+            .sum()
+    };
+    let nix_store = Nix::selected().unwrap_or(Nix::Newer).nix_store();
+    let sent_before = sent();
+    let received_before = received();
+    let seconds = timed(|| {
+        in_parallel(0..clients.len(), |client| {
+            let mut realise = clients[client].command(&nix_store, &["--realise", &origin.root]);
+            program::run(&mut realise).succeeds();
+        })
+    });
+    Fetched {
+        seconds,
+        sent: sent() - sent_before,
+        received: received() - received_before,
+    }
+}
