@@ -63,7 +63,10 @@ impl Fetch {
         if !is_farther && !self.sources.has_crowded_holder() {
             return true;
         }
-        let patience = if tier == Tier::Paused {
+        // On a full access point all requests take seconds, and would take longer from a laptop.
+        let is_spared = tier == Tier::Paused
+            || (tier == Tier::Wireless && !is_crawling(&peers.snapshot(now, &request.node)));
+        let patience = if is_spared {
             BUSY_BEFORE_SPARED
         } else {
             BUSY_BEFORE_FAR
@@ -130,12 +133,18 @@ fn is_stalled(now: Duration, request: &Request, peers: &PeerTable) -> bool {
     link.silence(now, request.issued) >= STALLED_AFTER
 }
 
+fn is_crawling(source: &PeerSnapshot) -> bool {
+    (1..CRAWLING_RATE).contains(&source.goodput)
+}
+
 /// Whether a near source has a queue of over half a second, and a far one may be four times as fast.
 fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
     let has_queue = near.goodput > 0 && near.outstanding > near.goodput / 2;
     has_queue && (far_goodput == 0 || far_goodput / 4 > near.goodput)
 }
 
+/// Bytes a second, at which the requests that a source holds take five seconds.
+const CRAWLING_RATE: u64 = 200 << 10;
 /// How long a nearer source may be busy before the other is asked.
 const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
 /// Longer than a turn at a provider.
