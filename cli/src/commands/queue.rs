@@ -47,7 +47,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
             waits: false,
             retries_since: 0,
         };
-        // What is not pushed stays queued.
+        // Paths that are not pushed in time stay queued.
         let _ = timeout(
             STOP_MAX,
             push_queued(&context.ui, &queue, &mut pusher, patience),

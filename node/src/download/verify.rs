@@ -17,7 +17,7 @@ use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::download::state::State;
 use crate::sys::task::blocking;
 
-/// What a NAR that has arrived was checked against.
+/// The check that a downloaded NAR has passed.
 pub(super) enum Verified {
     /// With its listing, if the store will need that and the NAR is well-formed.
     ByHash(Option<Listing>),

@@ -36,7 +36,7 @@ impl Fetch {
             .collect()
     }
 
-    /// Zero if it has to be tried. Wireless sources share the air, so one of them speaks for the others.
+    /// Zero for a source that has to be tried. Wireless sources share the air, so one of them speaks for the others.
     fn expected_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> u64 {
         let measured = peers.snapshot(now, node).goodput;
         if measured > 0 || self.sources.tier(node) != Some(Tier::Wireless) {
@@ -51,7 +51,7 @@ impl Fetch {
     }
 
     /// Whether a late request may go to a source of `tier`. For a farther member it must have stalled.
-    /// So it must in a crowd, where every answer is queued and would come twice.
+    /// The same holds in a crowd, where every answer is queued and would come twice.
     pub(super) fn may_move(
         &self,
         now: Duration,

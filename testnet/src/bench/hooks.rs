@@ -1,4 +1,4 @@
-//! What the README's recipe costs a rebuild with many tiny derivations, like that of a NixOS system.
+//! The cost of the README's recipe for a rebuild with many tiny derivations, like that of a NixOS system.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

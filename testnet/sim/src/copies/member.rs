@@ -22,7 +22,7 @@ pub(super) struct Member {
     pub(super) cap: Option<u64>,
     pub(super) policy: CopyPolicy,
     pub(super) rows: BTreeMap<Path, Row>,
-    /// What the machine's Nix has built, and when.
+    /// The builds of the machine's Nix, each with its time.
     pub(super) nix_store: BTreeMap<Path, (NarHash, UnixTime)>,
     /// The paths that it has ever announced, except for another member.
     pub(super) own_paths: BTreeSet<Path>,

@@ -66,7 +66,7 @@ impl World {
         Ok(())
     }
 
-    /// What holds when `at` has fetched the logs of `from`.
+    /// Checks the rules that hold when `at` has fetched the logs of `from`.
     pub(super) fn check_news(&self, at: usize, from: usize) -> Checked {
         let member = &self.members[at];
         for &path in &self.paths {
@@ -80,7 +80,7 @@ impl World {
         Ok(())
     }
 
-    /// What holds when a member pushes a build unattended.
+    /// Checks the rules that hold when a member pushes a build unattended.
     pub(super) fn check_unattended(&self, at: usize, build: Build, built_at: UnixTime) -> Checked {
         let logs = &self.members[at].logs;
         if self.history.is_quarantined_for(build, logs)
@@ -96,7 +96,7 @@ impl World {
         Ok(())
     }
 
-    /// What holds when a member deletes a build to follow the directory.
+    /// Checks the rules that hold when a member deletes a build to follow the directory.
     pub(super) fn check_deletion(&self, at: usize, build: Build) -> Checked {
         let member = &self.members[at];
         let path = build.path;
