@@ -77,7 +77,13 @@ impl Interface {
     /// stayed open on that port would take their unicast packets.
     pub(super) fn send(&self, packet: &[u8]) -> io::Result<()> {
         let socket = self.socket()?;
-        socket.bind(&SocketAddr::new(self.source, PORT).into())?;
+        match socket.bind(&SocketAddr::new(self.source, PORT).into()) {
+            // macOS lets only root bind a unicast address to a port that another account holds.
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && self.source.is_ipv4() => {
+                socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT)).into())?;
+            }
+            bound => bound?,
+        }
         match self.source {
             IpAddr::V4(ip) => {
                 socket.set_multicast_if_v4(&ip)?;
