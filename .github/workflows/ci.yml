@@ -105,3 +105,22 @@ jobs:
       - run: gh release create "$GITHUB_REF_NAME" --generate-notes target/dist/*
         env:
           GH_TOKEN: ${{ github.token }}
+
+  # A job of its own, so that its failure does not hold the other programs back.
+  release-macos:
+    needs: release
+    runs-on: macos-latest
+    timeout-minutes: 90
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo build --locked --profile dist --target aarch64-apple-darwin
+      - run: |
+          program=attic-node-aarch64-darwin
+          cp target/aarch64-apple-darwin/dist/attic-node $program
+          ./$program demo
+          shasum --algorithm 256 $program > $program.sha256
+          gh release upload --clobber "$GITHUB_REF_NAME" $program $program.sha256
+        env:
+          GH_TOKEN: ${{ github.token }}
