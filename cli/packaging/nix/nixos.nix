@@ -10,7 +10,8 @@ let
     after = [ "attic-node.service" ];
     partOf = [ "attic-node.service" ];
     startLimitIntervalSec = 0;
-    wantedBy = [ "attic-node.service" ];
+    # A switch starts only targets, and units that have changed.
+    wantedBy = [ "attic-node.service" "multi-user.target" ];
     path = [ "/run/current-system/sw" ];
   };
 in
@@ -63,8 +64,10 @@ in
 
     systemd.services.attic-node-push = lib.mkIf (cfg.push != null) (besideNode // {
       description = "Pushes what Nix builds to attic-node";
+      after = [ "attic-node.service" "nix-daemon.service" "nix-daemon.socket" ];
       serviceConfig = {
         ExecStart = cfg.pushCommand;
+        KillMode = "mixed";
         User = "attic-node";
         Restart = "on-failure";
         RestartSec = 10;

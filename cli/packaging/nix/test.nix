@@ -130,7 +130,7 @@ lib.runTests {
     (lib.replicate 2 { copies = "all"; replicas = 3; });
   testDataInAHome = is (refusals (nixos { settings.data-dir = "/home/me/cache"; })) 1;
   testPusherEqualsThatOfInstall = is
-    (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; StartLimitIntervalSec = pusher.startLimitIntervalSec; WantedBy = pusher.wantedBy; }))
+    (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; StartLimitIntervalSec = pusher.startLimitIntervalSec; WantedBy = lib.head pusher.wantedBy; }))
     (lib.mapAttrs (_: lib.replaceStrings [ "@PROGRAM@" "@CACHE@" ] [ "/usr/bin/attic-node" "main" ]) (settingsOf ../attic-node-push.service.in));
   testExclusionsReachThePusher = let options = { push = "main"; pushExclude = [ "*.iso" "-a?" ]; pushSizeMax = "1.5 GiB"; }; in is
     (map (lib.hasInfix " main '--exclude=*.iso' '--exclude=-a?' '--size-max=1.5GiB' ")
