@@ -16,7 +16,7 @@ function savings(all) {
     figures({
       "Fetched instead of built": total("builds") > 0 ? count(total("builds"), "build") : undefined,
       "Build time spared": total("builds") > total("untimed_builds") ? atLeast + span(total("build_seconds"), atLeast ? Math.floor : Math.round) : undefined,
-      "Not from the internet": total("bytes") > 0 ? bytes(total("bytes")) : undefined,
+      "Not from the internet, unpacked": total("bytes") > 0 ? bytes(total("bytes")) : undefined,
     }),
     since,
   ];

@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { announce, button, card, dangerous, field, form, h, live, modal, note, prose, select, snippet, table, title, update } from "./dom.js";
 import { badges } from "./mesh.js";
-import { asAdmin, bytes, date } from "./words.js";
+import { asAdmin, bytes, date, shortId } from "./words.js";
 
 /** @type {Record<string, string>} */
 const TONES = { connected: "good", away: "away", banned: "error" };
@@ -83,11 +83,11 @@ function members(program) {
     const state = h("span", { class: `dot ${tone}` }, (peer.is_self ? "this machine" : peer.state) + health);
     const seen = peer.state !== "connected" && peer.last_seen ? `last seen ${date(peer.last_seen)}` : null;
     return {
-      Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, peer.node.slice(-6)), `version ${peer.version ?? "unknown"}`),
+      Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, shortId(peer.node)), `version ${peer.version ?? "unknown"}`),
       State: h("div", {}, state, withDetails("", ...problems.map(({ title }) => `${title}.`), route(peer), seen, peer.reason,
         peer.needs_upgrade && "needs an upgrade to carry paths through a relay"), badges(peer)),
       Rights: withDetails(`${peer.admin ? "administrator" : peer.role}${peer.pending ? " (pending)" : ""}`,
-        !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}`),
+        !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}${peer.no_key ? " (no key)" : ""}`),
       Traffic: !peer.is_self && withDetails("", `${bytes(peer.sent_bytes)} sent`, `${bytes(peer.received_bytes)} received`),
       ...(mayChange && {
         Actions: !peer.is_self && h("div", { class: "row" },

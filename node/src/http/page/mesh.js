@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { h, live, svg } from "./dom.js";
 import { wired } from "./wires.js";
-import { bytes, count, date, sum } from "./words.js";
+import { bytes, count, date, shortId, sum } from "./words.js";
 
 /** @typedef {Peer & { name: string, incoming: number, outgoing: number }} Member with rates in bytes a second */
 /** @typedef {{ members: Member[], behind: Branch[] }} Branch a box, and the boxes that are reached through it */
@@ -42,7 +42,7 @@ const DIRECTIONS = /** @type {const} */ ([
 export function mesh() {
   const withRates = rateMeter();
   return wired(live(2, async () => {
-    const members = withRates((await call("GET peers?all=true")).filter(({ state }) => state !== "left"));
+    const members = withRates((await call("GET peers?all=true&verdicts=true")).filter(({ state }) => state !== "left"));
     members.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
     const self = members.find(({ is_self }) => is_self);
     const others = members.filter((member) => member !== self);
@@ -76,7 +76,7 @@ function rateMeter() {
       const before = samples[0].peers.get(peer.node) ?? peer;
       return {
         ...peer,
-        name: peer.name ?? peer.node.slice(-6),
+        name: peer.name ?? shortId(peer.node),
         incoming: rate(peer.received_bytes - before.received_bytes),
         outgoing: rate(peer.sent_bytes - before.sent_bytes),
       };
@@ -131,12 +131,18 @@ function boxes({ members, behind }, from) {
     ...behind.map((branch) => boxes(branch, first.node)));
 }
 
+/** The worst problem of these members colours their dot. @param {Member[]} members */
+function dot(members) {
+  const problems = members.flatMap(({ verdict }) => verdict?.problems ?? []);
+  return `dot ${["error", "warning"].find((worst) => problems.some(({ severity }) => severity === worst)) ?? ""}`;
+}
+
 /** @param {Member} member @param {string} way */
 function machine(member, way) {
   const { name, rtt_ms, last_seen, reason = "" } = member;
   const detail = routeOf(member) === "away" ? last_seen && `since ${date(last_seen)}` : rtt_ms && `· ${Math.ceil(rtt_ms)}\u00a0ms`;
   return [
-    h("strong", { class: "dot", title: name }, name),
+    h("strong", { class: dot([member]), title: name }, name),
     rates([member]),
     h("small", { title: reason }, detail ? `${way} ${detail}` : way),
     badges(member),
@@ -149,7 +155,7 @@ function group(members, way) {
   const load = (member) => member.incoming + member.outgoing;
   const busiest = members.filter(load).sort((a, b) => load(b) - load(a)).slice(0, RATES_MAX);
   return [
-    h("strong", { class: "dot" }, count(members.length, "machine")),
+    h("strong", { class: dot(members) }, count(members.length, "machine")),
     rates(members),
     h("small", {}, way),
     h("div", { class: "tags" },

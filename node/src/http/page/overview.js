@@ -52,8 +52,10 @@ async function caches(about) {
 }
 
 async function pushes() {
-  const rows = (await call("GET pushes")).slice(0, 10).map(({ cache, path, nar_size, at, pushed_by }) =>
-    ({ Path: pathLink(cache, path), Cache: cache, Size: bytes(nar_size), "Pushed by": pusherName(pushed_by), Time: date(pushed_by?.at ?? at) }));
+  // A reference arrives with a later push, and keeps the time of its own.
+  const all = (await call("GET pushes")).map((push) => ({ ...push, at: push.pushed_by?.at ?? push.at }));
+  const rows = all.sort((one, other) => other.at - one.at).slice(0, 10).map(({ cache, path, nar_size, at, pushed_by }) =>
+    ({ Path: pathLink(cache, path), Cache: cache, Size: bytes(nar_size), "Pushed by": pusherName(pushed_by), Time: date(at) }));
   return [table(rows, "Nothing was pushed since the node started.")];
 }
 

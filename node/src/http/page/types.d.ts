@@ -74,6 +74,7 @@ interface Peer {
   role: string;
   read: string[];
   write: string[];
+  no_key?: boolean;
   admin: boolean;
   pending?: boolean;
   is_self?: boolean;

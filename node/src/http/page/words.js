@@ -38,3 +38,6 @@ export function pusherName(pusher) {
   const token = pusher.subject ? ` (token ${pusher.subject})` : "";
   return `${pusher.ci_job ? "CI job on " : ""}${pusher.name ?? pusher.node.slice(0, 12)}${token}`;
 }
+
+/** The start of a member's id, as commands show and take it. @param {string} node */
+export const shortId = (node) => node.slice(0, 12);
