@@ -16,10 +16,12 @@ use self::cluster::{ClusterVerb, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3
 use self::file::file;
 use self::flags::{ConfirmArgs, JsonArgs, SendArgs};
 use self::import::ImportVerb;
+use self::login::{LoginArgs, cache_name, login_name};
 use self::setup::{DoctorArgs, FollowArgs, InstallArgs, UninstallArgs};
 use self::share::{ShareArgs, ShareVerb};
 use self::token::TokenVerb;
 use self::unattended::{CiVerb, ExecArgs, HookArgs, QueueVerb, WatchArgs};
+use crate::logins::LoginName;
 
 pub(crate) use self::names::{Expiry, PathName, PinName};
 
@@ -29,6 +31,7 @@ mod file;
 pub(crate) mod flags;
 pub(crate) mod help;
 pub(crate) mod import;
+pub(crate) mod login;
 mod names;
 pub(crate) mod setup;
 pub(crate) mod share;
@@ -148,6 +151,11 @@ pub(crate) enum Verb {
     /// Import caches and paths from attic or a file-based binary cache
     #[command(subcommand)]
     Import(ImportVerb),
+    /// Remember the address and token of somebody else's node
+    ///
+    /// Commands then take NAME:CACHE for its caches. The token is checked, and stored in
+    /// $XDG_CONFIG_HOME/attic-node/logins.toml, which only you can read.
+    Login(LoginArgs),
     /// Make the local Nix substitute from a cache
     Use(UseArgs),
     /// Undo `use`
@@ -293,7 +301,8 @@ pub(crate) enum PushWait {
 #[command(override_usage = "attic-node push [OPTIONS] <CACHE> <PATHS>...")]
 #[command(group = ArgGroup::new("what").required(true).multiple(true).args(["paths", "stdin"]))]
 pub(crate) struct PushArgs {
-    /// Cache to push to
+    /// Cache to push to, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     /// Store paths, files in them, links to them, or flake outputs and development shells as `nix
     /// build` takes them, which are built first
@@ -328,7 +337,8 @@ pub(crate) struct PushArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct UseArgs {
-    /// Cache to use
+    /// Cache to use, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     /// Print the lines for a nix.conf and change nothing
     #[arg(long, conflicts_with = "nixos")]
@@ -346,7 +356,8 @@ pub(crate) struct UseArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct UnuseArgs {
-    /// Cache to stop using
+    /// Cache to stop using, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     /// Undo `use --system` (run with sudo)
     #[arg(long)]
@@ -367,12 +378,20 @@ pub(crate) struct StatusArgs {
 pub(crate) enum CacheVerb {
     /// Create a cache
     ///
+    /// Through a login it is private unless --public is given. Otherwise it is public unless --private is.
+    ///
     /// In a cluster the cache is shared unless --local is given. A private cache is shared only
     /// with members whose invitation grants read or write access; other members see neither its
     /// name nor its contents.
     Create(CacheCreateArgs),
-    /// List the caches
-    List(JsonArgs),
+    /// List the caches; with a token, those on which it has a right
+    List {
+        /// Ask the node of this login
+        #[arg(value_name = "NAME:", value_parser = login_name)]
+        login: Option<LoginName>,
+        #[command(flatten)]
+        json: JsonArgs,
+    },
     /// Show the settings of a cache
     Info(CacheArgs),
     /// Change the given settings of a cache
@@ -385,7 +404,8 @@ pub(crate) enum CacheVerb {
     /// space. A cluster cache must be destroyed by the node that created it, or by an
     /// administrator. It is then removed from all members.
     Destroy {
-        /// Cache name
+        /// Cache name, or NAME:CACHE for that of a login
+        #[arg(value_parser = cache_name)]
         cache: CacheName,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -396,7 +416,8 @@ pub(crate) enum CacheVerb {
 
 #[derive(Args, Debug)]
 pub(crate) struct CacheArgs {
-    /// Cache name
+    /// Cache name, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     /// Print JSON
     #[arg(long)]
@@ -406,6 +427,7 @@ pub(crate) struct CacheArgs {
 #[derive(Args, Debug)]
 pub(crate) struct CacheCreateArgs {
     /// Name of the new cache: letters, digits, `-`, `_` and `+`
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
     pub(crate) settings: CacheSettings,
@@ -421,7 +443,8 @@ pub(crate) struct CacheCreateArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct CacheConfigureArgs {
-    /// Cache name
+    /// Cache name, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
     pub(crate) settings: CacheSettings,
@@ -448,7 +471,8 @@ pub(crate) struct CacheSettings {
     /// In pushes to this node, skip paths that carry a valid signature of this key, `name:base64`
     /// (repeatable)
     ///
-    /// An empty argument empties the list. Each node of a cluster has its own list.
+    /// The keys replace the list, which at first has that of cache.nixos.org. An empty argument empties it.
+    /// Each node of a cluster has its own list.
     #[arg(long, value_name = "KEY", alias = "upstream-cache-key", value_parser = key_or_empty)]
     pub(crate) skip_signed_by: Vec<OptionalKey>,
     /// In pushes to this node, skip no path for its signatures [possible values: true, false]
@@ -507,7 +531,8 @@ fn parse_quota(text: &str) -> Result<u64, String> {
 
 #[derive(Args, Debug)]
 pub(crate) struct LsArgs {
-    /// Cache name
+    /// Cache name, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     /// Only these paths: full path, base name, hash part, or a link like `./result` [default: all]
     pub(crate) paths: Vec<PathName>,
@@ -525,6 +550,7 @@ pub(crate) struct LsArgs {
 #[derive(Args, Debug)]
 pub(crate) struct DuArgs {
     /// Only this cache
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: Option<CacheName>,
     /// Print JSON
     #[arg(long)]
@@ -533,7 +559,8 @@ pub(crate) struct DuArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct RmArgs {
-    /// Cache name
+    /// Cache name, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     /// Paths to remove: full path, base name, hash part, or a link like `./result`
     #[arg(required = true)]
@@ -548,7 +575,8 @@ pub(crate) struct RmArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct QuarantineArgs {
-    /// Cache name
+    /// Cache name, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     /// Paths to remove: full path, base name, hash part, or a link like `./result`
     #[arg(required_unless_present_any = ["by", "by_member"])]
@@ -585,7 +613,8 @@ pub(crate) struct RemoveArgs {
 pub(crate) enum PinVerb {
     /// Pin a path; the newest revisions of a pin are kept
     Add {
-        /// Cache name
+        /// Cache name, or NAME:CACHE for that of a login
+        #[arg(value_parser = cache_name)]
         cache: CacheName,
         /// Name of the pin
         name: PinName,
@@ -606,7 +635,8 @@ pub(crate) enum PinVerb {
     ///
     /// The present revision is dropped. Exits with 1 if `pin add --keep` has kept no earlier one.
     Rollback {
-        /// Cache name
+        /// Cache name, or NAME:CACHE for that of a login
+        #[arg(value_parser = cache_name)]
         cache: CacheName,
         /// Name of the pin
         name: PinName,
@@ -617,7 +647,8 @@ pub(crate) enum PinVerb {
     List(CacheArgs),
     /// Remove a pin, with all its revisions
     Rm {
-        /// Cache name
+        /// Cache name, or NAME:CACHE for that of a login
+        #[arg(value_parser = cache_name)]
         cache: CacheName,
         /// Name of the pin
         name: PinName,
@@ -675,7 +706,8 @@ pub(crate) enum KeyVerb {
     /// nodes with write access receive the key and sign with it. The file holds one line,
     /// `name:base64`, as written by `nix-store --generate-binary-cache-key`.
     Import {
-        /// Cache name
+        /// Cache name, or NAME:CACHE for that of a login
+        #[arg(value_parser = cache_name)]
         cache: CacheName,
         /// File of the secret key; `-` reads standard input
         #[arg(value_parser = file())]
@@ -691,7 +723,8 @@ pub(crate) enum KeyVerb {
     /// Existing paths are also signed with the key and keep their signatures. In a cluster, all
     /// nodes with write access receive the key and sign with it.
     Rotate {
-        /// Cache name
+        /// Cache name, or NAME:CACHE for that of a login
+        #[arg(value_parser = cache_name)]
         cache: CacheName,
         /// How long the old key and its signatures stay valid [default: forever]
         #[arg(long, value_name = "TIME")]
@@ -705,7 +738,8 @@ pub(crate) enum KeyVerb {
     ///
     /// Paths that only this key has signed are signed again first.
     Retire {
-        /// Cache name
+        /// Cache name, or NAME:CACHE for that of a login
+        #[arg(value_parser = cache_name)]
         cache: CacheName,
         /// The key or its name, as `key show` prints it
         key: String,

@@ -49,6 +49,7 @@ pub struct Client {
     service_port: Option<ServicePort>,
     /// Asked for what the token may not read.
     guest: Option<Arc<Client>>,
+    is_of_login: bool,
     retries: RetryPolicy,
 }
 
@@ -81,6 +82,7 @@ impl Client {
             owner: None,
             service_port: None,
             guest: None,
+            is_of_login: false,
             retries: RetryPolicy::INTERACTIVE,
         })
     }
@@ -102,6 +104,20 @@ impl Client {
     pub(crate) fn or_as_guest(mut self, guest: Client) -> Client {
         self.guest = Some(Arc::new(guest));
         self
+    }
+
+    pub(crate) fn of_login(mut self) -> Client {
+        self.is_of_login = true;
+        self
+    }
+
+    pub(crate) fn is_of_login(&self) -> bool {
+        self.is_of_login
+    }
+
+    /// Whether advice may take the node for this machine's.
+    pub(crate) fn is_of_machine(&self) -> bool {
+        self.endpoint.is_loopback() && !self.is_of_login
     }
 
     pub(crate) fn with_retries(&self, retries: RetryPolicy) -> Client {

@@ -29,6 +29,7 @@ mod invite;
 mod join;
 mod key;
 mod leave;
+mod login;
 mod ls;
 mod peers;
 mod pin;
@@ -84,6 +85,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         }
         Verb::Queue(verb) => queue::run(&context, verb).await,
         Verb::Import(verb) => import::run(&context, verb).await,
+        Verb::Login(args) => login::run(&context, &args).await,
         Verb::Use(args) => use_cache::run(&context, &args).await,
         Verb::Unuse(args) => unuse::run(&context, &args).await,
         Verb::Cache(verb) => cache::run(&context, verb).await,

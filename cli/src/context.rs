@@ -17,12 +17,17 @@ use crate::machine::service;
 use crate::nix_conf::sources::user_files;
 use crate::ui::Ui;
 
+mod login;
+
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub(crate) ui: Ui,
     pub(crate) sources: Sources,
     args: GlobalArgs,
     reads_token_variable: bool,
+    /// Whether the endpoint is that of a login, which never gets the admin token.
+    is_login: bool,
+    login_token: Option<Token>,
     /// Whether these are the service's settings, even if it is not installed yet.
     is_service: bool,
 }
@@ -46,6 +51,8 @@ impl Context {
             sources,
             args: args.clone(),
             reads_token_variable: true,
+            is_login: false,
+            login_token: None,
             is_service: false,
         }
     }
@@ -71,6 +78,8 @@ impl Context {
             },
             args: GlobalArgs::default(),
             reads_token_variable: false,
+            is_login: false,
+            login_token: None,
             is_service: true,
         }
     }
@@ -87,7 +96,9 @@ impl Context {
     }
 
     pub(crate) fn has_named_token(&self) -> bool {
-        self.args.token_file.is_some() || token_in_environment().is_some()
+        self.args.token_file.is_some()
+            || self.login_token.is_some()
+            || token_in_environment().is_some()
     }
 
     /// Whether an endpoint was given, in which case the node may be remote.
@@ -143,6 +154,12 @@ impl Context {
     /// A given token may be for pushing only, or for another node. It never yields to the admin token,
     /// but on this machine's node it reads at least what a guest may.
     pub(crate) fn client(&self) -> Result<Client> {
+        if self.is_login {
+            return Ok(self.client_with(self.named_token()?)?.of_login());
+        }
+        if self.names_endpoint() && !self.layers()?.has_data_dir() {
+            return self.client_with(self.named_token()?);
+        }
         let data = DataDir::new(self.config()?.data_dir);
         match self.named_token()? {
             Some(token) if self.names_endpoint() => self.client_with(Some(token)),
@@ -156,6 +173,15 @@ impl Context {
     /// the machine's service. Otherwise it is sent only to the node running on the data directory.
     fn client_with(&self, token: Option<Token>) -> Result<Client> {
         let mut named = self.named_endpoint()?;
+        if let Some(endpoint) = &named
+            && !self.layers()?.has_data_dir()
+        {
+            return Ok(Client::trusting(
+                self.authorities()?,
+                endpoint.clone(),
+                token,
+            )?);
+        }
         let config = self.config()?;
         let data = DataDir::new(config.data_dir);
         if named.is_none() && self.is_guest(&data)? {
@@ -231,14 +257,14 @@ impl Context {
         }
     }
 
-    /// The token from `--token-file` or the environment.
+    /// The token from `--token-file`, or else from the login or the environment.
     fn named_token(&self) -> Result<Option<Token>> {
         if let Some(file) = &self.args.token_file {
             let text = pasted::token(&pasted::read_private(file)?);
             return parse_token(&text, file).map(Some);
         }
         if !self.reads_token_variable {
-            return Ok(None);
+            return Ok(self.login_token.clone());
         }
         token_in_environment()
             .map(|text| parse_token(&pasted::token(&text), Path::new(TOKEN_VARIABLE)))

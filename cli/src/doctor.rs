@@ -25,6 +25,7 @@ mod overrides;
 pub(crate) mod path;
 pub(crate) mod report;
 pub(crate) mod settings;
+mod verdict;
 
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.
 pub(crate) fn examine(
@@ -34,24 +35,33 @@ pub(crate) fn examine(
     caches: &[&CacheView],
 ) -> Vec<Problem> {
     let mut problems = about.problems.clone();
+    if is_tenant(client, about) {
+        problems.retain(|problem| problem.severity == Error);
+        for problem in &mut problems {
+            problem.remedy = "Tell the node's owner.".to_owned();
+        }
+    }
     problems.extend(clock(about.now));
     problems.extend(version(about));
     problems.extend(machine::proxy(client.endpoint()));
     problems.extend(machine::store_disk());
     problems.extend(settings.iter().flat_map(nix::missing_hooks));
-    if client.endpoint().is_loopback() {
+    if client.is_of_machine() {
         problems.extend(machine::service_problems());
     }
-    let substituter_of =
-        |cache: &&CacheView| Some((cache.name.clone(), substituter(client.endpoint(), cache)?));
     if !caches.is_empty() {
-        problems.extend(nix::examine(
-            settings,
-            caches.iter().filter_map(substituter_of),
-        ));
+        let with_urls = caches
+            .iter()
+            .filter_map(|cache| Some((*cache, substituter(client.endpoint(), cache)?)));
+        problems.extend(nix::examine(settings, with_urls));
     }
     problems.sort_by_key(|problem| problem.severity);
     problems
+}
+
+/// Whether the user can change nothing about the node.
+pub(crate) fn is_tenant(client: &Client, about: &About) -> bool {
+    !about.admin && !client.is_of_machine()
 }
 
 /// Has Nix substitute a new path from `cache`, and returns that path.
@@ -81,8 +91,11 @@ pub(crate) fn unchecked(client: &Client, about: &About, settings: &Settings) -> 
         let is_hidden = about.caches.iter().all(|cache| cache.view.name != name);
         let title =
             format!("Nix uses \"{name}\", which is private or does not exist, and was not checked");
-        let remedy =
-            "Run `doctor` with a token for it, or as the node's user (with sudo for the service).";
+        let remedy = if is_tenant(client, about) {
+            "Run `doctor` with a login or token for it."
+        } else {
+            "Run `doctor` with a token for it, or as the node's user (with sudo for the service)."
+        };
         (is_here && is_hidden).then(|| Notice.of(title, "", remedy))
     };
     settings.substituters().filter_map(notice).collect()
@@ -90,7 +103,7 @@ pub(crate) fn unchecked(client: &Client, about: &About, settings: &Settings) -> 
 
 /// For `status`: the caches whose paths this machine's Nix rejects, or does not ask for.
 pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
-    let settings = client.endpoint().is_loopback().then(Settings::of_user);
+    let settings = client.is_of_machine().then(Settings::of_user);
     let is_of_node = |url: &str| {
         cache_name(url)
             .parse()
@@ -110,16 +123,12 @@ pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
         let dropped = about.caches.iter().filter_map(|cache| {
             let substituter = substituter(client.endpoint(), &cache.view)?;
             overrides::edits(&substituter)?;
-            Some(nix::not_set(&cache.view.name, &substituter))
+            Some(nix::not_set(&cache.view, &substituter))
         });
         return dropped.collect();
     }
     let check = |cache: &CacheView| {
-        nix::distrust(
-            &settings,
-            &cache.name,
-            &substituter(client.endpoint(), cache)?,
-        )
+        nix::distrust(&settings, cache, &substituter(client.endpoint(), cache)?)
     };
     let mut problems: Vec<_> = in_use(&settings, client.endpoint(), &about)
         .into_iter()
@@ -139,7 +148,7 @@ pub(crate) fn unused(client: &Client, about: &About, settings: &Settings) -> Vec
         Some(Notice.of(
             format!("Nix does not use the cluster's cache \"{}\"", cache.name),
             "",
-            nix::put_in_force(&cache.name, &substituter(client.endpoint(), cache)?),
+            nix::put_in_force(cache, &substituter(client.endpoint(), cache)?),
         ))
     };
     unused.filter_map(notice).collect()
@@ -192,10 +201,19 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
             | ClientError::Unreachable { .. }
             | ClientError::PortTaken { .. }
     ) && !detail.contains("certificate");
-    if matches!(error, ClientError::IdleTimeout { .. }) {
+    let hangs = matches!(error, ClientError::IdleTimeout { .. });
+    if client.is_of_login() && (is_down || hangs) {
+        Error.of(
+            "The node cannot be reached",
+            detail,
+            "Check your network and proxy, or ask the node's owner whether it runs.",
+        )
+    } else if hangs {
         Error.of("The node does not answer, and Nix waits for it", detail, "Restart it: `sudo systemctl restart attic-node` for the service. Continue or kill a node that you run by hand.")
-    } else if is_down && client.endpoint().is_loopback() {
+    } else if is_down && client.is_of_machine() {
         Error.of("The node is not running", detail, start_advice())
+    } else if client.is_of_login() && matches!(error.status(), Some(401 | 403)) {
+        Error.of("The node refuses the token of this login", detail, "Ask the node's owner for a new one, and run `attic-node login` with it. Then repeat `use`.")
     } else if is_down {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")
     } else {

@@ -14,7 +14,7 @@ use thiserror::Error;
 use tokio::task::JoinError;
 
 use crate::client::{ClientError, TokenError};
-use crate::format::count;
+use crate::format::{chain, count};
 use crate::import::ImportError;
 use crate::nix::NixError;
 use crate::nix::program::RunError;
@@ -37,6 +37,19 @@ pub(crate) enum CliError {
     /// The node refuses a push for want of a token that allows it.
     #[error("{1}")]
     MayNotPush(CacheName, ClientError),
+    #[error("only root may ask the service for this")]
+    NeedsRoot,
+    #[error("the login was not stored")]
+    Login(#[source] ClientError),
+    #[error("\"{cache}\" is private, and Nix was not given a token for it: {cause}")]
+    NoTokenForNix {
+        cache: CacheName,
+        cause: String,
+        remedy: String,
+    },
+    /// The node asks an unattended push to wait.
+    #[error("builds wait in the queue, because {0}")]
+    Postponed(String),
     #[error(transparent)]
     Nix(#[from] NixError),
     #[error("Nix cannot read its settings, so nothing was changed: {0}")]
@@ -143,6 +156,28 @@ impl CliError {
         }
     }
 
+    /// Beside the service, a missing token means a missing `sudo`.
+    pub(crate) fn fit(self, shell: Shell) -> CliError {
+        match self {
+            CliError::Client(error)
+                if shell == Shell::BesideService && error.is(ErrorKind::Unauthorized) =>
+            {
+                CliError::NeedsRoot
+            }
+            other => other,
+        }
+    }
+
+    /// The request that has failed, if that is the cause.
+    pub(crate) fn of_client(&self) -> Option<&ClientError> {
+        match self {
+            CliError::Client(error)
+            | CliError::Push(PushError::Client(error))
+            | CliError::MayNotPush(_, error) => Some(error),
+            _ => None,
+        }
+    }
+
     /// Whether the message may quote several lines from Nix or from a file of this machine.
     pub(crate) fn quotes_local_lines(&self) -> bool {
         matches!(
@@ -171,6 +206,12 @@ impl CliError {
             Self::Client(error) | Self::Push(PushError::Client(error)) => {
                 &client_hint(error, shell)?
             }
+            Self::Login(error) if chain(error).contains("certificate") => CERTIFICATE_HINT,
+            Self::Login(_) => "check the address and the whole token with the node's owner",
+            Self::NeedsRoot => {
+                "use sudo; for a cache, a token in ATTIC_NODE_TOKEN or --token-file works too"
+            }
+            Self::NoTokenForNix { remedy, .. } => remedy,
             Self::Start(error) => &start_hint(error)?,
             Self::DataFile(error) => &data_file_hint(error)?,
             Self::Nix(NixError::Database(..)) => {

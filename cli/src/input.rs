@@ -2,5 +2,6 @@
 
 pub(crate) mod cache_paths;
 pub(crate) mod members;
+pub(crate) mod secret;
 pub(crate) mod secret_key;
 pub(crate) mod ticket;

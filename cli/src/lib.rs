@@ -24,6 +24,7 @@
 
 use std::env;
 use std::process::ExitCode;
+use std::slice::from_ref;
 use std::time::Duration;
 
 use attic_node_core::sys::redact::redact;
@@ -32,11 +33,12 @@ use clap::error::{ContextKind, ContextValue};
 use tokio::runtime::Runtime;
 
 pub use crate::args::help::command;
+use crate::args::login::{LoginArgs, LoginChoice};
 use crate::args::{Cli, Verb};
 use crate::commands::hook;
 use crate::context::Context;
 use crate::exit::CliError;
-use crate::input::ticket;
+use crate::input::{secret, ticket};
 use crate::ui::Ui;
 
 #[cfg(target_env = "gnu")]
@@ -56,6 +58,7 @@ mod format;
 pub mod fuzz;
 mod import;
 mod input;
+mod logins;
 mod machine;
 #[cfg(target_env = "gnu")]
 mod name_service;
@@ -97,21 +100,25 @@ pub fn main() -> ExitCode {
     }
     let parsed = command
         .try_get_matches()
-        .and_then(|matches| Cli::from_arg_matches(&matches));
-    let cli = parsed.unwrap_or_else(|error| without_passwords(error).exit());
+        .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, LoginChoice::of(&matches))));
+    let (cli, login) = parsed.unwrap_or_else(|error| without_passwords(error).exit());
     #[cfg(target_env = "gnu")]
     if matches!(cli.verb, Verb::Up(_) | Verb::Join(_)) {
         allocator::limit_arenas();
     }
     let mut context = Context::new(&cli.global, Ui::new());
+    let chosen = login.and_then(|login| context.choose_login(login));
     context.ui.is_for_service = matches!(cli.verb, Verb::Install(_)) || context.is_for_service();
     let ui = context.ui.clone();
     match &cli.verb {
         Verb::Join(args) => ticket::hide(&ui, &args.ticket),
         Verb::Install(args) => ticket::hide(&ui, &args.ticket),
+        Verb::Login(LoginArgs {
+            token: Some(token), ..
+        }) => secret::hide(&ui, "token", token, from_ref(token)),
         _ => {}
     }
-    let runtime = Runtime::new().map_err(CliError::Output);
+    let runtime = chosen.and_then(|()| Runtime::new().map_err(CliError::Output));
     let ended = runtime.and_then(|runtime| {
         let ended = runtime.block_on(commands::run(context, cli.verb));
         // Results of threads still reading files are no longer needed.
@@ -120,6 +127,7 @@ pub fn main() -> ExitCode {
     });
     match ended {
         Err(error) if error.exit_code() != 0 => {
+            let error = error.fit(ui.shell());
             ui.fail(&error);
             error.exit_code().into()
         }

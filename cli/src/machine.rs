@@ -15,7 +15,7 @@ use rustix::process::geteuid;
 use self::apply::Restart;
 use self::caches::NodeCaches;
 use self::changes::Changes;
-use self::conf::{Scope, SystemConf};
+use self::conf::{FOLLOWED_FILE, Scope, SystemConf};
 use self::lock::Lock;
 use self::observe::Observed;
 use self::setup::Setup;
@@ -36,6 +36,7 @@ pub(crate) mod conf;
 mod config_text;
 pub(crate) mod daemon;
 pub(crate) mod data;
+pub(crate) mod dropped;
 mod facts;
 pub(crate) mod hook;
 mod lock;
@@ -127,6 +128,9 @@ pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) 
         && geteuid().is_root()
     {
         scopes.push(Scope::System(file));
+    }
+    if geteuid().is_root() && service::is_from_module() {
+        scopes.push(Scope::Included(FOLLOWED_FILE.into()));
     }
     for scope in scopes {
         if scope.read().caches().is_empty() {

@@ -180,7 +180,7 @@ impl LocalStore {
         Ok(parse_paths(outputs.into_iter().map(|(_, path)| path)).ok())
     }
 
-    fn read_derivation(&self, derivation: &StorePath) -> Result<String, NixError> {
+    pub(crate) fn read_derivation(&self, derivation: &StorePath) -> Result<String, NixError> {
         let file = self.physical_dir.join(derivation.to_string());
         let bytes = fs::read(&file).map_err(|error| NixError::Read(file, error))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())

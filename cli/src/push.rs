@@ -19,6 +19,7 @@
 //! | `upload` | one batch: rounds, commits |
 //! | `meter` | how many bytes have left |
 //! | `state` | state shared between workers |
+//! | `uses` | which paths the builds were made with |
 //! | `objects` | build logs, realisations, and where debug information is (found by `debug_info`) |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,6 +72,7 @@ pub(crate) mod rebuilt;
 mod session;
 mod state;
 mod upload;
+pub(crate) mod uses;
 mod window;
 
 /// How to send.
@@ -154,7 +156,7 @@ pub enum PushError {
 /// A planned push that has not run yet.
 #[derive(Debug)]
 pub struct Plan {
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) cache: CacheName,
     /// The node's answer.
     reply: PushSession,
@@ -355,6 +357,16 @@ impl Plan {
             .iter()
             .filter(|planned| matches!(planned.verdict, Verdict::Send { .. }))
             .map(|planned| &planned.path)
+    }
+
+    /// The reason why the paths would not reach the team now.
+    pub(crate) fn hindrance(&self) -> Option<&str> {
+        self.reply.wait_because.as_deref()
+    }
+
+    /// Whether build logs that this push sends would reach no other member.
+    pub(crate) fn keeps_logs_local(&self) -> bool {
+        self.reply.logs_stay_local && self.to_send().any(|path| path.info.deriver.is_some())
     }
 
     /// Every path with its verdict, in closure order.

@@ -22,6 +22,7 @@ use crate::path_filter::FilterArgs;
 use crate::push::plan::{HoldCause, Planned, Verdict};
 use crate::push::private::PrivatePaths;
 use crate::push::rebuilt::is_built_since;
+use crate::push::uses::Builds;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::queue::Queue;
 use crate::queue::backlog::{Backlog, Batch, Entry, pause};
@@ -174,6 +175,13 @@ pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &Plan) {
     }
 }
 
+pub(crate) fn note_nothing_built(ui: &Ui, cache: &CacheName) {
+    ui.note("🤷 Nothing was built.");
+    ui.hint(format_args!(
+        "a result that this machine had already needs `attic-node push {cache} ./result`; in CI, run that before `ci finish`, or give the Action its input `paths`"
+    ));
+}
+
 /// A hint about paths skipped because an upstream cache signed them; `None` if no path was.
 pub(crate) fn left_out(plan: &[Planned]) -> Option<String> {
     let key = |planned: &Planned| match &planned.verdict {
@@ -220,6 +228,8 @@ pub(crate) struct BatchPusher<'a> {
     pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
     failures: u32,
+    /// Whether the node has asked the last batch to wait.
+    is_postponed: bool,
     last_warning: Option<String>,
     /// Whether the hint about skipped paths was shown.
     hinted_left_out: bool,
@@ -259,6 +269,7 @@ impl<'a> BatchPusher<'a> {
             job_start: None,
             batch_max: BATCH_MAX,
             failures: 0,
+            is_postponed: false,
             last_warning: None,
             hinted_left_out: false,
         })
@@ -268,14 +279,19 @@ impl<'a> BatchPusher<'a> {
     pub(crate) fn pause(&self) -> Duration {
         match self.failures {
             0 => Duration::ZERO,
+            _ if self.is_postponed => POSTPONED_PAUSE,
             failures => Duration::from_secs(pause(failures)).min(PAUSE_MAX),
         }
     }
 
     /// Checks that the node would accept a push to the cache.
     pub(crate) async fn check_cache(&self) -> Result<()> {
+        self.empty_plan().await.map(drop)
+    }
+
+    async fn empty_plan(&self) -> Result<Plan> {
         let nothing = Closure::new(self.store.store_dir.clone(), Vec::new());
-        self.plan(nothing, true).await.map(drop)
+        self.plan(nothing, true).await
     }
 
     /// Whether the cache has this path. False if the node does not say.
@@ -304,11 +320,13 @@ impl<'a> BatchPusher<'a> {
             Ok(pushed) => {
                 self.batch_max = BATCH_MAX;
                 self.failures = 0;
+                self.is_postponed = false;
                 self.last_warning = None;
                 return pushed;
             }
             Err(error) => error,
         };
+        self.is_postponed = matches!(error, CliError::Postponed(_));
         let concerns_paths = !is_unavailable(&error) && !is_setup(&error);
         if concerns_paths && batch.len() > 1 {
             self.batch_max = batch.len() / 2;
@@ -361,6 +379,10 @@ impl<'a> BatchPusher<'a> {
     }
 
     async fn try_push(&mut self, batch: &Batch) -> Result<Outcome> {
+        // This may last for days, so Nix is not run each time.
+        if self.is_postponed {
+            unless_postponed(self.empty_plan().await?).await?;
+        }
         let mut paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
         if let Some(claims) = &self.claims {
             claims.await_latest().await;
@@ -383,7 +405,8 @@ impl<'a> BatchPusher<'a> {
             let entry = batch.get(&path.info.path);
             path.is_named &= entry.is_some_and(|entry| entry.derivation.is_some());
         }
-        let mut plan = self.plan(closure, false).await?;
+        let builds = Builds::of(&closure, |path| batch.contains_key(&path.info.path));
+        let mut plan = unless_postponed(self.plan(closure, false).await?).await?;
         if let Some(start) = self.job_start
             && !plan.unknown.is_empty()
         {
@@ -418,7 +441,9 @@ impl<'a> BatchPusher<'a> {
             let timed = entry.build_seconds.map(|seconds| (path.clone(), seconds));
             options.build_seconds.extend(timed);
         }
+        let client = plan.client.clone();
         failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
+        builds.report_inputs(&client, self.cache, &self.store).await;
         Ok(Outcome::Pushed {
             failed,
             gone,
@@ -564,6 +589,14 @@ impl<'a> BatchPusher<'a> {
     }
 }
 
+async fn unless_postponed(plan: Plan) -> Result<Plan> {
+    let Some(why) = plan.hindrance().map(str::to_owned) else {
+        return Ok(plan);
+    };
+    plan.abandon().await?;
+    Err(CliError::Postponed(why))
+}
+
 /// The paths that were held back at their last attempt, and the others.
 fn split_held_back(batch: Batch) -> (Batch, Batch) {
     batch
@@ -577,6 +610,7 @@ fn is_unavailable(error: &CliError) -> bool {
         CliError::Client(error) | CliError::Push(PushError::Client(error)) => {
             matches!(error.status(), None | Some(500..600))
         }
+        CliError::Postponed(_) => true,
         _ => false,
     }
 }
@@ -597,5 +631,6 @@ fn is_setup(error: &CliError) -> bool {
 const BATCH_MAX: usize = 2000;
 /// A node that comes back is noticed within a minute.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+const POSTPONED_PAUSE: Duration = Duration::from_secs(5);
 const NOBODY_CAN_TELL: &str = "no member that can tell is on; it waits for an administrator, or for a \
     member that reads the private caches and runs this version or a later one";

@@ -16,6 +16,7 @@ use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
 use self::escape::multiline;
+use self::login::LoginAdvice;
 use self::screen::Screen;
 use self::table::Column;
 use crate::args::flags::ConfirmArgs;
@@ -26,6 +27,7 @@ pub(crate) use self::escape::inline;
 pub(crate) use self::waiting::Waiting;
 
 pub(crate) mod escape;
+pub(crate) mod login;
 mod pace;
 pub(crate) mod progress;
 pub(crate) mod screen;
@@ -40,6 +42,7 @@ pub(crate) struct Ui {
     bars: MultiProgress,
     /// Whether advice is about the machine's service.
     pub(crate) is_for_service: bool,
+    pub(crate) login: Option<LoginAdvice>,
 }
 
 impl Ui {
@@ -57,6 +60,7 @@ impl Ui {
             colour: terminal && !dumb && !set("NO_COLOR"),
             bars: MultiProgress::with_draw_target(target),
             is_for_service: false,
+            login: None,
         }
     }
 
@@ -99,7 +103,10 @@ impl Ui {
 
     /// `text` with the commands in backticks as they work on this machine.
     pub(crate) fn advice(&self, text: &str) -> String {
-        self.shell().fit(text)
+        match &self.login {
+            Some(login) => login.fit(text),
+            None => self.shell().fit(text),
+        }
     }
 
     /// Writes one line to stdout. A closed pipe is an error that exits with 0.
@@ -208,7 +215,11 @@ impl Ui {
             inline
         };
         self.labelled(RED, "error:", &escape(chain(error)));
-        if let Some(hint) = error.hint(self.shell()) {
+        let of_login = self
+            .login
+            .as_ref()
+            .and_then(|login| login.hint(error.of_client()?));
+        if let Some(hint) = of_login.or_else(|| error.hint(self.shell())) {
             self.hint(hint);
         }
     }

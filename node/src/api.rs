@@ -29,6 +29,7 @@
 //! POST   verify   VerifyRequest       -> VerifyReply
 //!
 //! POST   push                      PushPlan -> PushSession
+//! POST   push/uses                 PushUses
 //! POST   push/private              PrivateQuery -> PrivateReply
 //! POST   push/{session}/missing?path=<name>  n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
 //! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
@@ -835,6 +836,21 @@ pub struct PushSession {
     /// Whether this push could make private paths public. A [`PrivateQuery`] finds them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check_private: bool,
+    /// The reason why a push would not reach the team now. Unattended pushes wait until it is gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_because: Option<String>,
+    /// Whether build logs and realisations stay on this node, since it may not write the cache.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub logs_stay_local: bool,
+}
+
+/// Names the paths that pushed builds were made with, so that those do not expire.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PushUses {
+    /// Destination of the push.
+    pub cache: CacheName,
+    /// At most [`PLAN_PATHS_MAX`].
+    pub paths: Vec<StorePathHash>,
 }
 
 /// Asks which paths come from a private cache, and are not public yet.

@@ -50,7 +50,7 @@ impl Builds {
         Builds {
             own: Arc::new(OwnBuilds::new(
                 Arc::clone(&local),
-                context.view.clone(),
+                context.clone(),
                 Arc::clone(&exchange),
             )),
             waiters: Mutex::default(),

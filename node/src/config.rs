@@ -156,7 +156,7 @@ impl Sources {
     fn chosen_file(&self) -> Option<PathBuf> {
         let variable = self.env.get(OsStr::new("ATTIC_NODE_CONFIG"));
         let Some(named) = self.file.clone().or(variable.map(PathBuf::from)) else {
-            let user = self.own_dir("XDG_CONFIG_HOME", ".config");
+            let user = self.config_dir();
             let dirs = user.into_iter().chain(["/etc/attic-node".into()]);
             let mut files = dirs.map(|dir| dir.join("config.toml"));
             return files.find(|file| file.exists());
@@ -166,6 +166,11 @@ impl Sources {
             (Ok(rest), Some(home)) => Some(home.join(rest)),
             _ => Some(named),
         }
+    }
+
+    /// The folder of this user's configuration.
+    pub fn config_dir(&self) -> Option<PathBuf> {
+        self.own_dir("XDG_CONFIG_HOME", ".config")
     }
 
     /// The program's folder in an XDG base directory.
@@ -255,6 +260,11 @@ impl Layers {
     /// The file that was read, if any.
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
+    }
+
+    /// Whether a data directory is named, or follows from the home directory.
+    pub fn has_data_dir(&self) -> bool {
+        self.default_data_dir.is_some() || self.top.set.contains_key("data-dir")
     }
 
     /// Takes `dir` for the data directory, unless a variable or a flag names one. An invalid value in

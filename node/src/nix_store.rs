@@ -280,7 +280,7 @@ impl NixStore {
     }
 
     /// Refuses to share builds that this node cannot sign for a cache of the cluster.
-    pub(crate) fn check_builds(&self, caches: &Caches) -> Result<(), String> {
+    fn check_builds(&self, caches: &Caches) -> Result<(), String> {
         let name = &self.config.local_builds_cache;
         match caches.find(name.as_str()) {
             None => Err(format!(

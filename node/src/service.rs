@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::builds::BuildsStatus;
 use crate::api::failure::Failure;
-use crate::api::sharing::SharingStatus;
+use crate::api::sharing::{KEYLESS_BUILDS, SharingStatus};
 use crate::auth::Authenticator;
 use crate::auth::oidc::Providers;
 use crate::auth::pushers::Pushers;
@@ -54,6 +54,7 @@ pub(crate) mod access;
 pub(crate) mod caches;
 pub(crate) mod cluster;
 pub(crate) mod errors;
+mod keyless;
 pub(crate) mod members;
 pub(crate) mod push;
 pub(crate) mod savings;
@@ -210,8 +211,16 @@ impl Services {
             .map(|cluster| cluster.sources.nix_stores.sizes());
         let (sources, filter_bytes) = sizes.unwrap_or_default();
         let traffic = self.local.traffic.total(&self.local.metrics);
+        let mut offer = self.local.nix_store.status(&self.local.caches);
+        let is_keyless = self
+            .cluster
+            .get()
+            .is_some_and(|cluster| cluster.is_keyless(cluster.context.me));
+        if is_keyless && offer.cannot_sign.is_some() {
+            offer.cannot_sign = Some(KEYLESS_BUILDS.to_owned());
+        }
         SharingStatus {
-            offer: self.local.nix_store.status(&self.local.caches),
+            offer,
             sources,
             filter_bytes,
             served_bytes: traffic.served,

@@ -16,6 +16,11 @@ inputs:
     description: Names of paths not to push, one a line and without the hash; * stands for any characters
   size-max:
     description: Paths larger than this, such as 2 GiB, are not pushed
+  paths:
+    description: Results to push after the job even if it has not built them, such as ./result, one a line
+  allow-read-only:
+    description: With true, a job that lacks its secret builds without pushing; jobs for forks and Dependabot always may
+    default: "false"
   program:
     description: The attic-node program
     default: attic-node

@@ -2,10 +2,13 @@
 // The file's name keeps it a CommonJS module in a repository of "type": "module".
 
 const { spawnSync } = require("node:child_process");
-const { accessSync, appendFileSync, constants, readFileSync } = require("node:fs");
+const { accessSync, appendFileSync, constants, existsSync, readFileSync } = require("node:fs");
 
 /** The variables that the program and Nix read. */
 const NEEDED = /^(ATTIC_NODE_\w+|ACTIONS_ID_TOKEN_REQUEST_\w+|GITHUB_(RUN_ID|RUN_ATTEMPT|JOB)|RUNNER_(NAME|TEMP)|NIX_\w+|SSL_CERT_\w+|(https?|all|no)_proxy)$/i;
+
+const DEPENDABOT = "dependabot[bot]";
+const DEPENDABOT_EVENTS = /^(pull_request(_review(_comment)?)?|push|create|deployment(_status)?)$/;
 
 /** @param {string} name */
 const input = (name) => (process.env[`INPUT_${name.toUpperCase()}`] ?? "").trim();
@@ -20,11 +23,13 @@ function ownsNix() {
   }
 }
 
-/** Such a job gets no secrets. One for `pull_request_target` does. */
-function isForFork() {
-  const { GITHUB_EVENT_NAME: name = "", GITHUB_EVENT_PATH: file } = process.env;
-  if (!file || !name.startsWith("pull_request") || name === "pull_request_target") return false;
-  const { head, base } = JSON.parse(readFileSync(file, "utf8")).pull_request ?? {};
+/** Source: "Using secrets in GitHub Actions" and "Troubleshooting Dependabot on GitHub Actions" in GitHub's docs. */
+function getsNoSecrets() {
+  const { GITHUB_EVENT_NAME: name = "", GITHUB_EVENT_PATH: file, GITHUB_ACTOR: actor } = process.env;
+  if (actor === DEPENDABOT && DEPENDABOT_EVENTS.test(name)) return true;
+  if (!file || !name.startsWith("pull_request")) return false;
+  const { head, base, user } = JSON.parse(readFileSync(file, "utf8")).pull_request ?? {};
+  if (name === "pull_request_target") return actor === DEPENDABOT && user?.login === DEPENDABOT;
   return head?.repo?.full_name !== base?.repo?.full_name;
 }
 
@@ -53,10 +58,12 @@ if (process.env.STATE_phase === undefined) {
   const options = input("audience") ? [`--audience=${input("audience")}`] : [];
   for (const pattern of input("exclude").split(/[\s,]+/).filter(Boolean)) options.push(`--exclude=${pattern}`);
   if (input("size-max")) options.push(`--size-max=${input("size-max")}`);
-  if (isForFork()) options.push("--allow-read-only");
+  if (input("allow-read-only").toLowerCase() === "true" || getsNoSecrets()) options.push("--allow-read-only");
   process.exitCode = run(["start", ...options, "--", input("cache") || "main"]);
   // A start that fails cleans up itself.
   if (process.exitCode !== 0) save("failed");
 } else if (process.env.STATE_phase === "started") {
-  process.exitCode = run(["finish"]);
+  // A line is one path if that exists, so that a name may have spaces.
+  const paths = input("paths").split(/\s*\n\s*/).flatMap((line) => (existsSync(line) ? [line] : line.split(/\s+/)));
+  process.exitCode = run(["finish", ...paths.filter(Boolean).map((path) => `--path=${path}`)]);
 }

@@ -37,7 +37,7 @@ pub(crate) enum MemberVerb {
 }
 
 #[derive(Args, Debug)]
-#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "write", "role"]))]
+#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "write", "no_key", "role"]))]
 pub(crate) struct MemberSetArgs {
     /// Id or name of the member, as shown by `peers`
     pub(crate) node: String,
@@ -48,6 +48,9 @@ pub(crate) struct MemberSetArgs {
     /// Caches that it may write, likewise
     #[arg(long, value_name = "PATTERN")]
     pub(crate) write: Vec<String>,
+    /// Give it no signing key, until --no-key=false; a key that it was once given must be rotated
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    pub(crate) no_key: Option<bool>,
     /// Its role; only matters with a shared bucket
     #[arg(long, value_enum)]
     pub(crate) role: Option<InviteRole>,

@@ -128,6 +128,9 @@ pub(crate) struct InviteArgs {
     /// Caches the new node may write (repeatable) [default: none]
     #[arg(long, value_name = "PATTERN")]
     pub(crate) write: Vec<String>,
+    /// Never give the new node a signing key; members that have the key sign its pushes
+    #[arg(long, requires = "write")]
+    pub(crate) no_key: bool,
     /// How long the ticket is valid
     #[arg(long, value_name = "TIME", default_value = "7d")]
     pub(crate) expires: Expiry,

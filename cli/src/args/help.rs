@@ -196,6 +196,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         Entry { verb: "invite", page: "operations/members.md", examples: &[
             "sudo attic-node invite --write main",
             "sudo attic-node invite --write main --uses 10",
+            "sudo attic-node invite --write main --no-key",
         ] },
         Entry { verb: "ticket", page: "operations/members.md", examples: &[
             "sudo attic-node ticket list",
@@ -247,8 +248,14 @@ const GROUPS: &[(&str, &[Entry])] = &[
         Entry { verb: "join", page: "guides/without-service.md", examples: &[
             "attic-node join TICKET",
         ] },
+        Entry { verb: "login", page: "guides/access.md", examples: &[
+            "attic-node login work https://cache.example.org TOKEN",
+            "attic-node login",
+            "attic-node login --remove work",
+        ] },
         Entry { verb: "use", page: "guides/without-service.md", examples: &[
             "attic-node use main",
+            "attic-node use work:team",
             "sudo attic-node use team --system",
         ] },
         Entry { verb: "unuse", page: "guides/without-service.md", examples: &[

@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use crate::args::PathName;
 use crate::args::file::{expand, location};
 use crate::args::flags::positive;
+use crate::args::login::cache_name;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImportVerb {
@@ -50,7 +51,7 @@ pub(crate) struct ImportNixCacheArgs {
     /// Only these paths and their closures: full path, base name or hash part; required with a URL
     pub(crate) paths: Vec<PathName>,
     /// Cache to import to
-    #[arg(long, value_name = "CACHE", default_value = "main")]
+    #[arg(long, value_name = "CACHE", default_value = "main", value_parser = cache_name)]
     pub(crate) to: CacheName,
     /// Import only paths signed by this key, `name:base64` (repeatable) [default: all; the cache
     /// signs them]

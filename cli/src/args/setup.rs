@@ -96,7 +96,7 @@ pub(crate) struct UninstallArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct DoctorArgs {
-    /// Cache to check [default: those that Nix is set to use, else all]; or a store path, a derivation,
+    /// Cache or NAME:CACHE to check [default: those that Nix is set to use, else all]; or a store path, a derivation,
     /// a link like `./result`, or an output of a flake like `.#app`
     #[arg(value_name = "CACHE|PATH")]
     pub(crate) subject: Option<String>,

@@ -9,11 +9,13 @@ use clap::{Args, Subcommand};
 use crate::args::Expiry;
 use crate::args::file::file;
 use crate::args::flags::{JsonArgs, SendArgs};
+use crate::args::login::cache_name;
 use crate::path_filter::FilterArgs;
 
 #[derive(Args, Debug)]
 pub(crate) struct ExecArgs {
-    /// Cache to push to
+    /// Cache to push to, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
     pub(crate) send: SendArgs,
@@ -40,6 +42,9 @@ pub(crate) enum CiVerb {
         /// Time limit for the pushes
         #[arg(long, value_name = "TIME", default_value = "1h")]
         timeout: Expiry,
+        /// Results to push although the job has not built them: the Action's input `paths`
+        #[arg(long = "path", hide = true)]
+        paths: Vec<PathBuf>,
     },
     /// The process that `ci start` leaves running
     #[command(hide = true)]
@@ -48,7 +53,8 @@ pub(crate) enum CiVerb {
 
 #[derive(Args, Debug)]
 pub(crate) struct CiStartArgs {
-    /// Cache to use and push to
+    /// Cache to use and push to, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     /// Audience of the identity token that GitHub is asked for [default: the endpoint]
     #[arg(long, value_name = "NAME")]
@@ -75,7 +81,8 @@ pub(crate) struct HookArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct WatchArgs {
-    /// Cache to push to
+    /// Cache to push to, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
     pub(crate) send: SendArgs,
@@ -136,7 +143,8 @@ pub(crate) struct QueueHookArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct QueueRunArgs {
-    /// Cache to push to
+    /// Cache to push to, or NAME:CACHE for that of a login
+    #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
     pub(crate) queue: QueueDirArgs,

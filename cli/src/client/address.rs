@@ -8,12 +8,14 @@ use std::str::FromStr;
 use attic_store::cache_name::CacheName;
 use reqwest::Url;
 use reqwest::header::HeaderValue;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::nix_conf::is_same_cache;
 
 /// A node's address: `http://host[:port][/path]`, without a trailing slash, or `unix:/path`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct Endpoint(Location);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,6 +109,20 @@ impl FromStr for Endpoint {
     }
 }
 
+impl TryFrom<String> for Endpoint {
+    type Error = EndpointError;
+
+    fn try_from(text: String) -> Result<Endpoint, EndpointError> {
+        text.parse()
+    }
+}
+
+impl From<Endpoint> for String {
+    fn from(endpoint: Endpoint) -> String {
+        endpoint.to_string()
+    }
+}
+
 impl Display for Endpoint {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match &self.0 {
@@ -118,7 +134,7 @@ impl Display for Endpoint {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
-    "not of the form http://host:port or unix:/path (https and a path work too; a login does not)"
+    "not of the form http://host:port or unix:/path (https and a path work too; a user and password do not)"
 )]
 pub struct EndpointError;
 

@@ -17,7 +17,8 @@ use attic_node_core::api::pushers::{KnownNode, MemberPushes, Namesake};
 use attic_node_core::api::sharing::{MissingReference, ShareChange, SharingStatus};
 use attic_node_core::api::tickets::{TicketRevoke, TicketRevoked, TicketView};
 use attic_node_core::api::token::{
-    TokenCreate, TokenCreated, TokenExchange, TokenInspect, TokenReport, TokenRevoke, TokenView,
+    TokenCreate, TokenCreated, TokenDerived, TokenExchange, TokenInspect, TokenReport, TokenRevoke,
+    TokenView,
 };
 use attic_node_core::api::wire::{CHUNK_PROOF_LEN, commit_body, ids_body, parse_bitmap};
 use attic_node_core::api::{
@@ -25,8 +26,8 @@ use attic_node_core::api::{
     ClusterView, CommitOutcome, CommitReply, CommitRequest, GcReply, GcRequest, GcStatus,
     InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRetire, KeyRotate,
     LeaveReply, LeaveRequest, NodeId, Nothing, PathPage, PathView, PeerView, PinPut, PinView,
-    PrivateQuery, PrivateReply, PushPlan, PushSession, PushedByReply, PushedByRequest, RemoveReply,
-    RemoveRequest, RevokeReply, Status, UsageReply, VerifyReply, VerifyRequest,
+    PrivateQuery, PrivateReply, PushPlan, PushSession, PushUses, PushedByReply, PushedByRequest,
+    RemoveReply, RemoveRequest, RevokeReply, Status, UsageReply, VerifyReply, VerifyRequest,
 };
 use attic_store::cache_name::CacheName;
 use attic_store::hash::ChunkId;
@@ -140,6 +141,11 @@ impl Client {
         self.post("tokens/inspect", &request).await?.json()
     }
 
+    /// A token that may pull what this client's may, and nothing else.
+    pub(crate) async fn pull_only_token(&self) -> Result<TokenDerived> {
+        self.post("tokens/pull-only", &()).await?.json()
+    }
+
     pub(crate) async fn revoke_token(&self, revoke: &TokenRevoke) -> Result<()> {
         self.post("tokens/revoke", revoke).await.map(drop)
     }
@@ -222,6 +228,11 @@ impl Client {
                 None,
             ));
         };
+        self.probe_object(name, url).await
+    }
+
+    /// Reads the start of the file at `url`, which is relative to the cache.
+    pub(crate) async fn probe_object(&self, name: &CacheName, url: &str) -> Result<()> {
         let call = Call {
             prefix: "/",
             enough_len: Some(4096),
@@ -272,6 +283,10 @@ impl Client {
 
     pub(crate) async fn private_paths(&self, query: &PrivateQuery) -> Result<PrivateReply> {
         self.post("push/private", query).await?.json()
+    }
+
+    pub(crate) async fn note_uses(&self, uses: &PushUses) -> Result<()> {
+        self.post("push/uses", uses).await.map(drop)
     }
 
     pub(crate) async fn pushed_by(&self, name: &CacheName, subject: &str) -> Result<PushedByReply> {

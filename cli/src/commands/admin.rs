@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::input::members::find;
-use crate::show::cluster::advise_rotation;
+use crate::show::cluster::{advise_rotation, key_note};
 use crate::show::cluster::{patterns, warn_of_unknown};
 use crate::ui::Ui;
 
@@ -75,6 +75,7 @@ pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb)
         role: args.role.map(Into::into),
         read: given(args.read),
         write: given(args.write),
+        no_key: args.no_key,
     };
     let reply = client.set_rights(&node, &change).await?;
     if args.json.json {
@@ -93,7 +94,7 @@ pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb)
 fn show(ui: &Ui, name: &str, reply: &RightsReply) {
     let role = reply.role;
     let read = patterns(&reply.read);
-    let write = patterns(&reply.write);
+    let write = patterns(&reply.write) + key_note(reply.no_key);
     let mark = if reply.pending { "⏳" } else { "✅" };
     ui.note(format_args!(
         "{mark} {name} is a {role}; reads: {read}; writes: {write}"
@@ -102,7 +103,16 @@ fn show(ui: &Ui, name: &str, reply: &RightsReply) {
         ui.note("It gains the new rights when it next connects to an administrator");
     }
     warn_of_unknown(ui, &reply.unknown_caches);
-    advise_rotation(ui, "NODE", &reply.keys_to_rotate);
+    if !reply.no_key {
+        advise_rotation(ui, "NODE", &reply.keys_to_rotate);
+        return;
+    }
+    for cache in &reply.keys_to_rotate {
+        ui.warn(format_args!(
+            "it was once given the signing key of \"{cache}\", which must be rotated"
+        ));
+        ui.hint(format_args!("run `attic-node key rotate {cache}`, and then `attic-node key retire {cache} KEY` for each old key"));
+    }
 }
 
 async fn members(client: &Client) -> Result<Vec<PeerView>> {

@@ -1,6 +1,7 @@
 //! `cache create | list | info | configure | destroy`
 
 use attic_node_core::api::{CacheCreate, CachePatch, CacheView, RetentionPeriod};
+use attic_node_core::config::keys::NIXOS_KEY;
 use attic_store::cache_name::CacheName;
 
 use crate::args::flags::{ConfirmArgs, JsonArgs};
@@ -14,7 +15,7 @@ use crate::ui::Ui;
 pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<()> {
     match verb {
         CacheVerb::Create(args) => create(context, args).await,
-        CacheVerb::List(json) => list(context, json).await,
+        CacheVerb::List { json, .. } => list(context, json).await,
         CacheVerb::Info(args) => info(context, &args.cache, args.json).await,
         CacheVerb::Configure(args) => configure(context, &args).await,
         CacheVerb::Destroy {
@@ -32,20 +33,31 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
         .as_deref()
         .map(|file| read_secret_key(&context.ui, file))
         .transpose()?;
+    let client = context.client()?;
+    let mut settings = patch(&args.settings);
+    settings.shared = args.local.then_some(false);
+    if client.is_of_login() {
+        settings.public.get_or_insert(false);
+    }
     let create = CacheCreate {
         name: args.cache,
-        settings: CachePatch {
-            shared: args.local.then_some(false),
-            ..patch(&args.settings)
-        },
+        settings,
         key,
     };
-    let view = context.client()?.create_cache(&create).await?;
+    let view = client.create_cache(&create).await?;
+    if !args.settings.skip_signed_by.is_empty() {
+        warn_of_dropped_upstream(ui, &view);
+    }
     warn_of_older_writers(ui, &view);
     if args.json.json {
         return ui.json(&view);
     }
     ui.note(format_args!("✅ Created cache \"{}\"", view.name));
+    if view.public && !args.settings.public {
+        ui.note(
+            "Anybody who reaches the node can read it; --private makes one that needs a token.",
+        );
+    }
     if let Some(why) = &view.unshared_because {
         ui.warn(format_args!(
             "the cache is on this node only, because {why}"
@@ -101,13 +113,38 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
             "nothing to change; see --help for the settings".to_owned(),
         ));
     }
-    let view = context.client()?.patch_cache(&args.cache, &patch).await?;
+    let client = context.client()?;
+    // A token may configure a cache that it may not read.
+    let may_drop = patch.skip_signed_by.is_some()
+        && client
+            .cache(&args.cache)
+            .await
+            .ok()
+            .is_none_or(|view| skips_nixos(&view));
+    let view = client.patch_cache(&args.cache, &patch).await?;
+    if may_drop {
+        warn_of_dropped_upstream(ui, &view);
+    }
     warn_of_older_writers(ui, &view);
     if args.json.json {
         return ui.json(&view);
     }
     ui.note(format_args!("✅ Configured cache \"{}\"", view.name));
     show(ui, &view)
+}
+
+fn skips_nixos(view: &CacheView) -> bool {
+    let mut keys = view.skip_signed_by.iter().chain(&view.upstream_key_names);
+    keys.any(|key| key.starts_with("cache.nixos.org-"))
+}
+
+fn warn_of_dropped_upstream(ui: &Ui, view: &CacheView) {
+    if !skips_nixos(view) && !view.cache_everything {
+        ui.warn("the new list lacks the key of cache.nixos.org, so pushes now include its paths");
+        ui.hint(format_args!(
+            "to skip them too, also give --skip-signed-by {NIXOS_KEY}"
+        ));
+    }
 }
 
 fn warn_of_older_writers(ui: &Ui, view: &CacheView) {

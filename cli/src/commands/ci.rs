@@ -31,7 +31,7 @@ pub(super) async fn run(context: &Context, verb: CiVerb) -> Result<()> {
     };
     match verb {
         CiVerb::Start(args) => start::run(context, &dir, &args).await,
-        CiVerb::Finish { timeout } => finish::run(&context.ui, &dir, timeout).await,
+        CiVerb::Finish { timeout, paths } => finish::run(&context.ui, &dir, timeout, &paths).await,
         CiVerb::Push => Signals::new().stop(push(&context.ui, &dir)).await,
     }
 }

@@ -9,7 +9,7 @@ use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
-use crate::show::cluster::{presence, show_port};
+use crate::show::cluster::{key_note, presence, show_port};
 use crate::show::storage::bucket_line;
 use crate::ui::{Ui, certificate_status, unix_now};
 
@@ -164,7 +164,8 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
 }
 
 fn describe(cache: &ClusterCache) -> String {
-    let write = suffix(cache.writable.then_some(" and write"));
+    let write =
+        suffix(cache.writable.then_some(" and write")) + key_note(cache.no_key && cache.writable);
     let access = if cache.public {
         format!("public, read{write}")
     } else {

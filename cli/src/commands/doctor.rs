@@ -5,6 +5,7 @@ use std::path::Path;
 use attic_store::cache_name::CacheName;
 
 use crate::args::PathName;
+use crate::args::login::split_subject;
 use crate::args::setup::DoctorArgs;
 use crate::context::Context;
 use crate::doctor::path::Wanted;
@@ -23,7 +24,7 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
         Some(Subject::Paths(paths)) => {
             Report::of_paths(&client, &context.viewer()?, &paths).await?
         }
-        Some(Subject::Cache(name)) => Report::make(&client, Some(&name), args.dry_run).await,
+        Some(Subject::Cache(name)) => Report::make(&client, name.as_ref(), args.dry_run).await,
         None => Report::make(&client, None, args.dry_run).await,
     };
     if !report.is_of_path {
@@ -46,22 +47,34 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
 }
 
 enum Subject {
-    Cache(CacheName),
+    /// `None` for all caches of a login.
+    Cache(Option<CacheName>),
     Paths(Vec<Wanted>),
 }
 
 fn parse_subject(text: &str) -> Result<Subject> {
+    if let Some((_, cache)) = split_subject(text) {
+        return Ok(Subject::Cache(cache));
+    }
     let (name, outputs) = split_outputs(text).unwrap_or((text, Vec::new()));
     // A link is more likely meant than a cache called `result`.
     if let Some(path) = name.parse::<PathName>().ok().and_then(|name| name.path) {
-        return Ok(Subject::Paths(vec![Wanted { path, outputs }]));
+        return Ok(Subject::Paths(vec![Wanted {
+            path,
+            outputs,
+            flake: None,
+        }]));
     }
     if let Ok(name) = text.parse() {
-        return Ok(Subject::Cache(name));
+        return Ok(Subject::Cache(Some(name)));
     }
     if let Some(output) = FlakeOutput::parse(Path::new(text)) {
         let derivations = LocalStore::system().wanted_outputs(output)?.into_iter();
-        let wanted = derivations.map(|(path, outputs)| Wanted { path, outputs });
+        let wanted = derivations.map(|(path, outputs)| Wanted {
+            path,
+            outputs,
+            flake: Some(text.to_owned()),
+        });
         return Ok(Subject::Paths(wanted.collect()));
     }
     Err(CliError::Usage(format!(

@@ -13,7 +13,7 @@ use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::nix::LocalStore;
 use crate::nix::built::Mark;
-use crate::sending::{BatchPusher, observer};
+use crate::sending::{BatchPusher, note_nothing_built, observer};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::run::Run;
 use crate::unattended::worker::push_forever;
@@ -73,7 +73,9 @@ async fn run_and_push(
     let pushed = run.push_rest(ui, pusher, started, PUSH_MAX).await;
     let pushed = pushed.and_then(|paths| {
         queued?;
-        if paths > 0 && !has_missed {
+        if paths == 0 && !has_missed && status.success() && !run.has_seen_any() {
+            note_nothing_built(ui, &args.cache);
+        } else if paths > 0 && !has_missed {
             ui.note(format_args!(
                 "✅ All done! ({} built)",
                 count(paths, "path")

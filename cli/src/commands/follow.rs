@@ -16,7 +16,7 @@ use crate::machine::caches::{NodeCache, NodeCaches, is_abandoned, store_dir};
 use crate::machine::changes::Changes;
 use crate::machine::conf::Scope;
 use crate::machine::setup::Setup;
-use crate::machine::{Machine, token};
+use crate::machine::{Machine, dropped, token};
 
 pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
     let service = context.of_service()?;
@@ -44,6 +44,7 @@ pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
                     }
                 }
             }
+            dropped::forget_used();
             connected = Some(client);
         }
         // A node that has just started learns of the rotations that it has missed.
@@ -68,14 +69,15 @@ async fn follow(
         .file
         .clone()
         .map_or_else(Scope::of_system, Scope::Included);
+    // A node that is joining a cluster lacks its caches for a moment. `install` needs the lock meanwhile.
+    let lacks_any = node.lacks_any_of(&Machine::lock(changes, scope.clone())?.setup());
+    if lacks_any {
+        sleep(SETTLE).await;
+    }
     let machine = Machine::lock(changes, scope)?;
     let present = machine.setup();
-    // A node that is joining a cluster lacks its caches for a moment.
-    if node.lacks_any_of(&present) {
-        sleep(SETTLE).await;
-        if NodeCaches::ask(client).await.ok().as_ref() != Some(node) {
-            return Ok(false);
-        }
+    if NodeCaches::ask(client).await.ok().as_ref() != Some(node) {
+        return Ok(false);
     }
     let mut wanted = present.clone();
     if args.file.is_some() {
@@ -83,6 +85,11 @@ async fn follow(
     } else {
         node.correct(&mut wanted, is_abandoned);
         node.follow(&mut wanted, &store_dir());
+        let destroyed = present
+            .caches
+            .iter()
+            .filter(|cache| wanted.urls(&cache.name).is_empty());
+        dropped::add(destroyed.map(|cache| cache.name.clone()));
     }
     let dropped = present.urls_missing_in(&wanted);
     token::withdraw(changes, Some(client), &present, &mut wanted, &dropped).await?;
@@ -119,8 +126,11 @@ async fn list_caches(
         }
     }
     for name in &args.private {
-        if let Some(cache) = node.get(name).filter(|cache| !cache.is_public) {
-            token::store(changes, client, wanted, name, &cache.substituter, None).await?;
+        if node.get(name).is_some_and(|cache| !cache.is_public) {
+            match token::store(changes, client, wanted, name, None, None).await {
+                Err(error @ CliError::NoTokenForNix { .. }) => changes.ui.fail(&error),
+                stored => stored?,
+            }
         }
     }
     let names = args

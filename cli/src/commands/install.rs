@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::doctor::report::Report;
 use crate::exit::{CliError, Result};
 use crate::format::count;
-use crate::input::ticket;
+use crate::input::{secret, ticket};
 use crate::machine::apply::Restart;
 use crate::machine::build_hook::BuildHook;
 use crate::machine::caches::{NodeCaches, is_abandoned, store_dir};
@@ -99,7 +99,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     }
     let applied = machine.apply(&wanted, Restart::AfterBuilds);
     if args.no_push {
-        pushing::warn_of_leftovers(changes, &earlier.push_filter);
+        pushing::warn_of_leftovers(changes, Some(&earlier.push_filter));
     }
     if changes.dry_run {
         applied?;
@@ -198,7 +198,7 @@ async fn will_share(client: &Client, share: ShareArgs) -> bool {
 fn read_ticket(ui: &Ui, args: &InstallArgs) -> Result<Option<String>> {
     if args.ticket.is_empty() {
         // It may be the rest of the script that runs this command.
-        if ticket::is_input_redirected() {
+        if secret::is_input_redirected() {
             ui.note(
                 "Standard input is not read: `attic-node install -` takes a ticket from there.",
             );

@@ -10,7 +10,7 @@ use crate::args::cluster::InviteArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{count, date};
-use crate::show::cluster::show_port;
+use crate::show::cluster::{key_note, show_port};
 use crate::show::cluster::{patterns, warn_of_unknown};
 use crate::ui::{Ui, unix_now};
 
@@ -22,11 +22,22 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
         role: args.role.into(),
         read: args.read,
         write: args.write,
+        no_key: args.no_key,
         expires_seconds: args.expires.seconds(),
         uses,
     };
     let client = context.client()?;
     let reply = client.invite(&request).await?;
+    announce(ui, &request);
+    let is_for_person = !args.json && ui.data_screen().is_some();
+    if is_for_person {
+        ui.note("On the other machine, run:");
+        ui.data(format_args!(
+            "sudo attic-node install {}{}",
+            reply.ticket,
+            install_options(&request)
+        ))?;
+    }
     explain(ui, &request);
     explain_reach(ui, &request, &reply.ticket);
 
@@ -50,13 +61,8 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     if args.json {
         return ui.json(&reply);
     }
-    if ui.data_screen().is_some() {
-        ui.note("On the other machine, run:");
-        return ui.data(format_args!(
-            "sudo attic-node install {}{}",
-            reply.ticket,
-            install_options(&request)
-        ));
+    if is_for_person {
+        return Ok(());
     }
     ui.data(&reply.ticket)
 }
@@ -70,7 +76,7 @@ fn install_options(request: &InviteRequest) -> &'static str {
     }
 }
 
-fn explain(ui: &Ui, request: &InviteRequest) {
+fn announce(ui: &Ui, request: &InviteRequest) {
     let whom = match request.uses {
         Some(uses) => count(uses.into(), &request.role.to_string()),
         None => format!("any number of {}s", request.role),
@@ -79,8 +85,11 @@ fn explain(ui: &Ui, request: &InviteRequest) {
     ui.note(format_args!(
         "✅ Created a ticket for {whom}, valid until {until}"
     ));
+}
+
+fn explain(ui: &Ui, request: &InviteRequest) {
     let read = patterns(&request.read);
-    let write = patterns(&request.write);
+    let write = patterns(&request.write) + key_note(request.no_key);
     ui.note(format_args!("Reads: {read}; writes: {write}"));
     if ui.data_screen().is_some() {
         ui.note("Anyone can use this ticket: treat it like a password.");

@@ -1,5 +1,7 @@
 //! `join`
 
+use attic_node_core::api::cluster::ticket_is_keyless;
+use attic_node_core::api::sharing::KEYLESS_BUILDS;
 use attic_node_core::api::{ClusterView, JoinRequest, JoinedCache, ticket_cluster};
 use attic_store::cache_name::CacheName;
 use serde_json::json;
@@ -26,6 +28,11 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
         cache: None,
         ticket: ticket::read(&args.ticket.join(" "))?,
     };
+    if args.share.share_builds == Some(true) && ticket_is_keyless(&request.ticket) {
+        return Err(CliError::Incomplete(format!(
+            "nothing was changed, since {KEYLESS_BUILDS}"
+        )));
+    }
     if args.share.dry_run {
         ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
         return sharing::preview(context, args.share);

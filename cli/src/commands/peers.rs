@@ -11,6 +11,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{bytes, count, date};
 use crate::input::members::{require_cluster, short_id};
+use crate::show::cluster::key_note;
 use crate::show::savings;
 use crate::ui::screen::{Screen, shorten, width};
 use crate::ui::table::{self, Column};
@@ -169,7 +170,7 @@ fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
         Column::right("SENT", cells(|peer| bytes(peer.sent_bytes))),
         Column::right("RECEIVED", cells(|peer| bytes(peer.received_bytes))),
         Column::right("RTT", cells(round_trip)),
-        Column::left("WRITES", cells(|peer| peer.write.join(" "))),
+        Column::left("WRITES", cells(writes)),
         Column::left("ADDRESS", cells(|peer| or_dash(peer.address.as_ref()))),
     ]);
     columns
@@ -181,6 +182,10 @@ fn route(peer: &PeerView) -> String {
         None if peer.state == PeerState::not_dialed() => "when needed".to_owned(),
         Some(Route::OutOfReach) | None => "-".to_owned(),
     }
+}
+
+fn writes(peer: &PeerView) -> String {
+    peer.write.join(" ") + key_note(peer.no_key)
 }
 
 fn role(peer: &PeerView) -> String {
@@ -217,7 +222,7 @@ fn note(peer: &PeerView) -> String {
     if peer.admin {
         notes.push("administrator".to_owned());
     } else if !peer.write.is_empty() {
-        notes.push(format!("writes {}", peer.write.join(" ")));
+        notes.push(format!("writes {}", writes(peer)));
     }
     notes.extend(troubles(peer));
     if peer.state == PeerState::not_dialed() {

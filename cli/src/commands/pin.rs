@@ -1,5 +1,7 @@
 //! `pin add | rollback | list | rm`
 
+use std::collections::BTreeSet;
+
 use attic_node_core::api::PinPut;
 
 use crate::args::PinVerb;
@@ -69,7 +71,12 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
                 return ui.json(&pins);
             }
             let is_screen = ui.data_screen().is_some();
+            let mut seen = BTreeSet::new();
             let rows = pins.into_iter().map(|mut pin| {
+                // The newest revision comes first.
+                if is_screen && pin.keep > 1 && seen.insert(pin.name.clone()) {
+                    pin.name += " (current)";
+                }
                 if is_screen && pin.published {
                     pin.name += " (published)";
                 }

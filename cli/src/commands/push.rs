@@ -17,6 +17,7 @@ use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
 use crate::push::plan::{Planned, Tally, Verdict};
 use crate::push::private::PrivatePaths;
+use crate::push::uses::Builds;
 use crate::push::{Event, Plan, PlanOptions};
 use crate::sending::{
     explain_path, left_out, observer, report_skipped, report_too_large, warn_of_disclosed,
@@ -52,6 +53,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         skip_removed: false,
         private: PrivatePaths::Report,
     };
+    let builds = Builds::of(&closure, |path| path.registration.is_ultimate);
     let plan = if closure.paths.is_empty() {
         None
     } else {
@@ -62,6 +64,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         let plan = plan.map_err(|error| error.of_push_to(&args.cache))?;
         warn_of_disclosed(ui, &plan);
         warn_of_quarantined(ui, &plan);
+        warn_of_reach(ui, &plan, &args);
         Some(plan)
     };
     let planned = plan.as_ref().map_or(&[][..], Plan::paths);
@@ -117,6 +120,9 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         }
         None => Vec::new(),
     };
+    if failed.is_empty() {
+        builds.report_inputs(&client, &args.cache, &store).await;
+    }
     failed.extend(too_large);
     let not_durable = match args.wait {
         Some(PushWait::Durable) => {
@@ -143,6 +149,17 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         )));
     }
     Ok(())
+}
+
+fn warn_of_reach(ui: &Ui, plan: &Plan, args: &PushArgs) {
+    if let Some(why) = plan.hindrance()
+        && plan.to_send().next().is_some()
+    {
+        ui.warn(format_args!("this push may not reach the team: {why}"));
+    }
+    if plan.keeps_logs_local() && !args.send.no_logs {
+        ui.warn("build logs and realisations stay on this node, which may only read the cache: to share them, push to a member that writes it");
+    }
 }
 
 /// Waits until the bucket has these paths. Returns the paths still missing at the timeout.

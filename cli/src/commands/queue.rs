@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use crate::args::flags::SendArgs;
 use crate::args::unattended::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
+use crate::client::RetryPolicy;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, date, span};
@@ -42,19 +43,35 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     signals
         .stop(push_all(context, args, &queue, &mut pusher))
         .await?;
-    if pusher.pause().is_zero() {
-        let patience = Patience {
-            waits: false,
-            retries_since: 0,
-        };
+    if pusher.pause().is_zero() && queue.read().is_ok_and(|queued| queued.len() > 0) {
         // Paths that are not pushed in time stay queued.
-        let _ = timeout(
-            STOP_MAX,
-            push_queued(&context.ui, &queue, &mut pusher, patience),
-        )
-        .await;
+        let _ = timeout(STOP_MAX, push_last(context, &queue, &mut pusher)).await;
     }
     Ok(())
+}
+
+/// A member that is cut off could pass nothing on, so its machine need not wait.
+async fn push_last(context: &Context, queue: &Queue, pusher: &mut BatchPusher<'_>) -> Result<()> {
+    if !context.names_endpoint()
+        && let Ok(status) = context
+            .client()?
+            .with_retries(RetryPolicy::NONE)
+            .recent_status()
+            .await
+        && status.cluster.is_some_and(|cluster| cluster.connected == 0)
+        && !status
+            .bucket
+            .is_some_and(|bucket| bucket.writes && bucket.reachable)
+    {
+        return Ok(());
+    }
+    let patience = Patience {
+        waits: false,
+        retries_since: 0,
+    };
+    push_queued(&context.ui, queue, pusher, patience)
+        .await
+        .map(drop)
 }
 
 async fn push_all(
@@ -201,4 +218,5 @@ fn open(context: &Context, args: &QueueDirArgs) -> Result<Queue> {
     Ok(queue)
 }
 
+/// The node then takes up to ten seconds more to hand the paths over.
 const STOP_MAX: Duration = Duration::from_secs(10);

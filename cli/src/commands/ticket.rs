@@ -10,6 +10,7 @@ use crate::exit::{CliError, Result};
 use crate::format::date;
 use crate::input::ticket;
 use crate::show;
+use crate::show::cluster::key_note;
 
 pub(super) async fn run(context: &Context, verb: TicketVerb) -> Result<()> {
     let client = context.client()?;
@@ -52,7 +53,7 @@ fn row(ticket: &TicketView) -> [String; 6] {
         admits,
         ticket.role.to_string(),
         patterns(&ticket.read),
-        patterns(&ticket.write),
+        patterns(&ticket.write) + key_note(ticket.no_key),
         date(ticket.expires),
     ]
 }

@@ -37,7 +37,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         }
         cleared => cleared?,
     }
-    pushing::warn_of_leftovers(changes, &filter);
+    pushing::warn_of_leftovers(changes, (!args.purge).then_some(&filter));
     if args.keep_node {
         return Ok(());
     }

@@ -57,13 +57,30 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             dry_run: args.dry_run,
         }
     };
-    let has_access = add(changes, &client, &place, &cache, &substituter).await?;
+    let as_root = (!geteuid().is_root()).then(|| context.use_for_all(&args.cache));
+    match add(
+        changes,
+        &client,
+        &place,
+        &cache,
+        &substituter,
+        as_root.as_deref(),
+    )
+    .await
+    {
+        // Root has given Nix a token already.
+        Err(CliError::NoTokenForNix { .. })
+            if matches!(place, Place::IsIn(_))
+                && !args.dry_run
+                && doctor::prove(&client, &cache).await.is_ok() => {}
+        added => added?,
+    }
     let path = match place {
         Place::AddTo(scope) => scope.conf_file().map(Path::to_owned),
         Place::IsIn(path) => Some(path),
     };
     let Some(path) = path else {
-        let remedy = if client.endpoint().is_loopback() && service::is_from_module() {
+        let remedy = if client.is_of_machine() && service::is_from_module() {
             service::follow_advice(&cache.name, cache.public)
         } else {
             ui.text(&substituter.nixos_module())?;
@@ -80,7 +97,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     }
     let mut is_done = true;
     if !args.dry_run {
-        is_done = check_effect(ui, &args.cache, &substituter, &path).await? && has_access;
+        is_done = check_effect(ui, &args.cache, &substituter, &path).await?;
         if is_done {
             show_success(ui, &args.cache, &path);
         }
@@ -121,21 +138,22 @@ impl Place {
     }
 }
 
-/// Adds the lines and the token. Returns whether Nix may read the cache then.
+/// Adds the lines and the token. If there is no token for Nix, nothing is changed.
 async fn add(
     changes: Changes<'_>,
     client: &Client,
     place: &Place,
     cache: &CacheView,
     substituter: &Substituter,
-) -> Result<bool> {
+    as_root: Option<&str>,
+) -> Result<()> {
     let scope = match place {
-        Place::AddTo(Scope::Generated) if !geteuid().is_root() => return Ok(false),
+        Place::AddTo(Scope::Generated) if !geteuid().is_root() => return Ok(()),
         Place::AddTo(scope) => scope.clone(),
-        Place::IsIn(_) if cache.public => return Ok(true),
+        Place::IsIn(_) if cache.public => return Ok(()),
         Place::IsIn(_) => Scope::Generated,
     };
-    let mut machine = Machine::lock(changes, scope.clone())?;
+    let machine = Machine::lock(changes, scope.clone())?;
     let mut wanted = machine.setup();
     if scope.conf_file().is_some() {
         wanted.use_cache(&cache.name, substituter);
@@ -153,29 +171,17 @@ async fn add(
             &wanted.urls(&cache.name),
             substituter,
         );
-        machine.apply(&wanted, Restart::Never)?;
         if cache.public {
-            return Ok(true);
+            return machine.apply(&wanted, Restart::Never);
         }
-        // The place of a user's token depends on whether the daemon heeds these lines.
         own_conf = Some(path.as_path());
-        machine = Machine::lock(changes, scope.clone())?;
-        wanted = machine.setup();
     }
-    let has_access = cache.public
-        || token::store(
-            changes,
-            client,
-            &mut wanted,
-            &cache.name,
-            substituter,
-            own_conf,
-        )
-        .await?;
+    if !cache.public {
+        token::store(changes, client, &mut wanted, &cache.name, own_conf, as_root).await?;
+    }
     machine
         .apply_with_tokens(&wanted, Restart::AfterBuilds, Some(client))
-        .await?;
-    Ok(has_access)
+        .await
 }
 
 fn is_set_for_all(substituter: &Substituter) -> bool {

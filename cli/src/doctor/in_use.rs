@@ -100,7 +100,13 @@ pub(crate) async fn check_effect(
                 "\"{cache}\" is in {path}, but Nix does not substitute from it: its daemon ignores such settings of users \
                  who are not among its trusted-users"
             ));
-            let remedy = for_all_users(cache, substituter);
+            let remedy = match (&ui.login, SystemConf::find()) {
+                (Some(login), SystemConf::File(_)) => login.use_for_all(cache),
+                (Some(_), SystemConf::Managed) => {
+                    format!("`attic-node use {cache} --nixos` prints a module")
+                }
+                (None, _) => for_all_users(cache, substituter),
+            };
             ui.hint(format_args!("set it for all users: {remedy}"));
         }
         Effect::Outdated => {

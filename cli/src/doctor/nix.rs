@@ -9,7 +9,6 @@ use std::time::Duration;
 use attic_node_core::api::CacheView;
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Warning};
-use attic_store::cache_name::CacheName;
 
 use crate::doctor::overrides;
 use crate::machine::conf::SystemConf;
@@ -20,9 +19,9 @@ use crate::nix_conf::Substituter;
 use crate::nix_conf::sources::{assignments, system_conf_dir};
 
 /// The problems of Nix itself, and of its settings for each cache.
-pub(super) fn examine(
+pub(super) fn examine<'a>(
     settings: &Result<Settings, RunError>,
-    caches: impl Iterator<Item = (CacheName, Substituter)>,
+    caches: impl Iterator<Item = (&'a CacheView, Substituter)>,
 ) -> Vec<Problem> {
     let mut problems = Vec::from_iter(version());
     let settings = match settings {
@@ -43,7 +42,7 @@ pub(super) fn examine(
         }
     };
     for (cache, substituter) in caches {
-        match check(settings, &cache, &substituter) {
+        match check(settings, cache, &substituter) {
             Err(error @ RunError::TimedOut { .. }) => {
                 let title = "The Nix daemon does not answer";
                 problems.push(Error.of(title, error.to_string(), "Restart nix-daemon."));
@@ -125,11 +124,12 @@ fn version() -> Option<Problem> {
 
 fn check(
     settings: &Settings,
-    cache: &CacheName,
+    cache: &CacheView,
     substituter: &Substituter,
 ) -> Result<Option<Problem>, RunError> {
+    let name = &cache.name;
     if let Some(remedy) = substituter.key_error() {
-        let title = format!("Nix cannot trust the key of \"{cache}\"");
+        let title = format!("Nix cannot trust the key of \"{name}\"");
         return Ok(Some(Error.of(title, "", remedy)));
     }
     let mut trusted = substituter.clone();
@@ -146,7 +146,7 @@ fn check(
         Effect::Overridden => Some(not_set(cache, substituter)),
         _ if trusted.public_keys.is_empty() => distrust(settings, cache, substituter),
         Effect::Untrusted => error(&format!(
-            "The Nix daemon ignores \"{cache}\", because this user is not in its trusted-users"
+            "The Nix daemon ignores \"{name}\", because this user is not in its trusted-users"
         )),
         Effect::Outdated => error(STALE),
         _ if trusted.public_keys.first() != substituter.public_keys.first() => {
@@ -157,7 +157,7 @@ fn check(
     })
 }
 
-pub(super) fn not_set(cache: &CacheName, substituter: &Substituter) -> Problem {
+pub(super) fn not_set(cache: &CacheView, substituter: &Substituter) -> Problem {
     let title = format!("Nix is not set to use {}", substituter.url);
     Error.of(title, "", put_in_force(cache, substituter))
 }
@@ -165,9 +165,10 @@ pub(super) fn not_set(cache: &CacheName, substituter: &Substituter) -> Problem {
 /// The problem if Nix does not trust the current key of a cache.
 pub(super) fn distrust(
     settings: &Settings,
-    cache: &CacheName,
+    cache: &CacheView,
     substituter: &Substituter,
 ) -> Option<Problem> {
+    let name = &cache.name;
     let (severity, title) = match substituter
         .public_keys
         .iter()
@@ -176,11 +177,11 @@ pub(super) fn distrust(
         Some(0) => return None,
         Some(_) => (
             Warning,
-            format!("The key of \"{cache}\" has changed, and Nix trusts only an older one"),
+            format!("The key of \"{name}\" has changed, and Nix trusts only an older one"),
         ),
         None => (
             Error,
-            format!("Nix does not trust the key of \"{cache}\": it is missing, or has changed"),
+            format!("Nix does not trust the key of \"{name}\": it is missing, or has changed"),
         ),
     };
     Some(severity.of(title, "", put_in_force(cache, substituter)))
@@ -204,8 +205,8 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
         "Start the Nix daemon. This user must be in its `allowed-users`, and on Debian in the group nix-users.".to_owned()
     } else if matches!(error, RunError::TimedOut { .. }) {
         "Nix opens all of its substituters first: remove those that do not answer.".to_owned()
-    } else if cache.public {
-        set_up(name)
+    } else if cache.public || service::is_from_module() {
+        set_up(cache)
     } else if let Some(netrc) = assignments(&["netrc-file"]).pop()
         && !Path::new(&netrc.place).starts_with(system_conf_dir())
     {
@@ -223,14 +224,15 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
 }
 
 /// The remedy if Nix lacks the URL or the key of a cache.
-pub(super) fn put_in_force(cache: &CacheName, substituter: &Substituter) -> String {
+pub(super) fn put_in_force(cache: &CacheView, substituter: &Substituter) -> String {
     match overrides::edits(substituter) {
         Some(edits) => format!("A later line replaces the cache's settings: change {edits}."),
         None => set_up(cache),
     }
 }
 
-fn set_up(cache: &CacheName) -> String {
+fn set_up(cache: &CacheView) -> String {
+    let name = &cache.name;
     if let Some(command) = service::missing_include() {
         return format!("Have Nix read the lines of the module: {command}");
     }
@@ -238,16 +240,16 @@ fn set_up(cache: &CacheName) -> String {
         _ if service::is_from_module() => {
             format!(
                 "In the system's configuration, {}.",
-                service::follow_advice(cache, true)
+                service::follow_advice(name, cache.public)
             )
         }
         SystemConf::Managed => format!(
-            "Add the module that `attic-node use {cache} --nixos` prints to the system's configuration."
+            "Add the module that `attic-node use {name} --nixos` prints to the system's configuration."
         ),
         SystemConf::File(_) if daemon::is_there() => {
-            format!("Run `sudo attic-node use {cache} --system`.")
+            format!("Run `sudo attic-node use {name} --system`.")
         }
-        SystemConf::File(_) => format!("Run `attic-node use {cache}`."),
+        SystemConf::File(_) => format!("Run `attic-node use {name}`."),
     }
 }
 

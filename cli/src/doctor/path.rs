@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 use std::{fs, mem};
 
 use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
@@ -11,18 +10,19 @@ use attic_node_core::api::insight::Severity::{Error, Notice};
 use attic_node_core::api::path_filter::{Place, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
-use attic_store::{StoreDir, StorePath};
+use attic_store::{PathInfo, StoreDir, StorePath};
 
 use crate::client::Client;
 use crate::doctor::history;
 use crate::doctor::nix::put_in_force;
+use crate::doctor::verdict::{Comparison, MISS_TTL, NAMED_MAX, Needs, full, is_trusted};
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
 use crate::machine::caches::substituter;
 use crate::machine::unit::{push_filter, pusher_cache};
 use crate::nix::derivation::allows_substitutes;
 use crate::nix::effect::Settings;
-use crate::nix::program::{nix_command, output_within, stdout_of};
+use crate::nix::program::{nix_command, stdout_of};
 use crate::nix::{Extent, LocalPath, LocalStore};
 use crate::path_filter::explain;
 
@@ -40,12 +40,14 @@ pub(crate) struct Wanted {
     pub(crate) path: StorePath,
     /// As [`LocalStore::outputs_named`] takes them.
     pub(crate) outputs: Vec<String>,
+    /// The flake output that it was named by.
+    pub(crate) flake: Option<String>,
 }
 
 impl Wanted {
     /// The wanted outputs of a derivation, or else the path itself.
-    pub(crate) fn paths(&self) -> Result<Vec<StorePath>> {
-        let Wanted { path, outputs } = self;
+    fn paths(&self) -> Result<Vec<StorePath>> {
+        let Wanted { path, outputs, .. } = self;
         if !is_derivation(path) {
             return Ok(vec![path.clone()]);
         }
@@ -58,13 +60,71 @@ impl Wanted {
     }
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    /// The facts and problems of all wanted paths.
+    pub(crate) async fn explain_all(&self, wanted: &Wanted) -> Result<(Vec<String>, Vec<Problem>)> {
+        let paths = wanted.paths()?;
+        let mut needs = Needs::default();
+        let mut facts = Vec::new();
+        let mut problems = Vec::new();
+        for path in &paths {
+            let (more_facts, more_problems) = self.explain(&wanted.path, path, &mut needs).await?;
+            facts.extend(more_facts);
+            problems.extend(more_problems);
+        }
+        // Nix would miss the sources that the derivation supplies.
+        let supplies_sources = is_derivation(&wanted.path)
+            && problems
+                .iter()
+                .any(|problem| problem.title == NEEDS_SOURCES);
+        if let Some(settings) = self.settings
+            && !needs.roots.is_empty()
+            && !supplies_sources
+            && problems.iter().all(|problem| problem.severity != Error)
+        {
+            let comparison = Comparison {
+                client: self.client,
+                settings,
+                needs: &needs,
+                flake: wanted.flake.as_deref(),
+            };
+            problems.extend(comparison.problem().await);
+        }
+        if !facts.is_empty() && is_derivation(&wanted.path) {
+            problems.extend(self.other_outputs(&wanted.path, &paths).await?);
+        }
+        Ok((facts, problems))
+    }
+
+    /// The outputs that were not asked for, and that Nix would have to build.
+    async fn other_outputs(
+        &self,
+        derivation: &StorePath,
+        wanted: &[StorePath],
+    ) -> Result<Option<Problem>> {
+        let all = LocalStore::system().outputs_named(derivation, &["*".to_owned()])?;
+        let mut missing = Vec::new();
+        for path in all.unwrap_or_default() {
+            if !wanted.contains(&path)
+                && let Err(diagnoses) = self.find(&path).await?
+                && self.offering_cache(&diagnoses).is_none()
+            {
+                missing.push(path.name().to_owned());
+            }
+        }
+        let title = "The cache lacks other outputs of it, which were not asked for";
+        let remedy =
+            "A build that needs one builds them all again. To push all, end the name with `^*`.";
+        Ok((!missing.is_empty()).then(|| Notice.of(title, missing.join(", "), remedy)))
+    }
+
     /// Where the path is and who pushed it, if the node serves it; and all that keeps it from coming.
     /// `subject` is the path or its derivation.
-    pub(crate) async fn explain(
+    async fn explain(
         &self,
         subject: &StorePath,
         path: &StorePath,
+        needs: &mut Needs<'a>,
     ) -> Result<(Vec<String>, Vec<Problem>)> {
         let mut derivation = derivation_of(subject);
         let (cache, served) = match self.find(path).await? {
@@ -80,7 +140,10 @@ impl Search<'_> {
                         problems.push(kept_from_this_client(path));
                         return Ok((Vec::new(), problems));
                     }
-                    problems.extend(self.missing_references(path, references(path)).await?);
+                    problems.extend(
+                        self.missing_references(path, references(path), needs)
+                            .await?,
+                    );
                     let place = format!(
                         "This machine offers {} to other members, through \"{}\"",
                         path.name(),
@@ -110,9 +173,9 @@ impl Search<'_> {
         }
         derivation = derivation.or_else(|| served.info.deriver.clone());
         let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
-        problems.extend(self.untrusted(cache, path).await);
+        problems.extend(self.untrusted(cache, &served.info).await);
         let needed = served.info.references.iter().cloned().collect();
-        problems.extend(self.missing_references(path, needed).await?);
+        problems.extend(self.missing_references(path, needed, needs).await?);
         if let Some(settings) = self.settings
             && let Some(substituter) = substituter(self.client.endpoint(), cache)
             && !settings.has_substituter(&substituter.url)
@@ -120,19 +183,17 @@ impl Search<'_> {
             problems.push(Error.of(
                 format!("Nix does not ask \"{}\"", cache.name),
                 "",
-                put_in_force(&cache.name, &substituter),
+                put_in_force(cache, &substituter),
             ));
         }
-        // Asked for the bare path, Nix would miss the sources that the derivation supplies.
-        let supplies_sources = is_derivation(subject)
-            && problems
-                .iter()
-                .any(|problem| problem.title == NEEDS_SOURCES);
-        if served.was_pushed_here_first && is_here(path) && self.client.endpoint().is_loopback() {
+        if served.was_pushed_here_first && is_here(path) && self.client.is_of_machine() {
             problems.push(history::pushed_here_first(path));
             problems.extend(history::namesakes(self.viewer, self.caches, path).await);
-        } else if !supplies_sources && problems.iter().all(|problem| problem.severity != Error) {
-            problems.extend(self.remembered_miss(cache, path));
+        } else if !is_here(path) {
+            needs.roots.push(path.clone());
+            needs.served.push((cache, served.info.clone()));
+        } else if problems.iter().all(|problem| problem.severity != Error) {
+            problems.extend(self.here_already(path));
         }
         let place = format!(
             "\"{}\" serves {} from {}",
@@ -146,7 +207,10 @@ impl Search<'_> {
     }
 
     /// The first cache that serves the path, or else what each knows of it.
-    async fn find(&self, path: &StorePath) -> Result<Result<(&CacheView, Served), Vec<Diagnosis>>> {
+    async fn find(
+        &self,
+        path: &StorePath,
+    ) -> Result<Result<(&'a CacheView, Served), Vec<Diagnosis>>> {
         let mut diagnoses = Vec::new();
         for cache in self.caches {
             let mut diagnosis = match self.viewer.diagnosis(&cache.name, path.hash()).await {
@@ -166,7 +230,7 @@ impl Search<'_> {
                 diagnosis.own_store = StoreOffer::NotShared;
             }
         }
-        if !self.client.endpoint().is_loopback() {
+        if !self.client.is_of_machine() {
             for diagnosis in &mut diagnoses {
                 if why_withheld(&diagnosis.own_store).is_some() {
                     let offer = mem::take(&mut diagnosis.own_store);
@@ -316,28 +380,27 @@ impl Search<'_> {
         why_not_offered(path, &diagnoses)
     }
 
-    async fn untrusted(&self, cache: &CacheView, path: &StorePath) -> Option<Problem> {
-        let narinfo = self.client.narinfo(&cache.name, path.hash()).await.ok()?;
-        let name = |text: &str| text.split(':').next().unwrap_or_default().to_owned();
-        let signers: Vec<_> = narinfo
+    async fn untrusted(&self, cache: &CacheView, info: &PathInfo) -> Option<Problem> {
+        let narinfo = self
+            .client
+            .narinfo(&cache.name, info.path.hash())
+            .await
+            .ok()?;
+        let signatures = narinfo
             .lines()
-            .filter_map(|line| line.strip_prefix("Sig: "))
-            .map(name)
+            .filter_map(|line| line.strip_prefix("Sig: "));
+        if is_trusted(self.settings?, info, signatures.clone()) {
+            return None;
+        }
+        let signers: Vec<&str> = signatures
+            .filter_map(|text| text.split(':').next())
             .collect();
-        let mut trusted = self
-            .settings?
-            .get("trusted-public-keys")?
-            .split(' ')
-            .map(name);
-        let needs_none =
-            narinfo.contains("\nCA: ") || self.settings?.get("require-sigs") == Some("false");
         let title = format!(
             "Nix trusts none of the keys that have signed {}",
-            path.name()
+            info.path.name()
         );
         let remedy = "Add one to `extra-trusted-public-keys`; `attic-node use` does that for the cache's own.";
-        (!needs_none && !trusted.any(|key| signers.contains(&key)))
-            .then(|| Error.of(title, signers.join(", "), remedy))
+        Some(Error.of(title, signers.join(", "), remedy))
     }
 
     /// Nix substitutes a path only if it can get all of its closure.
@@ -345,6 +408,7 @@ impl Search<'_> {
         &self,
         root: &StorePath,
         mut todo: Vec<StorePath>,
+        needs: &mut Needs<'a>,
     ) -> Result<Vec<Problem>> {
         let mut seen = BTreeSet::from([root.clone()]);
         let mut problems = Vec::new();
@@ -356,8 +420,20 @@ impl Search<'_> {
             if !seen.insert(path.clone()) || !is_needed(&path) {
                 continue;
             }
-            match self.find(&path).await? {
-                Ok((_, served)) => todo.extend(served.info.references),
+            let found = self.find(&path).await?;
+            if found.is_err() && !is_here(&path) {
+                needs.unserved.push(path.clone());
+            }
+            match found {
+                Ok((cache, Served { info, .. })) => {
+                    todo.extend(info.references.iter().cloned());
+                    if !is_here(&path) {
+                        if problems.len() < NAMED_MAX {
+                            problems.extend(self.untrusted(cache, &info).await);
+                        }
+                        needs.served.push((cache, info));
+                    }
+                }
                 Err(diagnoses) if self.offering_cache(&diagnoses).is_some() => {
                     if is_here(&path) {
                         todo.extend(references(&path));
@@ -401,52 +477,13 @@ impl Search<'_> {
         Ok(problems)
     }
 
-    fn remembered_miss(&self, cache: &CacheView, path: &StorePath) -> Option<Problem> {
-        let ttl = span(
-            self.settings?
-                .get("narinfo-cache-negative-ttl")?
-                .parse()
-                .ok()?,
+    fn here_already(&self, path: &StorePath) -> Option<Problem> {
+        let ttl = span(self.settings?.get(MISS_TTL)?.parse().ok()?);
+        let title = format!("{} is in this machine's Nix store already", path.name());
+        let remedy = format!(
+            "If Nix has built it here, then either it began before the push, or it remembered an earlier miss, as it does for {ttl}."
         );
-        if is_here(path) {
-            let title = format!("{} is in this machine's Nix store already", path.name());
-            let remedy = format!(
-                "If Nix has built it here, then either it began before the push, or it remembered an earlier miss, as it does for {ttl}."
-            );
-            return Some(Notice.of(title, "", remedy));
-        }
-        let mut plan = nix_command("nix-store");
-        let output = output_within(
-            plan.args(["--realise", "--dry-run", &full(path)]),
-            PLAN_TIMEOUT,
-        )
-        .ok()?;
-        let printed = String::from_utf8_lossy(&output.stderr);
-        let unknown = printed.split_once("don't know how to build")?.1;
-        let url = self.client.endpoint().cache_url(&cache.name)?;
-        Some(if unknown.contains(&full(path)) {
-            let remedy = format!(
-                "Wait {ttl} at most, or run `nix --extra-experimental-features nix-command copy --option narinfo-cache-negative-ttl 0 --from {url} {}`.",
-                full(path)
-            );
-            Error.of(
-                format!("Nix remembers a miss for {}", path.name()),
-                "",
-                remedy,
-            )
-        } else {
-            let missing: Vec<_> = unknown
-                .split_whitespace()
-                .filter(|word| word.starts_with("/nix/store/"))
-                .take(NAMED_MAX)
-                .collect();
-            let remedy = "Push them with `attic-node push` on a machine that has them.";
-            Error.of(
-                "No substituter has some of its references",
-                missing.join(", "),
-                remedy,
-            )
-        })
+        Some(Notice.of(title, "", remedy))
     }
 }
 
@@ -636,11 +673,5 @@ fn is_here(path: &StorePath) -> bool {
     Path::new(&full(path)).symlink_metadata().is_ok()
 }
 
-fn full(path: &StorePath) -> String {
-    path.full(&StoreDir::default())
-}
-
 const NODES_MACHINE: &str = "the node's machine";
 const NEEDS_SOURCES: &str = "It needs sources or downloads that are not offered";
-const NAMED_MAX: usize = 5;
-const PLAN_TIMEOUT: Duration = Duration::from_secs(45);

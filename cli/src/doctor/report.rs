@@ -9,8 +9,8 @@ use crate::client::Client;
 use crate::doctor::path::{Search, Wanted};
 use crate::doctor::settings::out_of_date;
 use crate::doctor::{
-    build_once, describe, examine, prove, remembered_misses, unchecked, unreachable, unused,
-    unused_private,
+    build_once, describe, examine, is_tenant, prove, remembered_misses, unchecked, unreachable,
+    unused, unused_private,
 };
 use crate::exit::{CliError, Result};
 use crate::machine::caches::{NodeCaches, in_use};
@@ -22,6 +22,8 @@ use crate::ui::Ui;
 pub(crate) struct Report {
     #[serde(skip)]
     pub(crate) is_of_path: bool,
+    #[serde(skip)]
+    is_for_tenant: bool,
     pub(crate) passed: Vec<String>,
     problems: Vec<Problem>,
     /// Unknown if the node does not answer, or is of an older version.
@@ -39,14 +41,20 @@ impl Report {
                 return report;
             }
         };
+        report.is_for_tenant = is_tenant(client, &about);
         let settings = Settings::of_user();
         let mut caches: Vec<_> = settings
             .iter()
             .flat_map(|settings| in_use(settings, client.endpoint(), &about))
             .collect();
         if name.is_some() || caches.is_empty() {
-            caches = about.caches.iter().map(|cache| &cache.view).collect();
-            caches.retain(|cache| name.is_none_or(|name| *name == cache.name));
+            let has_own =
+                report.is_for_tenant && about.caches.iter().any(|cache| cache.rights.pull);
+            let meant = about.caches.iter().filter(|cache| match name {
+                Some(name) => *name == cache.view.name,
+                None => cache.rights.pull || !has_own,
+            });
+            caches = meant.map(|cache| &cache.view).collect();
         }
         report.passed = vec![format!("The node answers at {}", client.endpoint())];
         report.in_cluster = about.in_cluster;
@@ -62,7 +70,7 @@ impl Report {
         if !dry_run && report.outcome().is_ok() {
             report.prove(client, &caches).await;
         }
-        if !dry_run && client.endpoint().is_loopback() && build_hook::is_on() {
+        if !dry_run && client.is_of_machine() && build_hook::is_on() {
             match build_once::check_hook() {
                 Ok(()) => report.passed.push(
                     "Nix calls the build hook, so it waits for builds that members run".to_owned(),
@@ -73,6 +81,8 @@ impl Report {
         if let Ok(settings) = &settings {
             if name.is_none() {
                 report.problems.extend(unchecked(client, &about, settings));
+            }
+            if name.is_none() && !report.is_for_tenant {
                 report.problems.extend(unused(client, &about, settings));
                 report
                     .problems
@@ -113,18 +123,16 @@ impl Report {
             settings: settings.as_ref(),
         };
         for subject in subjects {
-            for path in subject.paths()? {
-                let (facts, problems) = search.explain(&subject.path, &path).await?;
-                report.passed.extend(facts);
-                report.problems.extend(problems);
-            }
+            let (facts, problems) = search.explain_all(subject).await?;
+            report.passed.extend(facts);
+            report.problems.extend(problems);
         }
         Ok(report)
     }
 
     /// A node that hangs is not asked again.
     pub(crate) async fn check_publishing(&mut self, viewer: &Client) {
-        if !self.passed.is_empty() && viewer.endpoint().is_loopback() && build_hook::is_on() {
+        if !self.passed.is_empty() && viewer.is_of_machine() && build_hook::is_on() {
             self.problems.extend(build_once::unpublished(viewer).await);
         }
     }
@@ -154,7 +162,7 @@ impl Report {
         let remedy =
             format!("Join one with `{join} TICKET`, or start one with `attic-node invite`.");
         let alone = Severity::Notice.of("The node is in no cluster", "", ui.advice(&remedy));
-        if self.in_cluster == Some(false) {
+        if self.in_cluster == Some(false) && !self.is_for_tenant {
             ui.lines(describe(&alone))?;
         }
         let lines = self.problems.iter().flat_map(describe);

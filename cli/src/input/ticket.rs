@@ -1,115 +1,24 @@
-//! Reads the ticket that a command is given, and takes it off the command line.
-
-use std::env;
-use std::ffi::OsString;
-use std::io::{self, ErrorKind, Write};
-use std::os::fd::AsRawFd;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+//! Reads the ticket that a command is given.
 
 use attic_node_core::api::ticket_cluster;
 use attic_node_core::pasted;
-use rustix::fs::{FileType, fstat};
-use rustix::io::{FdFlags, fcntl_setfd};
 
 use crate::exit::{CliError, Result};
+use crate::input::secret;
 use crate::ui::Ui;
 
 /// Extracts the ticket from `given`, the file or pipe that it names, or standard input for `-`.
 pub(crate) fn read(given: &str) -> Result<String> {
-    let text = if is_named(given) {
-        pasted::read(Path::new(given)).map_err(CliError::file("read ticket", given))?
-    } else {
-        given.to_owned()
-    };
+    let text = secret::read(given).map_err(CliError::file("read ticket", given))?;
     let several = |count| CliError::Ticket(format!("{count} tickets, expected one"));
     pasted::ticket(&text).map_err(several)
 }
 
-/// Whether standard input is a pipe or a file, so that it may have a ticket.
-pub(crate) fn is_input_redirected() -> bool {
-    let kind = fstat(io::stdin()).map(|input| FileType::from_raw_mode(input.st_mode));
-    matches!(kind, Ok(FileType::Fifo | FileType::RegularFile))
-}
-
-/// Every account can read a command line. If these `arguments` have a ticket, the process starts the
-/// program again with the ticket in a pipe, and this does not return.
+/// Takes a ticket among these `arguments` off the command line; see [`secret::hide`].
 pub(crate) fn hide(ui: &Ui, arguments: &[String]) {
-    let given = arguments.join(" ");
-    if !is_named(&given)
-        && let Ok(ticket) = pasted::ticket(&given)
+    if let Ok(ticket) = pasted::ticket(&arguments.join(" "))
         && ticket_cluster(&ticket).is_ok()
-        && let Err(error) = restart(&ticket, arguments)
     {
-        ui.warn(format_args!(
-            "other accounts can read the ticket in the process list ({error}): with `-` it is read from standard input"
-        ));
-    }
-}
-
-fn is_named(given: &str) -> bool {
-    given == "-" || Path::new(given).metadata().is_ok_and(|file| !file.is_dir())
-}
-
-fn restart(ticket: &str, arguments: &[String]) -> io::Result<()> {
-    let (reader, mut writer) = io::pipe()?;
-    // A ticket is shorter than the buffer of a pipe.
-    writer.write_all(ticket.as_bytes())?;
-    drop(writer);
-    let pipe = PathBuf::from(format!("/dev/fd/{}", reader.as_raw_fd()));
-    if !pipe.exists() {
-        return Err(ErrorKind::Unsupported.into());
-    }
-    fcntl_setfd(&reader, FdFlags::empty())?;
-    let mut all = env::args_os();
-    let name = all.next().unwrap_or_default();
-    Err(Command::new(env::current_exe()?)
-        .arg0(name)
-        .args(replaced(all.collect(), arguments, pipe.into()))
-        .exec())
-}
-
-/// The command line with `new` in place of the `old` arguments, between which options may stand.
-fn replaced(mut all: Vec<OsString>, old: &[String], new: OsString) -> Vec<OsString> {
-    // From the end, since pasted text may repeat the verb.
-    let mut end = all.len();
-    for argument in old.iter().rev() {
-        if let Some(at) = all[..end]
-            .iter()
-            .rposition(|other| other == argument.as_str())
-        {
-            all.remove(at);
-            end = at;
-        }
-    }
-    all.insert(end, new);
-    all
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_pipe_takes_the_place_of_all_words_of_the_ticket() {
-        for (line, ticket, wanted) in [
-            ("join T", "T", "join pipe"),
-            (
-                "--data-dir d join A --json B",
-                "A B",
-                "--data-dir d join pipe --json",
-            ),
-            (
-                "join attic-node join T --share",
-                "attic-node join T",
-                "join pipe --share",
-            ),
-        ] {
-            let all = line.split(' ').map(OsString::from).collect();
-            let old: Vec<String> = ticket.split(' ').map(str::to_owned).collect();
-            let wanted: Vec<&str> = wanted.split(' ').collect();
-            assert_eq!(replaced(all, &old, "pipe".into()), wanted);
-        }
+        secret::hide(ui, "ticket", &ticket, arguments);
     }
 }

@@ -11,7 +11,7 @@ use crate::files::{self, Readers};
 use crate::machine::changes::{Changes, command, output_of};
 use crate::machine::lock::Lock;
 use crate::machine::netrc::Netrc;
-use crate::machine::service::{DATA_DIR, data_dir};
+use crate::machine::service::{DATA_DIR, USER, data_dir};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::step::{ConfEdit, Step};
 use crate::machine::{daemon, data, narinfo_cache, unit};
@@ -269,6 +269,13 @@ fn purge(changes: Changes, kept: &[PathBuf]) -> Result<()> {
     let home = Path::new(DATA_DIR);
     if home.symlink_metadata().is_ok() {
         change_file(changes, "remove", home, || data::remove_except(home, kept))?;
+    }
+    // Older daemons make these for each user who connects.
+    for kind in ["gcroots", "profiles"] {
+        remove(
+            changes,
+            Path::new(&format!("/nix/var/nix/{kind}/per-user/{USER}")),
+        )?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::geteuid;
 
@@ -42,9 +42,12 @@ impl Lock {
 
     fn wait(&self, ui: &Ui) {
         let Some(file) = &self.0 else { return };
+        let started = Instant::now();
         let mut waiting = None;
         while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-            waiting.get_or_insert_with(|| ui.wait("Another command is changing this machine"));
+            if started.elapsed() >= QUIET_FOR {
+                waiting.get_or_insert_with(|| ui.wait("Another command is changing this machine"));
+            }
             sleep(Duration::from_millis(20));
         }
     }
@@ -68,5 +71,7 @@ fn open_for_user(scope: &Scope) -> Option<File> {
     File::open(scope.conf_file()?.ancestors().find(is_own)?).ok()
 }
 
+/// The follower takes the lock briefly whenever the node starts or joins.
+const QUIET_FOR: Duration = Duration::from_secs(3);
 const DIR: &str = "/var/run";
 const FILE: &str = "/var/run/attic-node.lock";

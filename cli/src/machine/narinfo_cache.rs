@@ -1,4 +1,4 @@
-//! Makes Nix forget a node that is down, or whose keys have changed.
+//! Reads what Nix remembers of caches, and makes it forget a node that is down or has new keys.
 //!
 //! Nix skips a substituter that it cannot open. But before 2.32 it fails a build if it remembers the
 //! substituter and then gets no answer.
@@ -9,9 +9,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use attic_store::StorePathHash;
 use rusqlite::{Connection, OpenFlags};
 use rustix::process::geteuid;
 
+use crate::machine::daemon;
 use crate::machine::service::home_of;
 use crate::nix::place::user_dir;
 use crate::nix_conf::{cache_name, is_same_cache};
@@ -19,17 +21,98 @@ use crate::nix_conf::{cache_name, is_same_cache};
 /// Forgets the caches of the nodes at these URLs. The files are only caches of Nix, one for each
 /// format, so failures are ignored.
 pub(crate) fn forget(nodes: &[String]) {
-    let is_wanted = |name: &str| name.starts_with("binary-cache-") && name.ends_with(".sqlite");
-    let files = directories().into_iter().flat_map(fs::read_dir).flatten();
-    for file in files.flatten() {
-        if file.file_name().to_str().is_some_and(is_wanted) {
-            let _ = forget_in(&file.path(), nodes);
+    for file in directories().iter().flat_map(|dir| databases(dir)) {
+        let _ = forget_in(&file, nodes);
+    }
+}
+
+/// The answers that the Nix which downloads for this user has kept.
+pub(crate) struct NixMemory(Vec<Connection>);
+
+/// A cache's answer for one path.
+pub(crate) struct Remembered {
+    /// In seconds since 1970.
+    pub(crate) at: u64,
+    /// `None` for a miss.
+    pub(crate) nar_url: Option<String>,
+    pub(crate) signatures: String,
+}
+
+impl NixMemory {
+    /// `None` if they are the daemon's, which only root can read.
+    pub(crate) fn open() -> Option<NixMemory> {
+        let dirs = if !daemon::is_there() {
+            Vec::from_iter(user_dir("CACHE", ".cache"))
+        } else if geteuid().is_root() {
+            directories()
+        } else {
+            return None;
+        };
+        // After an upgrade of Nix, the file of the earlier format stays.
+        let changed_at = |file: &PathBuf| file.metadata().and_then(|file| file.modified()).ok();
+        let files = dirs
+            .iter()
+            .filter_map(|dir| databases(dir).max_by_key(changed_at));
+        Some(NixMemory(
+            files.filter_map(|file| open(&file).ok()).collect(),
+        ))
+    }
+
+    pub(crate) fn answers(&self, cache_url: &str, hash: &StorePathHash) -> Vec<Remembered> {
+        self.0
+            .iter()
+            .flat_map(|database| answers_in(database, cache_url, hash).unwrap_or_default())
+            .collect()
+    }
+
+    pub(crate) fn forget_misses_since(&self, seconds: u64) {
+        for database in &self.0 {
+            let _ = database.execute(
+                "DELETE FROM NARs WHERE present = 0 AND timestamp >= ?",
+                [seconds.cast_signed()],
+            );
         }
     }
 }
 
+fn answers_in(
+    database: &Connection,
+    cache_url: &str,
+    hash: &StorePathHash,
+) -> rusqlite::Result<Vec<Remembered>> {
+    let mut query = database.prepare(
+        "SELECT c.url, n.timestamp, iif(n.present, n.url, NULL), ifnull(n.sigs, '') \
+         FROM BinaryCaches c CROSS JOIN NARs n ON n.cache = c.id \
+         WHERE n.hashPart = ? AND c.url NOT LIKE '%#%'",
+    )?;
+    let mut rows = query.query([hash.to_string()])?;
+    let mut answers = Vec::new();
+    while let Some(row) = rows.next()? {
+        if is_same_cache(&row.get::<_, String>(0)?, cache_url) {
+            answers.push(Remembered {
+                at: row.get::<_, i64>(1)?.cast_unsigned(),
+                nar_url: row.get(2)?,
+                signatures: row.get(3)?,
+            });
+        }
+    }
+    Ok(answers)
+}
+
+fn databases(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let is_wanted = |name: &str| name.starts_with("binary-cache-") && name.ends_with(".sqlite");
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    files
+        .filter(move |file| file.file_name().to_str().is_some_and(is_wanted))
+        .map(|file| file.path())
+}
+
+fn open(file: &Path) -> rusqlite::Result<Connection> {
+    Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)
+}
+
 fn forget_in(file: &Path, nodes: &[String]) -> rusqlite::Result<()> {
-    let database = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    let database = open(file)?;
     let mut query = database.prepare("SELECT url FROM BinaryCaches WHERE url NOT LIKE '%#%'")?;
     let urls = query.query_map([], |row| row.get(0))?;
     for url in urls.collect::<Result<Vec<String>, _>>()? {

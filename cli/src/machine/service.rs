@@ -59,12 +59,12 @@ pub(crate) fn is_config(file: &Path) -> bool {
 
 /// How the module has Nix use a cache. A key in the configuration would stay after its end.
 pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
-    let other = if is_public {
-        ""
+    let option = if is_public {
+        "followCaches"
     } else {
-        " (or to `privateCaches`, which also renews the token)"
+        "privateCaches"
     };
-    format!("add \"{cache}\" to `services.attic-node.followCaches`{other}, and rebuild")
+    format!("add \"{cache}\" to `services.attic-node.{option}`, and rebuild")
 }
 
 /// The command after which Nix reads the lines of the module, if it does not yet.

@@ -17,26 +17,26 @@ use crate::machine::changes::Changes;
 use crate::machine::netrc::Login;
 use crate::machine::netrc_file::NetrcFile;
 use crate::machine::setup::{Setup, Tokens, host_of};
-use crate::nix::effect::{Effect, Settings, effect, places_of};
-use crate::nix_conf::{Substituter, cache_name, is_same_cache};
+use crate::nix::effect::{Settings, daemon_ignores_netrc, places_of};
+use crate::nix_conf::{cache_name, is_same_cache};
+use crate::ui::Ui;
 
-/// Puts a token for `cache` into `wanted`. The cache is in the user's `own_conf`, or else in the
-/// system's nix.conf. Returns whether that worked, and prints the cause and a remedy if not.
+/// Puts a token for `cache` into `wanted`. The cache is for the user's `own_conf`, or else for the
+/// system's nix.conf. `as_root` is the same command with sudo, for a user who is not root.
 pub(crate) async fn store(
     changes: Changes<'_>,
     client: &Client,
     wanted: &mut Setup,
     cache: &CacheName,
-    substituter: &Substituter,
     own_conf: Option<&Path>,
-) -> Result<bool> {
+    as_root: Option<&str>,
+) -> Result<()> {
     let refuse = |cause: &str, remedy: &str| {
-        let ui = changes.ui;
-        ui.warn(format_args!(
-            "\"{cache}\" is private, and Nix was not given a token for it: {cause}"
-        ));
-        ui.hint(remedy);
-        Ok(false)
+        Err(CliError::NoTokenForNix {
+            cache: cache.clone(),
+            cause: cause.to_owned(),
+            remedy: remedy.to_owned(),
+        })
     };
     let settings = if own_conf.is_some() {
         Settings::of_user()
@@ -46,15 +46,22 @@ pub(crate) async fn store(
     let (Ok(settings), Some(host)) = (settings, client.endpoint().host()) else {
         return refuse("Nix cannot be asked for its netrc-file", "put Nix on PATH");
     };
-    let is_heeded = own_conf.is_some()
-        && effect(&settings, substituter).is_ok_and(|effect| effect == Effect::Used);
-    let heeded_conf = if is_heeded { own_conf } else { None };
+    let remedy = match as_root {
+        Some(command) => format!("if all users of this machine may read it, run: {command}"),
+        None => "set Nix's netrc-file to a file that root can write".to_owned(),
+    };
+    if own_conf.is_some() && daemon_ignores_netrc() {
+        return refuse(
+            "the Nix daemon takes none from a user who is not in its trusted-users",
+            &remedy,
+        );
+    }
     let used = Used::after(&Setup::default(), wanted);
     let file = NetrcFile::of(&settings);
-    let writable = file.clone().writable(heeded_conf);
+    let writable = file.clone().writable(own_conf);
     let Some(tokens) = writable.and_then(|file| wanted.tokens_in(&file)) else {
         let cause = format!("this user cannot write {}", file.path().display());
-        return refuse(&cause, SUDO_HINT);
+        return refuse(&cause, &remedy);
     };
     let about = client.about().await?;
     if about.admin {
@@ -69,24 +76,46 @@ pub(crate) async fn store(
             }
         }
         issue(changes, client, tokens, host, &caches, &used).await?;
-        return Ok(true);
+        return Ok(());
     }
-    let Some(token) = client.token_text().filter(|token| may_only_pull(token)) else {
-        let command = changes
-            .ui
-            .command("token create --sub NAME --validity 1y --pull");
-        let remedy = format!("use one from: {command} {cache}");
-        return refuse("yours allows more than to pull", &remedy);
+    let token = match client.token_text().filter(|token| may_only_pull(token)) {
+        Some(token) => token.to_owned(),
+        None => match client.pull_only_token().await {
+            Err(error) if error.is_token_insufficient() => {
+                let remedy = format!(
+                    "ask the node's owner to upgrade it, or for a token from `attic-node token create --sub NAME --validity 1y --pull {cache}`; pass that with --token-file"
+                );
+                return refuse(
+                    "yours allows more than to pull, and the node is too old to narrow it",
+                    &remedy,
+                );
+            }
+            derived => derived?.token,
+        },
     };
-    for lost in used.readable_with(tokens.of_machine(host).unwrap_or_default(), host) {
-        if !may_pull(token, &lost) {
-            changes.ui.warn(format_args!(
+    if let Some(old) = tokens.of_machine(host) {
+        warn_of_replaced(changes.ui, &used, host, old, &token);
+    }
+    tokens.set(Login::Machine, host, Some(&token));
+    Ok(())
+}
+
+fn warn_of_replaced(ui: &Ui, used: &Used, host: &str, old: &str, new: &str) {
+    let subject = |token| claims(token).and_then(|claims| claims.sub);
+    if let Some(holder) = subject(old)
+        && subject(new).as_ref() != Some(&holder)
+    {
+        ui.warn(format_args!(
+            "Nix has one token for {host}, so this one replaces that of \"{holder}\""
+        ));
+    }
+    for lost in used.readable_with(old, host) {
+        if !may_pull(new, &lost) {
+            ui.warn(format_args!(
                 "Nix has one token for {host}, and this one cannot read \"{lost}\": ask for one that can read both"
             ));
         }
     }
-    tokens.set(Login::Machine, host, Some(token));
-    Ok(true)
 }
 
 /// Gives Nix the client's own token for the time of a job, whatever it allows. It would
@@ -200,7 +229,8 @@ async fn issue(
     let patterns = caches
         .iter()
         .filter_map(|cache| cache.as_str().parse().ok());
-    let Some(rights) = CacheRights::cumulative(patterns.map(|pattern| (pattern, PULL))) else {
+    let Some(rights) = CacheRights::cumulative(patterns.map(|pattern| (pattern, Rights::PULL)))
+    else {
         return Err(CliError::Usage(format!(
             "a token is for at most {} caches",
             CacheRights::LEN_MAX
@@ -296,14 +326,13 @@ fn may_pull(token: &str, cache: &CacheName) -> bool {
 }
 
 fn may_only_pull(token: &str) -> bool {
-    let is_pull = |(_, rights): &(_, Rights)| rights.or(PULL) == PULL;
-    claims(token).is_some_and(|claims| claims.attic.caches.entries().iter().all(is_pull))
+    claims(token).is_some_and(|claims| claims.attic.caches == claims.attic.caches.only_pull())
 }
 
 #[derive(Deserialize)]
 struct TokenClaims {
     sub: Option<String>,
-    #[serde(rename = "https://jwt.attic.rs/v1")]
+    #[serde(rename = "https://jwt.attic.rs/v1", alias = "attic-node/derived")]
     attic: AtticClaim,
 }
 
@@ -322,11 +351,5 @@ fn subject() -> String {
     format!("nix@{}", uname().nodename().to_string_lossy())
 }
 
-const PULL: Rights = Rights {
-    pull: true,
-    ..Rights::NONE
-};
 /// Nix would take the refusal of an expired token for a miss, and build.
 const VALIDITY_SECONDS: u64 = 100 * 365 * 24 * 60 * 60;
-const SUDO_HINT: &str =
-    "run the same command with sudo and --system; name a node of your own with --data-dir";

@@ -35,6 +35,15 @@ pub(crate) fn inputs(derivation: &str) -> Vec<(&str, Vec<&str>)> {
     inputs
 }
 
+/// The store paths that it needs and that no derivation makes: the third list.
+pub(crate) fn sources(derivation: &str) -> impl Iterator<Item = &str> {
+    let list = derivation
+        .split("],[")
+        .nth(2)
+        .and_then(|rest| rest.split(']').next());
+    quoted(list.unwrap_or_default())
+}
+
 /// Splits `a.drv^dev,out`, or `a.drv!dev` as older Nix writes it, into the derivation and the names.
 pub(crate) fn split_outputs(argument: &str) -> Option<(&str, Vec<String>)> {
     let (derivation, names) = argument.rsplit_once(['^', '!'])?;

@@ -28,7 +28,7 @@ pub(crate) fn effect(ours: &Settings, substituter: &Substituter) -> Result<Effec
     if let Some(place) = ours.disabled_at() {
         return Ok(Effect::Disabled(place));
     }
-    let refused = refused_settings()?;
+    let refused = refused_settings(&[])?;
     let is_refused = |url: &str| refused.split('\'').any(|quoted| quoted == url);
     let refuses_url = ours.spellings(&substituter.url).all(is_refused);
     if !refuses_url && !refused.contains("'trusted-public-keys'") {
@@ -39,6 +39,12 @@ pub(crate) fn effect(ours: &Settings, substituter: &Substituter) -> Result<Effec
         Ok(own) if own.name(substituter) => Effect::Outdated,
         Ok(_) | Err(_) => Effect::Untrusted,
     })
+}
+
+/// Whether a daemon downloads for this user, and would ignore the user's `netrc-file`.
+pub(crate) fn daemon_ignores_netrc() -> bool {
+    refused_settings(&["--option", "netrc-file", "/dev/null"])
+        .is_ok_and(|refused| refused.contains("'netrc-file'"))
 }
 
 /// The places in Nix's configuration that name this substituter.
@@ -145,10 +151,10 @@ impl Settings {
 ///
 /// **Source**: `ClientSettings::apply` in Nix's `daemon.cc`. A client sends its settings as it
 /// connects.
-fn refused_settings() -> Result<String, RunError> {
+fn refused_settings(options: &[&str]) -> Result<String, RunError> {
     let mut command = nix("nix-command");
     // Before 2.24, messages about keys are logged at debug level.
-    command.args(["--debug", "store", "ping"]);
+    command.args(["--debug", "store", "ping"]).args(options);
     let output = output_within(&mut command, QUERY_TIMEOUT)?;
     let text = String::from_utf8_lossy(&output.stderr);
     let refused = text.lines().filter(|line| line.contains("ignoring"));

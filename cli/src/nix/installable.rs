@@ -116,7 +116,11 @@ impl LocalStore {
         output: FlakeOutput<'_>,
     ) -> Result<Vec<(StorePath, Vec<String>)>, NixError> {
         let words = ["build", "--dry-run", "--json"];
-        let plans = run_json("nix build", &mut self.flake_command(&words, output.text))?;
+        // Nix would remember its misses. An evaluation that builds needs the substituters, though.
+        let alone = ["--no-substitute", "--no-allow-import-from-derivation"];
+        let plan =
+            |words: &[&str]| run_json("nix build", &mut self.flake_command(words, output.text));
+        let plans = plan(&[&words[..], &alone].concat()).or_else(|_| plan(&words))?;
         let parse = |plan: &Value| {
             let derivation = StorePath::parse_full(&self.store_dir, plan["drvPath"].as_str()?);
             let names = plan["outputs"].as_object()?.keys().cloned().collect();
@@ -126,6 +130,25 @@ impl LocalStore {
             .as_array()
             .and_then(|plans| plans.iter().map(parse).collect());
         wanted.ok_or_else(|| unknown_shape("nix build"))
+    }
+
+    /// The `nixConfig` of a flake; `None` if it has none.
+    pub(crate) fn flake_settings(&self, output: FlakeOutput<'_>) -> Option<Value> {
+        let mut ask = self.flake_command(&["flake", "metadata", "--json"], output.flake);
+        let metadata = run_json("nix flake metadata", &mut ask).ok()?;
+        // With lazy trees, a flake has no path in the store.
+        let dir = match metadata["path"]
+            .as_str()
+            .map(Path::new)
+            .filter(|root| root.exists())
+        {
+            Some(root) => root.join(metadata["locked"]["dir"].as_str().unwrap_or_default()),
+            None => std::path::absolute(output.flake).ok()?,
+        };
+        let file = dir.join("flake.nix");
+        let mut read =
+            self.flake_command(&["eval", "--json", "--file", file.to_str()?], "nixConfig");
+        run_json("nix eval", &mut read).ok()
     }
 
     /// The derivations that built `paths`, or are among them. A source has none.
@@ -197,7 +220,7 @@ impl LocalStore {
         Ok(unused.cloned().collect())
     }
 
-    fn flake_command(&self, words: &[&str], flake: &str) -> Command {
+    pub(crate) fn flake_command(&self, words: &[&str], flake: &str) -> Command {
         let mut command = nix("nix-command flakes");
         command.args(words).args(&self.options).args(["--", flake]);
         command

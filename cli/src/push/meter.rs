@@ -65,7 +65,8 @@ impl Meter {
         let mut unacknowledged = 0;
         loop {
             let path = self
-                .first_unfinished(batches)
+                .busiest()
+                .or_else(|| self.first_unfinished(batches))
                 .map(|at| &paths[at].info.path);
             observer.event(&Event::Advanced(self.amounts(unacknowledged), path));
             sleep(INTERVAL).await;
@@ -122,6 +123,20 @@ impl Meter {
             sent: counts.sent + arrived,
             queued: len - arrived,
         }
+    }
+
+    /// The path with the most bytes on their way.
+    fn busiest(&self) -> Option<usize> {
+        let mut bytes = BTreeMap::<usize, u64>::new();
+        for transfer in self.lock().transfers.values() {
+            for (path, len) in &transfer.chunks {
+                *bytes.entry(*path).or_default() += len;
+            }
+        }
+        bytes
+            .into_iter()
+            .max_by_key(|(_, len)| *len)
+            .map(|(path, _)| path)
     }
 
     fn first_unfinished(&self, batches: &[Batch]) -> Option<usize> {

@@ -91,6 +91,11 @@ pub(crate) fn patterns(patterns: &[String]) -> String {
     }
 }
 
+/// Follows the caches that a member or ticket writes.
+pub(crate) fn key_note(no_key: bool) -> &'static str {
+    if no_key { " (no key)" } else { "" }
+}
+
 pub(crate) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {
     for pattern in patterns {
         ui.warn(format_args!(

@@ -21,7 +21,7 @@ pub(crate) fn line(savings: &Savings) -> String {
     }
     if savings.bytes > 0 {
         parts.push(format!(
-            "{} that did not come from the internet",
+            "{} of unpacked paths that did not come from the internet",
             bytes(savings.bytes)
         ));
     }

@@ -15,19 +15,23 @@ pub(crate) fn cache() -> Option<CacheName> {
     pushed_cache(&Settings::of_system().ok()?)
 }
 
-pub(crate) fn warn_of_leftovers(changes: Changes, filter: &FilterArgs) {
+/// `filter` is the one to resume with, or `None` if the queue is about to be deleted.
+pub(crate) fn warn_of_leftovers(changes: Changes, filter: Option<&FilterArgs>) {
     if let Ok(queue) = Queue::new(service::queue()).read()
         && queue.len() > 0
     {
-        changes.ui.warn(format_args!(
-            "{} built here, but not pushed yet; `install --push CACHE{}` resumes",
-            count(queue.len() as u64, "path"),
-            filter.for_shell()
-        ));
-        changes.ui.hint(format_args!(
-            "to forget the queue, delete {}",
-            service::queue().display()
-        ));
+        let ui = changes.ui;
+        let paths = count(queue.len() as u64, "path");
+        match filter.map(FilterArgs::for_shell) {
+            Some(options) => {
+                ui.warn(format_args!("{paths} built here, but not pushed yet; `install --push CACHE{options}` resumes"));
+                ui.hint(format_args!(
+                    "to forget the queue, delete {}",
+                    service::queue().display()
+                ));
+            }
+            None => ui.warn(format_args!("{paths} built here will not be pushed")),
+        }
     }
     if !changes.dry_run {
         hook::warn_if_in_use(changes.ui);

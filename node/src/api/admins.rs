@@ -16,6 +16,7 @@ use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{ClusterId, RebuildRequest, RenamedCache, Role};
+use super::defaults::is_default;
 use super::text;
 
 /// Replaces rights of a member. Absent fields stay as they are.
@@ -28,6 +29,9 @@ pub struct RightsChange {
     pub read: Option<Vec<String>>,
     /// Caches that it may write, likewise.
     pub write: Option<Vec<String>>,
+    /// Whether it gets no signing keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub no_key: Option<bool>,
 }
 
 /// The rights of a member after a change.
@@ -39,11 +43,14 @@ pub struct RightsReply {
     pub read: Vec<String>,
     /// Caches that it may write.
     pub write: Vec<String>,
+    /// Whether it gets no signing keys.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_key: bool,
     /// Whether the member has yet to take the change up.
     pub pending: bool,
     /// Patterns that match no cache.
     pub unknown_caches: Vec<String>,
-    /// Caches that it may no longer write, but whose signing key it has known.
+    /// Caches that it may no longer sign for, but whose signing key it has known.
     pub keys_to_rotate: Vec<String>,
 }
 

@@ -80,6 +80,9 @@ pub struct InviteRequest {
     pub read: Vec<String>,
     /// Caches it may write, likewise.
     pub write: Vec<String>,
+    /// Whether it gets no signing keys, so that other members sign its pushes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_key: bool,
     /// Lifetime from now; at least 1.
     pub expires_seconds: u64,
     /// How many nodes the ticket admits, at least 1. An explicit `null` means unlimited, and lets
@@ -143,6 +146,12 @@ pub fn ticket_public_addresses(text: &str) -> Vec<String> {
 pub fn ticket_may_write(text: &str, cache: &CacheName) -> bool {
     let ticket = text.trim().parse::<Ticket>();
     ticket.is_ok_and(|ticket| ticket.terms().scopes.may_write(cache))
+}
+
+/// Whether a ticket was made with `--no-key`.
+pub fn ticket_is_keyless(text: &str) -> bool {
+    let ticket = text.trim().parse::<Ticket>();
+    ticket.is_ok_and(|ticket| ticket.terms().scopes.is_keyless())
 }
 
 /// The patterns of the caches that a ticket may write; none if it is malformed.
@@ -306,6 +315,9 @@ pub struct ClusterCache {
     pub public: bool,
     /// Whether this node may write it.
     pub writable: bool,
+    /// Whether other members sign for it when it does.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_key: bool,
     /// Members that may read it, this node included.
     #[serde(default)]
     pub readers: u64,
@@ -505,6 +517,9 @@ pub struct PeerView {
     /// Caches that it may write.
     #[serde(default)]
     pub write: Vec<String>,
+    /// Whether it gets no signing keys.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_key: bool,
     /// Whether it is an administrator.
     #[serde(default)]
     pub admin: bool,

@@ -56,7 +56,7 @@ pub struct Savings {
     pub build_seconds: u64,
     /// The builds among them whose time is not known.
     pub untimed_builds: u64,
-    /// Bytes of NARs that came from this machine or a member, and not from an upstream or the bucket.
+    /// Uncompressed bytes of NARs that came from this machine or a member, and not from an upstream or the bucket.
     pub bytes: u64,
 }
 

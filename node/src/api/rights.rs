@@ -48,6 +48,12 @@ impl Rights {
     /// No rights.
     pub const NONE: Rights = Rights::uniform(false);
 
+    /// Only the right to read.
+    pub const PULL: Rights = Rights {
+        pull: true,
+        ..Rights::NONE
+    };
+
     const fn uniform(granted: bool) -> Rights {
         Rights {
             pull: granted,
@@ -133,6 +139,15 @@ impl CacheRights {
         let fitting = || self.0.iter().find(|(pattern, _)| pattern.matches(cache));
         let entry = exact.or_else(fitting);
         entry.map_or(Rights::default(), |(_, rights)| *rights)
+    }
+
+    /// The same without any right but to read. Empty entries stay, since they hide later ones.
+    pub fn only_pull(&self) -> CacheRights {
+        let mut narrowed = self.clone();
+        for (_, rights) in &mut narrowed.0 {
+            *rights = rights.and(Rights::PULL);
+        }
+        narrowed
     }
 
     /// The entries, in match order.

@@ -110,3 +110,6 @@ pub enum ShareChange {
     /// Ends a pause.
     Resume,
 }
+
+/// The reason why a keyless member cannot share its builds.
+pub const KEYLESS_BUILDS: &str = "a member with --no-key cannot sign the builds in its Nix store: push them instead, with `attic-node install --push CACHE`";

@@ -10,6 +10,7 @@ use std::fmt::{Debug, Formatter, Result as FmtResult};
 use attic_p2p::membership::ticket::Ticket;
 use serde::{Deserialize, Serialize};
 
+use super::defaults::is_default;
 use crate::api::cluster::{NodeId, Role};
 use crate::api::text;
 
@@ -28,6 +29,9 @@ pub struct TicketView {
     pub read: Vec<String>,
     /// Patterns of the caches that its holder may write.
     pub write: Vec<String>,
+    /// Whether its holder gets no signing keys.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_key: bool,
     /// Its last second.
     pub expires: u64,
     /// Whether it admits nobody any more.

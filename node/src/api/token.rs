@@ -32,6 +32,13 @@ pub struct TokenCreated {
     pub view: TokenView,
 }
 
+/// A token that may only pull, and ends with the one that asked for it.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct TokenDerived {
+    /// The bearer token.
+    pub token: String,
+}
+
 /// The metadata a node stores for a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenView {

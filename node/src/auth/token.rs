@@ -3,6 +3,9 @@
 //! Three kinds are accepted: tokens signed with a configured key (attic's HS256 secrets and RS256
 //! keys), tokens signed with this node's key, and tokens from other cluster members. A member can
 //! delegate only the rights it has itself.
+//!
+//! A derived token may only pull, and ends with its parent. Its rights are in a claim of their own, so
+//! it grants nothing on older members, which would miss the end of the parent.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -57,15 +60,24 @@ pub(crate) struct Token {
     pub(crate) expires_at: Option<u64>,
     pub(crate) caches: CacheRights,
     pub(crate) issuer: Issuer,
+    pub(crate) parent: Option<Parent>,
+}
+
+/// The token that another one was derived from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Parent {
+    pub(crate) id: TokenId,
+    pub(crate) issuer: Issuer,
 }
 
 /// The signer of a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Issuer {
-    /// A configured key.
-    Configured,
+    /// A configured key, by a hash of its text.
+    Configured(u32),
     /// A node whose membership has not been checked yet.
-    Node(NodeId),
+    Node(#[serde(with = "crate::api::text")] NodeId),
 }
 
 /// The claims this node uses. Others are ignored.
@@ -77,6 +89,27 @@ struct TokenClaims {
     exp: Option<f64>,
     #[serde(rename = "https://jwt.attic.rs/v1")]
     attic: Option<AtticClaim>,
+    #[serde(rename = "attic-node/derived")]
+    derived: Option<DerivedClaim>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct DerivedClaim {
+    parent: Parent,
+    caches: CacheRights,
+}
+
+/// Claims of a derived token. None is random, so deriving twice gives the same token.
+#[derive(Serialize)]
+struct DerivedClaims<'a> {
+    iss: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sub: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    iat: Option<u64>,
+    exp: u64,
+    #[serde(rename = "attic-node/derived")]
+    derived: DerivedClaim,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -100,7 +133,7 @@ struct IssuedClaims<'a> {
 /// The configured keys and their validation rules.
 #[derive(Clone, Default)]
 pub(crate) struct TokenKeys {
-    keys: Vec<(DecodingKey, Validation)>,
+    keys: Vec<(Issuer, DecodingKey, Validation)>,
 }
 
 impl TokenKeys {
@@ -116,7 +149,9 @@ impl TokenKeys {
         let read = |(place, text): (usize, &Zeroizing<String>)| {
             let key = read_key(text).map_err(|error| (place, error))?;
             let validation = validation(&key, issuer, audiences);
-            Ok((key, validation))
+            let hash = blake3::derive_key("attic-node token key 1", text.trim().as_bytes());
+            let tag = u32::from_le_bytes(*hash.first_chunk().expect("4 of 32 bytes"));
+            Ok((Issuer::Configured(tag), key, validation))
         };
         let keys: Result<_, _> = texts.iter().enumerate().map(read).collect();
         Ok(TokenKeys { keys: keys? })
@@ -126,15 +161,19 @@ impl TokenKeys {
     pub(crate) fn verify(&self, text: &str) -> Result<Token, TokenError> {
         let header = decode_header(text).map_err(|_| TokenError::Malformed)?;
         if header.alg == Algorithm::EdDSA {
-            return verify_issued(text);
+            let token = verify_issued(text)?;
+            if !token.issuers().all(|issuer| self.knows(issuer)) {
+                return Err(TokenError::UnknownKey);
+            }
+            return Ok(token);
         }
         let mut reason = TokenError::UnknownKey;
-        for (key, validation) in &self.keys {
+        for (issuer, key, validation) in &self.keys {
             if !validation.algorithms.contains(&header.alg) {
                 continue;
             }
             match decode::<TokenClaims>(text, key, validation) {
-                Ok(data) => return Ok(Token::new(text, data.claims, Issuer::Configured)),
+                Ok(data) => return Ok(Token::new(text, data.claims, *issuer)),
                 Err(error) => match reason_of(error.kind()) {
                     TokenError::UnknownKey => {}
                     // This key matched, so no other will.
@@ -144,12 +183,21 @@ impl TokenKeys {
         }
         Err(reason)
     }
+
+    fn knows(&self, issuer: Issuer) -> bool {
+        matches!(issuer, Issuer::Node(_)) || self.keys.iter().any(|(known, ..)| *known == issuer)
+    }
 }
 
 impl Token {
     fn new(text: &str, claims: TokenClaims, issuer: Issuer) -> Token {
         // Fractional seconds are truncated.
         let seconds = |time: f64| time as u64;
+        let (caches, parent) = match (claims.derived, claims.attic) {
+            (Some(derived), _) => (derived.caches.only_pull(), Some(derived.parent)),
+            (None, Some(attic)) => (attic.caches, None),
+            (None, None) => (CacheRights::default(), None),
+        };
         Token {
             id: TokenId::of(text),
             text: text.into(),
@@ -157,9 +205,28 @@ impl Token {
             // Attic's tokens have `nbf` but no `iat`.
             issued_at: claims.iat.or(claims.nbf).map(seconds),
             expires_at: claims.exp.map(seconds),
-            caches: claims.attic.map(|claim| claim.caches).unwrap_or_default(),
+            caches,
             issuer,
+            parent,
         }
+    }
+
+    /// Its issuer and its parent's. It allows no more than either may.
+    pub(crate) fn issuers(&self) -> impl Iterator<Item = Issuer> + use<> {
+        [self.issuer]
+            .into_iter()
+            .chain(self.parent.map(|parent| parent.issuer))
+    }
+
+    /// Its id and its parent's. Revoking either ends it.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = TokenId> + use<> {
+        [self.id]
+            .into_iter()
+            .chain(self.parent.map(|parent| parent.id))
+    }
+
+    pub(crate) fn is_issued_by(&self, node: NodeId) -> bool {
+        self.issuers().any(|issuer| issuer == Issuer::Node(node))
     }
 }
 
@@ -179,8 +246,34 @@ pub(crate) fn issue(
         jti: BASE64URL_NOPAD.encode(&random::<9>()),
         attic: AtticClaim { caches },
     };
+    sign(identity, &claims)
+}
+
+/// Issues a token that may pull from the same caches as `token`, and do nothing else.
+pub(crate) fn derive_pull_only(identity: &Identity, token: &Token) -> Result<String, IssueError> {
+    // A second link would outlive the revocation of the first.
+    if token.parent.is_some() {
+        return Ok(token.text.0.clone());
+    }
+    let claims = DerivedClaims {
+        iss: identity.node_id().to_string(),
+        sub: token.subject.as_deref(),
+        iat: token.issued_at,
+        exp: token.expires_at.unwrap_or(NEVER),
+        derived: DerivedClaim {
+            parent: Parent {
+                id: token.id,
+                issuer: token.issuer,
+            },
+            caches: token.caches.only_pull(),
+        },
+    };
+    sign(identity, &claims)
+}
+
+fn sign(identity: &Identity, claims: &impl Serialize) -> Result<String, IssueError> {
     let part = |json: &str| BASE64URL_NOPAD.encode(json.as_bytes());
-    let claims = serde_json::to_string(&claims).expect("plain data");
+    let claims = serde_json::to_string(claims).expect("plain data");
     let message = format!("{}.{}", part(HEADER), part(&claims));
     let signature = identity
         .keypair()
@@ -326,6 +419,8 @@ pub enum KeyError {
 }
 
 const HEADER: &str = r#"{"typ":"JWT","alg":"EdDSA"}"#;
+/// The end of the year 9999. Tokens of nodes must have an expiry.
+const NEVER: u64 = 253_402_300_799;
 const PEM: &str = "-----BEGIN";
 const PRIVATE: &[u8] = b"PRIVATE KEY-----";
 /// The output length of HS256.

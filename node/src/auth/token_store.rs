@@ -147,16 +147,16 @@ impl TokenStore {
     }
 }
 
-/// The ids under which `token` can be revoked: its own and its subject's.
+/// The ids under which `token` can be revoked: its own, its parent's and its subject's.
 pub(crate) fn revocation_ids(token: &Token) -> impl Iterator<Item = TokenId> {
     let subject = token.subject.as_deref().map(subject_id);
-    [token.id].into_iter().chain(subject)
+    token.ids().chain(subject)
 }
 
 /// Whether revoking `id` at time `at` covers `token`. Revoking a subject does not cover tokens
 /// issued later.
 pub(crate) fn revocation_covers(token: &Token, id: TokenId, at: u64) -> bool {
-    id == token.id || token.issued_at.is_none_or(|issued_at| issued_at <= at)
+    token.ids().any(|own| own == id) || token.issued_at.is_none_or(|issued_at| issued_at <= at)
 }
 
 /// The id under which a subject is revoked.
@@ -206,7 +206,8 @@ mod tests {
             issued_at: Some(issued_at),
             expires_at: Some(1000),
             caches: CacheRights::default(),
-            issuer: Issuer::Configured,
+            issuer: Issuer::Configured(0),
+            parent: None,
         }
     }
 

@@ -15,7 +15,7 @@ use crate::api::builds::{BuildView, NixCommand, main_output};
 use crate::api::path_filter::{PathFilter, Place, UpstreamKeys};
 use crate::api::sharing::ShareState;
 use crate::caches::Cache;
-use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
 use crate::sys::task::blocking;
@@ -23,7 +23,7 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) struct OwnBuilds {
     local: Arc<Local>,
-    view: DirectoryView,
+    context: ClusterContext,
     exchange: Arc<ClaimExchange>,
     builds: Mutex<BTreeMap<BuildId, OwnBuild>>,
     /// A build has ended, or the first has begun.
@@ -62,7 +62,9 @@ impl Worker for BuildWatcher {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let mut quiet = self.0.builds.lock().clone();
-        quiet.retain(|_, own| own.has_ended || own.renewed.elapsed() >= QUIET);
+        quiet.retain(|_, own| {
+            own.has_ended || own.renewed.elapsed() >= QUIET || !self.0.can_be_signed(&own.cache)
+        });
         for (build, own) in quiet {
             let builds = Arc::clone(&self.0);
             blocking(move || builds.settle(build, &own)).await;
@@ -79,12 +81,12 @@ impl Worker for BuildWatcher {
 impl OwnBuilds {
     pub(super) fn new(
         local: Arc<Local>,
-        view: DirectoryView,
+        context: ClusterContext,
         exchange: Arc<ClaimExchange>,
     ) -> OwnBuilds {
         OwnBuilds {
             local,
-            view,
+            context,
             exchange,
             builds: Mutex::default(),
             changed: Notify::new(),
@@ -119,7 +121,9 @@ impl OwnBuilds {
             return None;
         }
         let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
-        cache.secret.as_ref()?;
+        if !self.can_be_signed(&cache) {
+            return None;
+        }
         let id = cache.settings.shared_as?;
         let knowledge = self.local.privacy.now();
         if outputs
@@ -145,6 +149,11 @@ impl OwnBuilds {
         };
         builds.insert(build, own);
         Some((build, id))
+    }
+
+    fn can_be_signed(&self, cache: &Cache) -> bool {
+        let has_signer = |id| self.context.is_keyless_writer(id) && self.context.has_signer(id);
+        cache.secret.is_some() || cache.settings.shared_as.is_some_and(has_signer)
     }
 
     pub(super) fn confirm(&self, build: BuildId) {
@@ -201,7 +210,12 @@ impl OwnBuilds {
             seconds: own.time_now().as_secs(),
             is_awaited: false,
         };
-        self.builds.lock().values().map(view).collect()
+        self.builds
+            .lock()
+            .values()
+            .filter(|own| own.may_run())
+            .map(view)
+            .collect()
     }
 
     /// Blocks.
@@ -219,14 +233,16 @@ impl OwnBuilds {
             }
         };
         let is_built = own.outputs.iter().all(is_offered);
-        let may_run = !own.has_ended && quiet < RENEWED_WITHIN;
+        let may_run = own.may_run();
         let may_be_pushed =
             || own.is_pushed && quiet < PUSHED_WITHIN && self.can_be_pushed(build, own);
         if is_built {
             self.builds.lock().remove(&build);
             self.exchange
                 .change(|claims, now| claims.finish(build, own.time, now));
-        } else if !may_run && !may_be_pushed() && self.is_unchanged(build, own) {
+        } else if !self.can_be_signed(&own.cache)
+            || (!may_run && !may_be_pushed() && self.is_unchanged(build, own))
+        {
             self.release(build);
         }
     }
@@ -257,7 +273,7 @@ impl OwnBuilds {
 
     fn place(&self, own: &OwnBuild, upstream: &UpstreamKeys, info: &PathInfo) -> Place {
         let settings = &own.cache.settings;
-        let is_in_cluster = |id| self.view.is_kept_elsewhere(id, info.path.hash());
+        let is_in_cluster = |id| self.context.view.is_kept_elsewhere(id, info.path.hash());
         if self.is_cached(own, &info.path) {
             Place::Node
         } else if upstream.signer(info, &settings.store_dir).is_some() {
@@ -286,6 +302,10 @@ impl OwnBuilds {
 }
 
 impl OwnBuild {
+    fn may_run(&self) -> bool {
+        !self.has_ended && self.renewed.elapsed() < RENEWED_WITHIN
+    }
+
     fn time_now(&self) -> Duration {
         if self.has_ended {
             self.time

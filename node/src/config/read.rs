@@ -62,11 +62,13 @@ impl Layers {
             line(1 + before.filter(|byte| *byte == b'\n').count())
         };
         let table = DeTable::parse(&text).map_err(|error| {
-            let message = match error.message() {
+            let span = error.span().unwrap_or_default();
+let message = match error.message() {
+_ if has_odd_space(&text, span.start) => "this line has a no-break space or another invisible character: type its spaces again",
                 "duplicate key" => "duplicate key or [section]: merge it with the earlier one",
                 message => message,
             };
-            locate(error.span().unwrap_or_default()).error(message)
+            locate(span).error(message)
         })?;
         self.read_table("", table.get_ref(), &locate);
         Ok(())
@@ -129,6 +131,18 @@ impl Layers {
             self.faults.push(misspelt(name, &meant, &origin));
         }
     }
+}
+
+/// Whether the line around `offset` has white space that TOML does not know, as from a web page.
+fn has_odd_space(text: &str, offset: usize) -> bool {
+    let number = text
+        .bytes()
+        .take(offset)
+        .filter(|byte| *byte == b'\n')
+        .count();
+    let line = text.lines().nth(number).unwrap_or_default();
+    let setting = line.split('#').next().unwrap_or_default();
+    setting.contains(|c: char| !c.is_ascii() && (c.is_whitespace() || c == '\u{200B}'))
 }
 
 fn from_toml(key: &Key, value: &DeValue<'_>, origin: &Origin) -> Result<Setting, ConfigError> {

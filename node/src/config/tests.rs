@@ -408,7 +408,7 @@ fn upstream_errors_name_file_and_line() {
         ),
         (
             format!("[[upstream]]\n{url}{keys}caches = ['no name']\n"),
-            "config.toml:4: `upstream.caches` is `no name`, wanted the name of a cache",
+            "config.toml:4: `upstream.caches` is `no name`, wanted the name of a cache: up to 50 letters, digits, -, _ or +, with a letter or digit first",
         ),
         (
             format!("[[upstream]]\n{url}{keys}[[upstream]]\n{url}{keys}"),

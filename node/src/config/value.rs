@@ -205,7 +205,9 @@ pub(crate) fn copy_policy(text: &str) -> Parsed<CopyPolicy> {
 }
 
 pub(crate) fn cache_name(text: &str) -> Parsed<CacheName> {
-    Ok(text.trim().parse().or(Err("the name of a cache"))?)
+    Ok(text.trim().parse().or(Err(
+        "the name of a cache: up to 50 letters, digits, -, _ or +, with a letter or digit first",
+    ))?)
 }
 
 pub(crate) fn address(text: &str) -> Parsed<SocketAddr> {

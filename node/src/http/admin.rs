@@ -114,9 +114,9 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> boo
     if matches!(path, "/about" | "/pushes") {
         return true;
     }
-    if path == "/caches" {
-        // The cache's name is in the body, so the handler checks the right.
-        return method == Method::POST && matches!(caller, Caller::Token(_));
+    // The handlers go by the token's rights.
+    if matches!(path, "/caches" | "/tokens/pull-only") {
+        return matches!(caller, Caller::Token(token) if server.services.revocation_reason(token).is_none());
     }
     let Some(below) = path.strip_prefix("/caches/") else {
         return false;
@@ -186,11 +186,17 @@ async fn status(
     Json(overview::node(&server.services, freshness).await)
 }
 
-async fn list(server: Shared) -> Json<Vec<CacheView>> {
+async fn list(server: Shared, caller: Extension<Caller>) -> Json<Vec<CacheView>> {
     let caches = server.local.caches.snapshot();
     Json(
         caches
             .values()
+            .filter(|cache| {
+                server
+                    .services
+                    .rights(&caller, cache.name.as_str())
+                    .is_any()
+            })
             .map(|cache| server.local.caches.listed(cache))
             .collect(),
     )

@@ -154,7 +154,6 @@ impl NarRequest<'_> {
             nar,
             named: self.path,
             info,
-            len,
             outside: None,
         })
     }

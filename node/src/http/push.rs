@@ -21,9 +21,10 @@ use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_PROOF_LEN, IDS_MAX, bitmap, parse_commit, parse_ids, parse_proofs};
 use crate::api::{
     COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PrivateQuery,
-    PrivateReply, PushPlan, PushSession,
+    PrivateReply, PushPlan, PushSession, PushUses,
 };
 use crate::auth::Caller;
+use crate::cluster::requests::countersign::reach_signer;
 use crate::http::request::{Reply, Shared, caller};
 use crate::http::state::{Server, acquire};
 use crate::service::caches::manage::find_cache;
@@ -32,6 +33,7 @@ use crate::service::push::plan::{
     self, flag_if_full, missing_or_unproven, must_prove, store_chunks,
 };
 use crate::service::push::private::find_private;
+use crate::service::push::uses::note_uses;
 use crate::service::state::sessions::Session;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
@@ -41,6 +43,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
     Router::new()
         .route("/push", post(plan))
         .route("/push/private", post(private))
+        .route("/push/uses", post(uses))
         .route("/push/{session}", delete(close))
         .route("/push/{session}/missing", post(missing))
         .route("/push/{session}/chunks", put(chunks))
@@ -105,14 +108,18 @@ fn check(server: &Server, caller: &Caller, name: &CacheName) -> Result<(), Failu
 
 async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Reply<PushSession> {
     let plan: PushPlan = server.json_within(request, body_max(&server)).await?;
-    if plan.paths.len() > PLAN_PATHS_MAX {
-        let message = format!("a plan of more than {PLAN_PATHS_MAX} paths");
-        return Err(Failure::new(ErrorKind::TooLarge, message));
-    }
+    check_count("plan", plan.paths.len())?;
     check(&server, &caller, &plan.cache)?;
     let cache = find_cache(&server.services, &plan.cache)?;
     let paths = plan.paths.iter().map(|path| path.hash).collect();
     server.services.store_downloads_of(paths).await;
+    if let Some(id) = cache.settings.shared_as
+        && let Some(cluster) = server.services.cluster.get()
+        && cluster.context.network.dials_on_demand()
+        && cluster.context.is_keyless_writer(id)
+    {
+        reach_signer(&cluster.context, id).await;
+    }
     // A recheck costs as much as a commit.
     let _permit = if plan.recheck {
         Some(acquire(&server.commits).await)
@@ -129,10 +136,7 @@ async fn private(
     request: Request,
 ) -> Reply<PrivateReply> {
     let query: PrivateQuery = server.json_within(request, body_max(&server)).await?;
-    if query.paths.len() > PLAN_PATHS_MAX {
-        let message = format!("a query of more than {PLAN_PATHS_MAX} paths");
-        return Err(Failure::new(ErrorKind::TooLarge, message));
-    }
+    check_count("query", query.paths.len())?;
     check(&server, &caller, &query.cache)?;
     let Extension(caller) = caller;
     let report = find_private(&server.services, caller, query.paths).await;
@@ -142,6 +146,26 @@ async fn private(
     Ok(Json(PrivateReply::Paths(
         [report.private, report.unknown].concat(),
     )))
+}
+
+async fn uses(
+    server: Shared,
+    caller: Extension<Caller>,
+    request: Request,
+) -> Result<StatusCode, Failure> {
+    let uses: PushUses = server.json_within(request, body_max(&server)).await?;
+    check_count("list", uses.paths.len())?;
+    check(&server, &caller, &uses.cache)?;
+    blocking(move || note_uses(&server.services, &caller, &uses.paths)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn check_count(request: &str, paths: usize) -> Result<(), Failure> {
+    if paths > PLAN_PATHS_MAX {
+        let message = format!("a {request} of more than {PLAN_PATHS_MAX} paths");
+        return Err(Failure::new(ErrorKind::TooLarge, message));
+    }
+    Ok(())
 }
 
 async fn close(server: Shared, pushing: Pushing) -> Result<StatusCode, Failure> {

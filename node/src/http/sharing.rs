@@ -38,12 +38,10 @@ async fn show(server: Shared, caller: Extension<Caller>) -> Json<SharingStatus> 
 async fn change(server: Shared, request: Request) -> Reply<SharingStatus> {
     let change = server.json(request).await?;
     blocking(move || {
-        if change == ShareChange::Builds(true) {
-            server
-                .local
-                .nix_store
-                .check_builds(&server.local.caches)
-                .map_err(conflict)?;
+        if change == ShareChange::Builds(true)
+            && let Some(why) = server.services.sharing_status().offer.cannot_sign
+        {
+            return Err(conflict(why));
         }
         server.local.nix_store.switch.change(change)?;
         server.local.nix_store.refresh(&server.local.caches);

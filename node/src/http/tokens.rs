@@ -1,20 +1,20 @@
-//! Routes to issue, list, inspect and revoke tokens (admin only), and to exchange them.
+//! Routes to issue, list, inspect and revoke tokens (admin only), and to exchange and derive them.
 
 use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use hyper::StatusCode;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::token::{
-    CacheRights, TokenCreate, TokenCreated, TokenExchange, TokenId, TokenInspect, TokenReport,
-    TokenRevoke, TokenView,
+    CacheRights, TokenCreate, TokenCreated, TokenDerived, TokenExchange, TokenId, TokenInspect,
+    TokenReport, TokenRevoke, TokenView,
 };
 use crate::auth::Caller;
-use crate::auth::token::issue;
+use crate::auth::token::{derive_pull_only, issue};
 use crate::http::request::{Created, Reply, Shared};
 use crate::http::state::Server;
 use crate::service::errors::try_blocking;
@@ -27,6 +27,7 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
         .route("/tokens", get(list).post(create))
         .route("/tokens/inspect", post(inspect))
         .route("/tokens/revoke", post(revoke))
+        .route("/tokens/pull-only", post(pull_only))
 }
 
 /// Routes that need no node token.
@@ -100,6 +101,16 @@ async fn exchange(server: Shared, request: Request) -> Reply<TokenCreated> {
     let TokenView { id, subject, .. } = &created.view;
     tracing::info!(%id, subject, "a token of an identity provider was exchanged");
     Ok(Json(created))
+}
+
+async fn pull_only(server: Shared, caller: Extension<Caller>) -> Reply<TokenDerived> {
+    let Caller::Token(parent) = &*caller else {
+        return Err(Failure::bad_request(
+            "no token is derived from the admin token: create one",
+        ));
+    };
+    let token = derive_pull_only(&server.local.identity(), parent).map_err(Failure::internal)?;
+    Ok(Json(TokenDerived { token }))
 }
 
 async fn inspect(server: Shared, request: Request) -> Reply<TokenReport> {

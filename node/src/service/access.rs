@@ -46,20 +46,22 @@ impl Services {
             return Rights::default();
         }
         let is_renamed = cache.is_some_and(|cache| cache.settings.founded_as.is_some());
-        match token.issuer {
-            Issuer::Configured => claimed,
-            Issuer::Node(issuer) if issuer == self.local.identity().node_id() => claimed,
-            Issuer::Node(issuer) => {
-                if !is_renamed
-                    && let Some(id) = shared
-                    && let Some(cluster) = cluster
-                {
-                    claimed.and(member_rights(issuer, &cluster, id))
-                } else {
-                    Rights::default()
+        self.other_issuers(token)
+            .fold(claimed, |rights, issuer| match (shared, &cluster) {
+                (Some(id), Some(cluster)) if !is_renamed => {
+                    rights.and(member_rights(issuer, cluster, id))
                 }
-            }
-        }
+                _ => Rights::NONE,
+            })
+    }
+
+    /// The other nodes from which a token has its rights.
+    fn other_issuers(&self, token: &Token) -> impl Iterator<Item = NodeId> + use<> {
+        let me = self.local.identity().node_id();
+        token.issuers().filter_map(move |issuer| match issuer {
+            Issuer::Node(node) if node != me => Some(node),
+            Issuer::Node(_) | Issuer::Configured(_) => None,
+        })
     }
 
     /// Whether any node revoked the token. For error messages only, not for access decisions.
@@ -75,7 +77,7 @@ impl Services {
             return Some("it was revoked here");
         }
         let cluster = self.cluster.get()?;
-        let by_issuer = revokers(token, &cluster).any(|node| token.issuer == Issuer::Node(node));
+        let by_issuer = revokers(token, &cluster).any(|node| token.is_issued_by(node));
         by_issuer.then_some("it was revoked by the node that issued it")
     }
 
@@ -94,12 +96,11 @@ impl Services {
     /// node key.
     pub(crate) fn issuer_rights(&self, caller: Caller) -> Caller {
         if let Caller::Token(token) = &caller
-            && let Issuer::Node(issuer) = token.issuer
-            && issuer != self.local.identity().node_id()
-            && !self
-                .cluster
-                .get()
-                .is_some_and(|cluster| is_member(issuer, &cluster))
+            && !self.other_issuers(token).all(|issuer| {
+                self.cluster
+                    .get()
+                    .is_some_and(|cluster| is_member(issuer, &cluster))
+            })
         {
             return Caller::Invalid(TokenError::UnknownKey);
         }
@@ -154,7 +155,7 @@ fn is_revoked(token: &Token, cluster: &Cluster, shared: Option<CacheId>, name: &
         Some(cache) => cluster.view.may_write(node, cache),
         None => cluster.view.may_write_name(node, name),
     };
-    revokers(token, cluster).any(|node| token.issuer == Issuer::Node(node) || may_write(node))
+    revokers(token, cluster).any(|node| token.is_issued_by(node) || may_write(node))
 }
 
 /// Members, authorized or not, that revoked the token, or its subject after it was issued.

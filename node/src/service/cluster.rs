@@ -356,6 +356,11 @@ impl Cluster {
             log_failure(blocking(move || files.write_list(NAMES, &text)).await);
         }
     }
+
+    /// Whether a member gets no signing keys.
+    pub(crate) fn is_keyless(&self, node: NodeId) -> bool {
+        self.members.is_keyless(&self.view.directory(), node)
+    }
 }
 
 /// The bucket's index and the saved names. Blocks on the disk.

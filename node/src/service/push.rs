@@ -1,6 +1,7 @@
 //! Takes paths from clients: plans a push, stores its chunks, and has its paths signed and published.
 
 pub(crate) mod commit;
+pub(crate) mod hindrance;
 pub(crate) mod plan;
 pub(crate) mod private;
 mod quarantine;
@@ -8,3 +9,4 @@ pub(crate) mod session_reaper;
 pub(crate) mod sign_for_peer;
 pub(crate) mod signing;
 pub(crate) mod upload;
+pub(crate) mod uses;

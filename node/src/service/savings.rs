@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::ids::BuildId;
-use attic_store::{NarHash, PathInfo, StoreError, StorePathHash};
+use attic_store::{NarHash, PathInfo, StoreError, StorePathHash, TrustedKeys};
 
 use crate::api::health::Savings;
 use crate::api::path_filter::UpstreamKeys;
@@ -25,8 +25,6 @@ pub(crate) struct Fetch {
     pub(crate) named: Option<StorePathHash>,
     /// A path that has the NAR at its source. `None` if the NAR is stored here.
     pub(crate) info: Option<PathInfo>,
-    /// Of the whole file.
-    pub(crate) len: u64,
     /// The upstream or the bucket, if any of the bytes came from there.
     pub(crate) outside: Option<Origin>,
 }
@@ -74,13 +72,11 @@ impl Fetch {
         };
         let mut savings = Savings::default();
         if self.outside.is_none() {
-            savings.bytes = self.len;
+            savings.bytes = info.nar_size;
         }
-        let upstream = UpstreamKeys::all_of(&self.cache.view());
+
         if let Some(deriver) = &info.deriver
-            && upstream
-                .signer(&info, &self.cache.settings.store_dir)
-                .is_none()
+            && !self.is_of_upstream(&info)
             && is_new(deriver.hash())
         {
             savings.builds = 1;
@@ -90,6 +86,25 @@ impl Fetch {
             }
         }
         Ok(Some(savings))
+    }
+
+    /// Whether Nix could have fetched the path elsewhere, and would not have built it.
+    fn is_of_upstream(&self, info: &PathInfo) -> bool {
+        let config = &self.services.local.config;
+        let store_dir = &self.cache.settings.store_dir;
+        let configured = config
+            .upstreams
+            .iter()
+            .flat_map(|upstream| &upstream.public_keys)
+            .chain(&config.nix_store.public_keys);
+        let foreign = configured.filter(|key| !self.cache.own_keys.keys().contains(key));
+        let is_configured = TrustedKeys::new(foreign.cloned())
+            .verify(&info.fingerprint(store_dir), &info.signatures)
+            .is_some();
+        is_configured
+            || UpstreamKeys::all_of(&self.cache.view())
+                .signer(info, store_dir)
+                .is_some()
     }
 
     /// The paths that the client may have fetched. All checks with an empty output have the same NAR:

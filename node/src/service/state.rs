@@ -9,4 +9,5 @@ pub(crate) mod progress;
 pub(crate) mod pusher_downloads;
 pub(crate) mod recent_pushes;
 pub(crate) mod sessions;
+pub(crate) mod ticket_file;
 pub(crate) mod verdicts;

@@ -48,7 +48,29 @@ impl DataDir {
     /// Makes the directory and its subdirectories where they are missing, for the owner only.
     pub fn create(&self) -> Result<(), FileError> {
         let dirs = [self.root.clone(), self.caches(), self.keys(), self.store()];
-        dirs.iter().try_for_each(|dir| make_dir(dir))
+        dirs.iter().try_for_each(|dir| make_dir(dir))?;
+        if fs::metadata(&self.root).is_ok_and(|root| root.mode() & SET_GROUP_ID != 0) {
+            self.close_to_group(&self.root);
+        }
+        Ok(())
+    }
+
+    /// With `fsGroup`, Kubernetes opens all files to a group at each mount, and marks the directories
+    /// with the set-group-ID bit. A secret that cannot be closed again is refused when it is read.
+    fn close_to_group(&self, dir: &Path) {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let path = entry.path();
+            let Ok(metadata) = entry.metadata() else {
+                continue;
+            };
+            let mode = metadata.mode();
+            if mode & 0o070 != 0 && mode & 0o007 == 0 && !metadata.is_symlink() {
+                let _ = fs::set_permissions(&path, Permissions::from_mode(mode & 0o700));
+            }
+            if metadata.is_dir() && path != self.store() {
+                self.close_to_group(&path);
+            }
+        }
     }
 
     /// Locks the directory for this process, and clears any address left by a killed process.
@@ -201,6 +223,12 @@ impl DataDir {
     /// Copy of a cache's settings. Earlier versions leave it alone.
     pub fn cache_settings_copy(&self, name: &CacheName) -> PathBuf {
         self.caches().join(format!("{name}.toml.copy"))
+    }
+
+    /// Names of the caches that this machine's Nix used until they were destroyed, one a line. Root
+    /// writes it.
+    pub fn dropped_caches(&self) -> PathBuf {
+        self.root.join("dropped-caches")
     }
 
     /// Secret key of a cache.
@@ -383,6 +411,7 @@ fn read_text(path: &Path, file: File, len_max: u64) -> Result<String, FileError>
     })
 }
 
+const SET_GROUP_ID: u32 = 0o2000;
 /// Attempts to take the lock, in case its holder is only probing.
 const LOCK_ATTEMPTS_MAX: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
@@ -483,6 +512,27 @@ mod tests {
         assert!(matches!(
             read_file(Path::new("/dev/zero")),
             Err(FileError::Long(..))
+        ));
+    }
+
+    #[test]
+    fn secrets_that_a_mount_has_opened_to_the_group_are_closed_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::new(dir.path());
+        data.create().unwrap();
+        let set_mode =
+            |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+        let key = data.cache_key(&"main".parse().unwrap());
+        for (file, mode) in [(&key, 0o660), (&data.admin_token(), 0o664)] {
+            fs::write(file, "secret").unwrap();
+            set_mode(file, mode);
+        }
+        set_mode(dir.path(), 0o2770);
+        data.create().unwrap();
+        assert_eq!(read_secret(&key).unwrap(), "secret");
+        assert!(matches!(
+            read_secret(&data.admin_token()),
+            Err(FileError::Mode { .. })
         ));
     }
 }

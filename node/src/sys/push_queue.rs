@@ -66,6 +66,18 @@ pub fn visit_records(path: &Path, mut visit: impl FnMut(Record)) -> io::Result<(
     Ok(())
 }
 
+/// Whether a path waits in the queue for its first attempt, or is being pushed. Blocks.
+pub(crate) fn is_about_to_be_pushed(dir: &Path, path: &StorePath) -> bool {
+    let mut is_queued = false;
+    for name in RECORD_FILES {
+        // `status` reports a queue that cannot be read.
+        let _ = visit_records(&dir.join(name), |record| {
+            is_queued |= record.path == *path && record.entry.reason.is_none();
+        });
+    }
+    is_queued
+}
+
 /// Whether the builds in a queue get pushed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QueueHealth {

@@ -93,6 +93,17 @@ impl Directory {
         )
     }
 
+    /// Whether `node` gets no signing keys. Only new rights lift that, and another ticket does not.
+    pub fn is_keyless(&self, node: NodeId) -> bool {
+        match self.rights(node) {
+            Some(rights) => rights.value().scopes.is_keyless(),
+            None => self
+                .members
+                .of(&node)
+                .any(|carried| carried.value.value().scopes.is_keyless()),
+        }
+    }
+
     /// A member's certificate with the rights that are in force.
     pub fn in_force(&self, certificate: &Certificate) -> Certificate {
         match self.rights(certificate.node) {
@@ -171,8 +182,8 @@ impl Directory {
         }
     }
 
-    /// The newest configuration of a cache that is signed by its owner and carried by a member with
-    /// write access to its name. Includes destroyed caches.
+    /// The newest configuration of a cache that is signed by its owner and carried by a member that
+    /// may sign for its name. Includes destroyed caches.
     pub fn cache(&self, cache: CacheId) -> Option<&CacheConfig> {
         Some(self.configs(cache).next()?.value.value())
     }
@@ -212,7 +223,10 @@ impl Directory {
     fn configs(&self, cache: CacheId) -> impl Iterator<Item = &Carried<Signed<CacheConfig>>> {
         self.caches.of(&cache).filter(|carried| {
             let name = &carried.value.value().genesis.name;
-            let may = |number: &u32| self.records_count(self.nodes.name(*number), name);
+            let may = |number: &u32| {
+                self.certificates(self.nodes.name(*number))
+                    .any(|signed| signed.value().scopes.may_sign(name))
+            };
             carried.carriers.iter().any(may)
         })
     }

@@ -121,9 +121,11 @@ impl Certificate {
         }
     }
 
-    /// Whether it allows all that `other` does.
+    /// Whether `other` can be forgotten: it allows nothing more, and is not alone in withholding keys.
     pub fn covers(&self, other: &Certificate) -> bool {
-        other.role <= self.role && other.scopes.within(&self.scopes)
+        other.role <= self.role
+            && other.scopes.within(&self.scopes)
+            && (self.scopes.is_keyless() || !other.scopes.is_keyless())
     }
 
     /// The open ticket with which the node has issued this certificate to itself, if it has.

@@ -18,12 +18,14 @@ use super::bounded;
 /// A node's cache permissions. Neither right implies the other.
 ///
 /// **Shape**: two sets of at most [`Scopes::PATTERNS_MAX`] patterns, ordered. Default is no right
-/// at all.
+/// at all. [`Scopes::is_keyless`] travels as the read pattern `-no-key`, which matches no cache name,
+/// so older versions carry it along.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "RawScopes")]
+#[serde(try_from = "RawScopes", into = "RawScopes")]
 pub struct Scopes {
     read: Vec<Pattern>,
     write: Vec<Pattern>,
+    is_keyless: bool,
 }
 
 impl Scopes {
@@ -39,7 +41,26 @@ impl Scopes {
                 return Err(ScopesError::Count(patterns.len()));
             }
         }
-        Ok(Scopes { read, write })
+        let is_keyless = read.contains(&Pattern::no_key());
+        read.retain(|pattern| *pattern != Pattern::no_key());
+        Ok(Scopes {
+            read,
+            write,
+            is_keyless,
+        })
+    }
+
+    /// The same scopes for a node that gets no signing key.
+    ///
+    /// **Errors**: the flag takes the place of one read pattern, and there is none left.
+    pub fn keyless(mut self) -> Result<Scopes, ScopesError> {
+        self.read.push(Pattern::no_key());
+        Scopes::new(self.read, self.write)
+    }
+
+    /// Whether the node gets no signing key, so that other members sign its pushes.
+    pub fn is_keyless(&self) -> bool {
+        self.is_keyless
     }
 
     /// Reads every cache, writes none.
@@ -47,6 +68,7 @@ impl Scopes {
         Scopes {
             read: vec![Pattern::any()],
             write: Vec::new(),
+            is_keyless: false,
         }
     }
 
@@ -55,6 +77,7 @@ impl Scopes {
         Scopes {
             read: vec![Pattern::any()],
             write: vec![Pattern::any()],
+            is_keyless: false,
         }
     }
 
@@ -78,6 +101,15 @@ impl Scopes {
         self.write.iter().any(|pattern| pattern.matches(cache))
     }
 
+    /// Whether the signing key of `cache` may be held.
+    pub fn may_sign(&self, cache: &CacheName) -> bool {
+        !self.is_keyless && self.may_write(cache)
+    }
+
+    fn may_sign_any(&self) -> bool {
+        !self.is_keyless && !self.write.is_empty()
+    }
+
     /// Whether the records of `cache` may be read even if it is private. Its writers read them too.
     pub fn may_know(&self, cache: &CacheName) -> bool {
         self.may_read(cache) || self.may_write(cache)
@@ -85,18 +117,22 @@ impl Scopes {
 
     /// Scopes that allow all that either allows. A right with too many patterns becomes `*`.
     pub fn union(&self, other: &Scopes) -> Scopes {
-        let join = |one: &[Pattern], other: &[Pattern]| {
+        let may_sign = self.may_sign_any() || other.may_sign_any();
+        let is_keyless = (self.is_keyless || other.is_keyless) && !may_sign;
+        let join = |one: &[Pattern], other: &[Pattern], len_max: usize| {
             let mut all = [one, other].concat();
             all.sort_unstable();
             all.dedup();
-            if all.len() > Scopes::PATTERNS_MAX || all.contains(&Pattern::any()) {
+            if all.len() > len_max || all.contains(&Pattern::any()) {
                 all = vec![Pattern::any()];
             }
             all
         };
+        let reads_max = Scopes::PATTERNS_MAX - usize::from(is_keyless);
         Scopes {
-            read: join(&self.read, &other.read),
-            write: join(&self.write, &other.write),
+            read: join(&self.read, &other.read, reads_max),
+            write: join(&self.write, &other.write, Scopes::PATTERNS_MAX),
+            is_keyless,
         }
     }
 
@@ -107,10 +143,11 @@ impl Scopes {
         let covers = |outer: &[Pattern], own: &Pattern| outer.iter().any(|wide| own.within(wide));
         self.read.iter().all(|own| covers(&outer.read, own))
             && self.write.iter().all(|own| covers(&outer.write, own))
+            && !(outer.is_keyless && self.may_sign_any())
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct RawScopes {
     #[serde(deserialize_with = "bounded::list::<_, _, { Scopes::PATTERNS_MAX }>")]
     read: Vec<Pattern>,
@@ -126,6 +163,20 @@ impl TryFrom<RawScopes> for Scopes {
     }
 }
 
+impl From<Scopes> for RawScopes {
+    fn from(scopes: Scopes) -> RawScopes {
+        let mut read = scopes.read;
+        if scopes.is_keyless {
+            read.push(Pattern::no_key());
+            read.sort_unstable();
+        }
+        RawScopes {
+            read,
+            write: scopes.write,
+        }
+    }
+}
+
 /// A cache name in which `*` matches zero or more characters.
 ///
 /// **Shape**: 1 to [`CacheName::LEN_MAX`] of `[A-Za-z0-9-_+*]`. Serialised as this text.
@@ -137,6 +188,10 @@ impl Pattern {
     /// The pattern that every cache matches.
     pub fn any() -> Pattern {
         Pattern("*".into())
+    }
+
+    fn no_key() -> Pattern {
+        Pattern("-no-key".into())
     }
 
     /// Its text.
@@ -326,5 +381,23 @@ mod tests {
             let wire = postcard::to_stdvec(&scopes).unwrap();
             prop_assert_eq!(postcard::from_bytes::<Scopes>(&wire), Ok(scopes));
         }
+    }
+
+    #[test]
+    fn keyless_scopes_are_a_pattern_to_older_versions() {
+        let keyless = Scopes::all().keyless().unwrap();
+        let bytes = postcard::to_stdvec(&keyless).unwrap();
+        let lists: (Vec<&str>, Vec<&str>) = postcard::from_bytes(&bytes).unwrap();
+        assert_eq!(lists, (vec!["*", "-no-key"], vec!["*"]));
+        assert_eq!(postcard::from_bytes(&bytes), Ok(keyless));
+    }
+
+    #[test]
+    fn neither_delegation_nor_renewal_gives_keyless_scopes_the_key() {
+        let keyless = Scopes::all().keyless().unwrap();
+        assert!(keyless.within(&Scopes::all()));
+        assert!(!Scopes::all().within(&keyless));
+        assert_eq!(Scopes::read_all().union(&keyless), keyless);
+        assert_eq!(Scopes::all().union(&keyless), Scopes::all());
     }
 }

@@ -100,13 +100,17 @@ impl Abilities {
     /// It has no bucket, whatever its role. Unlike the others, this bit follows its configuration.
     pub const NO_BUCKET: Abilities = Abilities(1 << 7);
 
+    /// It grants no signing key to a member that is to have none.
+    pub const WITHHOLDS_KEYS: Abilities = Abilities(1 << 8);
+
     /// The abilities of this program.
     pub const CURRENT: Abilities = Abilities(
         Abilities::ATTACHMENTS.0
             | Abilities::STORE_PATHS.0
             | Abilities::FORGETS_JOBS.0
             | Abilities::REQUIRED_KEYS.0
-            | Abilities::TELLS_PRIVATE.0,
+            | Abilities::TELLS_PRIVATE.0
+            | Abilities::WITHHOLDS_KEYS.0,
     );
 
     /// These and `more`.

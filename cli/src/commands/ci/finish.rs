@@ -1,5 +1,6 @@
 //! `ci finish`, and the other ends of a job.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
@@ -8,10 +9,11 @@ use tokio::time::{sleep, timeout};
 use super::{identity, settings};
 use crate::args::Expiry;
 use crate::client::Client;
-use crate::exit::{CliError, Result};
+use crate::exit::{CliError, Result, fail_with};
 use crate::format::{chain, count};
 use crate::nix::LocalStore;
-use crate::sending::{BatchPusher, observer};
+use crate::nix::built::Built;
+use crate::sending::{BatchPusher, note_nothing_built, observer};
 use crate::show::cluster::show_left;
 use crate::signals::interruptible;
 use crate::ui::Ui;
@@ -19,7 +21,7 @@ use crate::unattended::job::{Job, JobDir};
 use crate::unattended::runner::Identity;
 use crate::unattended::unhooked::Unhooked;
 
-pub(super) async fn run(ui: &Ui, dir: &JobDir, limit: Expiry) -> Result<()> {
+pub(super) async fn run(ui: &Ui, dir: &JobDir, limit: Expiry, results: &[PathBuf]) -> Result<()> {
     let identity = Identity::find();
     let job = match dir.job()? {
         Some(job) if identity.may_finish(&job.identity) => job,
@@ -34,7 +36,10 @@ pub(super) async fn run(ui: &Ui, dir: &JobDir, limit: Expiry) -> Result<()> {
     job.pusher().stop().await;
     let mut pushed = Ok(0);
     if !job.is_read_only {
-        pushed = push_rest(ui, &job, deadline).await;
+        let queued = queue_results(&job, results);
+        pushed = push_rest(ui, &job, deadline)
+            .await
+            .and_then(|paths| queued.map(|()| paths));
     }
     // Nix stops asking the node before the node stops answering.
     let restored = settings::remove(ui, &job);
@@ -47,7 +52,8 @@ pub(super) async fn run(ui: &Ui, dir: &JobDir, limit: Expiry) -> Result<()> {
     delete(&job).await?;
     match pushed? {
         0 if job.is_read_only => {}
-        0 => ui.note("🤷 Nothing was built."),
+        _ if !results.is_empty() => ui.note("✅ All done!"),
+        0 => note_nothing_built(ui, &job.cache),
         paths => ui.note(format_args!(
             "✅ All done! ({} built)",
             count(paths, "path")
@@ -73,6 +79,26 @@ fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &Identity, has_other: bool) -
         return Ok(());
     };
     Err(CliError::Incomplete(error))
+}
+
+/// Queues the results that exist, and then fails for the others.
+fn queue_results(job: &Job, results: &[PathBuf]) -> Result<()> {
+    let store = LocalStore::system();
+    let mut found = Built::new();
+    let mut missing = Vec::new();
+    for result in results {
+        match store.find(result) {
+            Ok(paths) => found.extend(paths.into_iter().map(|path| (path, None))),
+            Err(error) => missing.push(format!(
+                "not pushed: {}: {}",
+                result.display(),
+                chain(&error)
+            )),
+        }
+    }
+    let run = job.run();
+    run.add(&store, &run.unseen(found)?)?;
+    fail_with(missing)
 }
 
 /// Returns the number of paths that the job has built.

@@ -61,6 +61,7 @@ impl Member {
             role: Role::Member,
             read: vec![self.cache.to_string()],
             write: vec![self.cache.to_string()],
+            no_key: false,
             expires_seconds: 3600,
             uses: Some(1),
         };

@@ -6,7 +6,7 @@ use attic_node_core::sys::data_dir::DataDir;
 
 use crate::args::setup::InstallArgs;
 use crate::args::share::ShareArgs;
-use crate::commands::install::rights::may_write;
+use crate::commands::install::rights::{is_keyless, may_write};
 use crate::context::Context;
 use crate::exit::Result;
 use crate::machine::new_caches::NewCaches;
@@ -45,11 +45,12 @@ async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<Offer
         saved_offer(&DataDir::new(data_dir()), &config)
     };
     let cache = &config.local_builds_cache;
-    offer.cannot_sign = if may_write(service, ticket, cache).await {
-        None
-    } else {
-        Some(format!("this node may not write {cache}"))
-    };
+    offer.cannot_sign =
+        if may_write(service, ticket, cache).await && !is_keyless(service, ticket).await {
+            None
+        } else {
+            Some(format!("this node may not sign for {cache}"))
+        };
     Ok(offer)
 }
 

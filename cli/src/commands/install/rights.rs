@@ -1,6 +1,7 @@
 //! Whether the node will be allowed to write a cache, before it has started or joined.
 
-use attic_node_core::api::cluster::{ticket_may_write, ticket_writes};
+use attic_node_core::api::cluster::{ticket_is_keyless, ticket_may_write, ticket_writes};
+use attic_node_core::api::sharing::KEYLESS_BUILDS;
 use attic_store::CacheName;
 
 use crate::args::setup::InstallArgs;
@@ -16,6 +17,11 @@ pub(super) async fn check(
     let mut written = Vec::new();
     written.extend(args.push.clone().map(|cache| ("--push", cache)));
     if args.share.share_builds == Some(true) {
+        if is_keyless(service, ticket).await {
+            return Err(CliError::Incomplete(format!(
+                "nothing was changed, since {KEYLESS_BUILDS}"
+            )));
+        }
         written.push((
             "--share-builds",
             service.config()?.nix_store.local_builds_cache,
@@ -46,6 +52,19 @@ pub(super) async fn may_write(service: &Context, ticket: Option<&str>, cache: &C
     right_to_write(service, cache)
         .await
         .unwrap_or(ticket.is_none())
+}
+
+pub(super) async fn is_keyless(service: &Context, ticket: Option<&str>) -> bool {
+    if ticket.is_some_and(ticket_is_keyless) {
+        return true;
+    }
+    let Ok(client) = service.client() else {
+        return false;
+    };
+    client
+        .cluster()
+        .await
+        .is_ok_and(|cluster| cluster.caches.iter().any(|cache| cache.no_key))
 }
 
 /// Whether the running node may write the cache; `None` if that depends on a cluster yet to be joined.

@@ -72,6 +72,12 @@ impl Snapshot {
         self.status.next_collection_at == 0
     }
 
+    pub(super) fn collects_paths(&self) -> bool {
+        self.next_collection
+            .as_ref()
+            .is_some_and(|next| removed_paths(next) > 0)
+    }
+
     /// When the next collection is due, and what it would do.
     pub(super) fn collection(&self) -> String {
         let now = self.status.now.unwrap_or_else(unix_now);
@@ -84,9 +90,13 @@ impl Snapshot {
     }
 }
 
-fn removal(next: &GcReply) -> String {
+fn removed_paths(next: &GcReply) -> u64 {
     let expired: u64 = next.expired.iter().map(|expired| expired.paths).sum();
-    let paths = count(next.evicted_paths + expired, "path");
+    next.evicted_paths + expired
+}
+
+fn removal(next: &GcReply) -> String {
+    let paths = count(removed_paths(next), "path");
     let freed = bytes(next.freed_bytes);
     format!("as of now it would remove {paths} and free {freed}")
 }

@@ -1,12 +1,13 @@
-//! The status for a person: a verdict, the problems, and the facts that matter most.
+//! The status for a person: a verdict, the problems, and the facts that matter most. A pipe gets all.
 
 use attic_node_core::api::insight::{Problem, Severity};
+use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{ClusterStatus, Status};
 
 use super::layout::{Fact, Summary};
 use super::plain::{backlog_line, copies_line, healthy_line, upstream_line};
 use super::snapshot::Snapshot;
-use crate::format::{bytes, count, date, elapsed, suffix};
+use crate::format::{count, date, elapsed, suffix};
 use crate::show;
 use crate::show::cluster::presence;
 use crate::show::storage::{bucket_line, disk_line};
@@ -27,14 +28,16 @@ pub(super) fn of<'a>(ui: &Ui, snapshot: &'a Snapshot) -> Summary<'a> {
         facts.extend(cluster_facts(ui, cluster, now));
     }
     facts.push(("Disk", disk_line(&status.store)));
-    facts.extend(traffic_facts(status, now));
+    facts.extend(source_facts(status, now));
     if snapshot.is_of_old_node() {
         summary.verdict = "This node is too old to report its health".to_owned();
     } else {
         facts.extend(sharing_facts(ui, snapshot));
-        facts.push(("Next collection", snapshot.collection()));
+        if snapshot.collects_paths() {
+            facts.push(("Next collection", snapshot.collection()));
+        }
     }
-    facts.extend(process_facts(status, now));
+    facts.push(node_fact(status, now));
     summary
 }
 
@@ -102,20 +105,8 @@ fn cluster_facts(ui: &Ui, cluster: &ClusterStatus, now: u64) -> Vec<Fact> {
     facts
 }
 
-fn traffic_facts(status: &Status, now: u64) -> Vec<Fact> {
-    let sent = bytes(status.nar_bytes_sent);
-    let hits = status.narinfo_hits;
-    let started = date(status.started_at);
-    let counted = date(status.counted_since);
-    let lookups = count(hits + status.narinfo_misses, "lookup");
-    let mut facts = vec![(
-        "Served",
-        format!("{sent}; {hits} of {lookups} found, since {started}"),
-    )];
-    if status.delta_saved_bytes > 0 {
-        let saved = bytes(status.delta_saved_bytes);
-        facts.push(("Saved by deltas", format!("{saved} since {counted}")));
-    }
+fn source_facts(status: &Status, now: u64) -> Vec<Fact> {
+    let mut facts = Vec::new();
     if let Some(bucket) = &status.bucket
         && status.cluster.is_some()
     {
@@ -134,61 +125,32 @@ fn sharing_facts(ui: &Ui, snapshot: &Snapshot) -> Vec<Fact> {
     let Status {
         nix_store, builds, ..
     } = &snapshot.status;
-    let state = ui.advice(&sharing::state(nix_store));
-    let [served, taken] = [nix_store.served_bytes, nix_store.taken_bytes].map(bytes);
-    let switch = suffix(
-        snapshot
-            .builds_once
-            .map(|is_on| if is_on { "on; " } else { "off; " }),
-    );
-    let awaited = count(builds.fetched, "build");
-    let since = |figure: u64| {
-        suffix((figure > 0).then(|| format!(" since {}", date(snapshot.status.counted_since))))
-    };
-    let under_way = builds.under_way.len();
-    let mut facts = vec![
-        (
-            "Nix store",
-            format!("{state}; {served} sent{}", since(nix_store.served_bytes)),
-        ),
-        (
-            "Other stores",
-            format!(
-                "{} shared by members; {taken} from them{}",
-                nix_store.sources,
-                since(nix_store.taken_bytes)
-            ),
-        ),
-        (
-            "Build once",
-            format!(
-                "{switch}{under_way} under way; waited for {awaited}{}",
-                since(builds.fetched)
-            ),
-        ),
-    ];
+    let mut facts = Vec::new();
+    let offer = &nix_store.offer;
+    if offer.pause.is_some() || !matches!(offer.state, ShareState::Undecided | ShareState::Off) {
+        facts.push(("Nix store", ui.advice(&sharing::state(nix_store))));
+    }
+    if snapshot.builds_once == Some(true) {
+        facts.push(("Build once", "on".to_owned()));
+    }
     for build in &builds.under_way {
-        facts.push(("", show::builds::line(build)));
+        facts.push(("Building", show::builds::line(build)));
     }
     facts
 }
 
-fn process_facts(status: &Status, now: u64) -> [Fact; 3] {
+fn node_fact(status: &Status, now: u64) -> Fact {
     let version = &status.version;
     let uptime = elapsed(now.saturating_sub(status.started_at));
     let unready = suffix((!status.ready).then_some("not ready, "));
-    let memory = suffix(
+    let address = suffix(
         status
-            .rss_bytes
-            .map(|rss| format!(", {} of memory", bytes(rss))),
+            .addresses
+            .first()
+            .map(|address| format!(" on {address}")),
     );
-    let addresses = status.addresses.join(", ");
-    [
-        (
-            "Node",
-            format!("{unready}version {version}, up for {uptime}{memory}"),
-        ),
-        ("Serving on", addresses),
-        ("Data", status.data_dir.clone()),
-    ]
+    (
+        "Node",
+        format!("{unready}version {version}{address}, up for {uptime}"),
+    )
 }

@@ -25,6 +25,8 @@ fn signed(number: u64, key: &SecretKey, message: Option<&[u8]>) -> LocalPath {
 
 fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
     PushSession {
+        wait_because: None,
+        logs_stay_local: false,
         session: None,
         missing: missing.iter().map(|n| *fixtures::path(*n).hash()).collect(),
         removed: Vec::new(),

@@ -104,10 +104,8 @@ fn only_configured_keys_are_accepted() {
     let by = |key| signed(Algorithm::HS256, key, &claims(json!({})));
     assert!(keys.verify(&by(&first)).is_ok());
     let token = keys.verify(&by(&second)).unwrap();
-    assert_eq!(
-        (token.subject.as_deref(), token.issuer),
-        (Some("ci"), Issuer::Configured)
-    );
+    assert_eq!(token.subject.as_deref(), Some("ci"));
+    assert!(matches!(token.issuer, Issuer::Configured(_)));
     assert!(token.caches.of(&"a".parse().unwrap()).pull);
     assert_eq!(keys.verify(&by(&third)), Err(UnknownKey));
     let longer = signed(Algorithm::HS512, &first, &claims(json!({})));
@@ -155,6 +153,7 @@ fn a_node_token_needs_its_issuers_signature() {
         expires_at: Some(until),
         caches: caches.clone(),
         issuer: Issuer::Node(one.node_id()),
+        parent: None,
     };
     assert_eq!(read, wanted);
     let other = issue(&two, "ci", &caches, (5, until)).unwrap();
@@ -198,4 +197,20 @@ fn invalid_keys_are_refused() {
         let refused = TokenKeys::new(&texts, None, &[]).map(drop);
         assert_eq!(refused, Err((0, wanted)), "{text}");
     }
+}
+
+#[test]
+fn a_derived_token_ends_with_its_parents_key_and_has_no_claim_for_older_members() {
+    let (old, key) = secret(&[1; 32]);
+    let (new, _) = secret(&[2; 32]);
+    let parent = signed(Algorithm::HS256, &key, &claims(json!({})));
+    let parent = keys(&[&old]).verify(&parent).unwrap();
+    let text = super::derive_pull_only(&Identity::from_seed([1; 32]), &parent).unwrap();
+    let derived = keys(&[&new, &old]).verify(&text).unwrap();
+    assert!(derived.caches.of(&"a".parse().unwrap()).pull);
+    assert_eq!(keys(&[&new]).verify(&text), Err(UnknownKey));
+
+    let payload = text.split('.').nth(1).unwrap().as_bytes();
+    let payload = data_encoding::BASE64URL_NOPAD.decode(payload).unwrap();
+    assert!(!String::from_utf8(payload).unwrap().contains("jwt.attic.rs"));
 }

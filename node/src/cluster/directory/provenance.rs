@@ -96,7 +96,7 @@ impl Provenance {
         self.is_announcer_trusted(cache, &object) || self.belongs_to(cache, &object)
     }
 
-    /// Whether a member that may write every cache has announced these frames from its own store.
+    /// Whether a member that may sign for every cache has announced these frames from its own store.
     ///
     /// A chunk has one frame for all caches. So any other writer could change the bytes that another
     /// cache serves, by compressing a chunk in its own way. Blocks.
@@ -108,13 +108,13 @@ impl Provenance {
         {
             return false;
         }
-        self.is_pushed_to(record, |node| self.view.may_write_any(node))
+        self.is_pushed_to(record, |node| self.view.may_sign_any(node))
     }
 
-    /// Whether a member that may still write the cache has named this manifest in its signed log.
+    /// Whether a member that may still sign for the cache has named this manifest in its signed log.
     /// A record from a query is not enough, since Nix's signature does not cover the manifest. Blocks.
     pub(crate) fn is_vouched_for(&self, record: &PathRecord) -> bool {
-        self.is_pushed_to(record, |node| self.view.may_write(node, record.cache))
+        self.is_pushed_to(record, |node| self.view.may_sign(node, record.cache))
     }
 
     /// Whether a trusted member has announced the record's manifest first-hand.

@@ -853,16 +853,27 @@ impl DirectoryView {
         })
     }
 
-    /// Whether a member may write every cache, present or future.
-    pub(crate) fn may_write_any(&self, node: NodeId) -> bool {
+    /// Whether a member may sign for every cache, present or future.
+    pub(crate) fn may_sign_any(&self, node: NodeId) -> bool {
         let directory = self.directory();
-        directory
-            .scopes(node)
-            .is_some_and(|scopes| scopes.write().contains(&Pattern::any()))
+        !directory.is_keyless(node)
+            && directory
+                .scopes(node)
+                .is_some_and(|scopes| scopes.write().contains(&Pattern::any()))
     }
 
     pub(crate) fn may_write(&self, node: NodeId, cache: CacheId) -> bool {
         self.may(node, cache, Scopes::may_write)
+    }
+
+    /// Whether a member is entitled to a cache's signing key.
+    pub(crate) fn may_sign(&self, node: NodeId, cache: CacheId) -> bool {
+        self.may_write(node, cache) && !self.is_keyless(node)
+    }
+
+    /// Whether a member was invited or set with `--no-key`.
+    pub(crate) fn is_keyless(&self, node: NodeId) -> bool {
+        self.directory().is_keyless(node)
     }
 
     /// Whether a member may write a cache with this name, existing or not.

@@ -158,6 +158,18 @@ impl Members {
                 .is_some_and(|own| own.scopes.may_write(name))
     }
 
+    /// Like [`Directory::is_keyless`], with the statements that are not in a log yet.
+    pub(crate) fn is_keyless(&self, directory: &Directory, node: NodeId) -> bool {
+        let view = self.view();
+        if let Some(rights) = view.rights_of(&node) {
+            return rights.scopes.is_keyless() || directory.is_keyless(node);
+        }
+        let is_certified_so = self
+            .certificate()
+            .is_some_and(|own| own.value().scopes.is_keyless());
+        (node == view.node && is_certified_so) || directory.is_keyless(node)
+    }
+
     /// Whether this node is an administrator.
     pub(crate) fn issues(&self) -> bool {
         self.view.read().issues
@@ -440,7 +452,14 @@ impl Members {
         joiner: NodeId,
         sealing_key: SealingKey,
     ) -> Result<Signed<Certificate>, Refusal> {
-        let (terms, is_first_use) = self.count_use(invite, joiner)?;
+        let (mut terms, is_first_use) = self.count_use(invite, joiner)?;
+        if self
+            .view()
+            .rights_of(&joiner)
+            .is_some_and(|rights| rights.scopes.is_keyless())
+        {
+            terms.scopes = terms.scopes.keyless().map_err(|_| Refusal::Malformed)?;
+        }
         // A node that comes back must not keep the rights of its earlier membership.
         if is_first_use
             && self.view().rights_of(&joiner).is_some()

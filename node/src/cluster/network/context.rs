@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::fetch::Tier;
-use attic_p2p::ids::NodeId;
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::Network;
 use parking_lot::Mutex;
 
@@ -109,6 +109,18 @@ impl ClusterContext {
         let mut keepers = self.view.keepers();
         keepers.retain(|node| self.is_connected(node));
         keepers
+    }
+
+    /// Whether this node may write the cache, and always needs another member to sign for it.
+    pub(crate) fn is_keyless_writer(&self, cache: CacheId) -> bool {
+        self.view.is_keyless(self.me) && self.view.may_write(self.me, cache)
+    }
+
+    /// Whether a member that may sign for the cache is connected.
+    pub(crate) fn has_signer(&self, cache: CacheId) -> bool {
+        self.connected()
+            .into_iter()
+            .any(|node| self.view.may_sign(node, cache))
     }
 
     /// Whether this node has a bucket and may write it.

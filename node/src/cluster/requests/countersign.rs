@@ -47,7 +47,7 @@ pub(crate) async fn with_newest_signature(
     let cache = record.cache;
     let hash = *info.path.hash();
     if context.network.dials_on_demand() {
-        let _ = timeout(PATIENCE, reach_writer(context, cache)).await;
+        let _ = timeout(PATIENCE, reach_signer(context, cache)).await;
     }
     let signers = signers(context, cache, hash).await;
     let asked = async {
@@ -69,13 +69,14 @@ pub(crate) async fn with_newest_signature(
     answer.unwrap_or(info)
 }
 
-async fn reach_writer(context: &ClusterContext, id: CacheId) {
+/// In a large cluster, connects to a member that may have the key of a cache.
+pub(crate) async fn reach_signer(context: &ClusterContext, id: CacheId) {
     let view = context.view.clone();
     let writers = blocking(move || {
         let members = view.members().into_iter().map(|member| member.node);
         rank(
             view.me.as_bytes(),
-            members.filter(|node| *node != view.me && view.may_write(*node, id)),
+            members.filter(|node| *node != view.me && view.may_sign(*node, id)),
         )
     });
     context.network.reach(&writers.await).await;
@@ -86,7 +87,7 @@ async fn signers(context: &ClusterContext, id: CacheId, hash: StorePathHash) -> 
     let mut writers = context.network.peer_ids();
     let context = context.clone();
     let find = move || {
-        writers.retain(|node| context.view.may_write(*node, id));
+        writers.retain(|node| context.view.may_sign(*node, id));
         let mut signers = context.audience((id, hash), rank(id.as_bytes(), writers));
         signers.truncate(SIGNERS_MAX);
         signers

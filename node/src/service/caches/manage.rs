@@ -36,10 +36,9 @@ pub(crate) fn create_cache(
     let cluster = match (settings.shared, services.cluster.get()) {
         (Some(false), _) | (None, None) => None,
         (Some(true), _) => Some(cluster_to_share(services, name)?),
-        (None, Some(cluster)) if cluster.members.may_write(name) => Some(cluster),
-        (None, Some(_)) => {
-            unshared_because = Some(no_right_to(name));
-            None
+        (None, Some(cluster)) => {
+            unshared_because = why_not_shared(&cluster, name);
+            unshared_because.is_none().then_some(cluster)
         }
     };
     let mut cache = services.local.caches.create(name, settings, secret)?;
@@ -53,8 +52,22 @@ pub(crate) fn create_cache(
     })
 }
 
-fn no_right_to(name: &CacheName) -> String {
-    format!("this node may not write a cache called {name} in its cluster")
+/// The reason why this node may not share a cache of this name.
+fn why_not_shared(cluster: &Cluster, name: &CacheName) -> Option<String> {
+    let certificate = cluster.members.certificate();
+    let is_certified = certificate.is_some_and(|own| own.value().scopes.may_sign(name));
+    if !cluster.members.may_write(name) {
+        Some(format!(
+            "this node may not write a cache called {name} in its cluster"
+        ))
+    } else if !is_certified || cluster.is_keyless(cluster.context.me) {
+        Some(
+            "this node is a member with --no-key, and the creator of a cache has its key"
+                .to_owned(),
+        )
+    } else {
+        None
+    }
 }
 
 /// Changes a cache's settings, cluster-wide if it is shared. Blocks on the disk.
@@ -120,7 +133,7 @@ pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String
     let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
     view.members()
         .iter()
-        .filter(|member| member.node != view.me && member.scopes.may_write(founded))
+        .filter(|member| member.node != view.me && member.scopes.may_sign(founded))
         .filter(|member| !view.has_ability(member.node, Abilities::REQUIRED_KEYS))
         .map(|member| cluster.name_of(member.node))
         .collect()
@@ -129,10 +142,9 @@ pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String
 /// The cluster, if this node may share a cache of this name.
 fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster>, Failure> {
     let cluster = services.require_cluster()?;
-    if cluster.members.may_write(name) {
-        Ok(cluster)
-    } else {
-        Err(Failure::new(ErrorKind::Forbidden, no_right_to(name)))
+    match why_not_shared(&cluster, name) {
+        Some(why) => Err(Failure::new(ErrorKind::Forbidden, why)),
+        None => Ok(cluster),
     }
 }
 

@@ -17,6 +17,7 @@ use crate::service::Services;
 use crate::service::caches::manage::shared_to_write;
 use crate::service::caches::remove::elsewhere;
 use crate::sys::clock::unix_now;
+use crate::sys::push_queue::is_about_to_be_pushed;
 
 /// Pins a path, and waits until the members that hold it have the pin.
 pub(crate) async fn pin(
@@ -82,11 +83,17 @@ async fn set(
         None => "set it again",
     };
     let set = services.blocking(move |services| {
-        let row = services.local.store.path(&cache.name, pin.path.hash())?;
+        // First, since a path leaves the queue after it has entered the cache.
+let is_queued = is_about_to_be_pushed(&services.local.data.queue(), &pin.path);
+let row = services.local.store.path(&cache.name, pin.path.hash())?;
         let path = row
             .map(|row| row.info.path)
             .or_else(|| elsewhere(services, &cache, pin.path.hash()));
-        if path.as_ref() != Some(&pin.path) {
+        if path.is_none() && is_queued {
+let message = format!("{} still waits to be pushed: try again when `attic-node queue list` no longer has it", pin.path);
+return Err(Failure::new(ErrorKind::Busy, message));
+}
+if path.as_ref() != Some(&pin.path) {
             let message = format!("{} is not in cache {}", pin.path, cache.name);
             return Err(Failure::new(ErrorKind::NotFound, message));
         }

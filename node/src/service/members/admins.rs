@@ -24,6 +24,7 @@ use crate::cluster::replica::writer::Writes;
 use crate::jobs::member::cluster_key::is_admin;
 use crate::service::cluster::Cluster;
 use crate::service::errors::with_admins;
+use crate::service::keyless;
 use crate::service::status::peers::patterns;
 
 /// Replaces those rights of an ordinary member that `change` names.
@@ -44,7 +45,21 @@ pub(crate) async fn set_rights(
         .write
         .unwrap_or_else(|| patterns(member.scopes.write()));
     let role = change.role.map_or(member.role, Into::into);
-    let scopes = parse_scopes(&read, &write)?;
+    let mut scopes = parse_scopes(&read, &write)?;
+    let was_keyless = cluster.is_keyless(member.node);
+    if change.no_key.unwrap_or(was_keyless) {
+        scopes = scopes.keyless().map_err(Failure::bad_request)?;
+        // Taking rights away must always work.
+        if change.no_key.is_some() || !scopes.within(&member.scopes) {
+            keyless::check_granters(cluster, &scopes)?;
+            keyless::check_owns_nothing(cluster, member.node)?;
+        }
+    }
+    let keys_to_rotate = if was_keyless {
+        Vec::new()
+    } else {
+        withdrawn_keys(cluster, &member.scopes, &scopes)
+    };
     let terms = (role, scopes.clone());
     announce(cluster, member.node, terms, |rights| rights).await?;
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
@@ -58,7 +73,7 @@ pub(crate) async fn set_rights(
     };
     Ok(RightsReply {
         unknown_caches: unknown_caches(cluster, &scopes),
-        keys_to_rotate: no_longer_writable(cluster, &member.scopes, &scopes),
+        keys_to_rotate,
         ..reply(role, &scopes, pending)
     })
 }
@@ -72,6 +87,7 @@ pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsRepl
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     if !cluster.view.admins().contains(&node) {
+        keyless::check_new_admin(cluster, node)?;
         announce(cluster, node, all(), MemberRights::as_admin).await?;
     }
     let has_key = || async {
@@ -148,7 +164,7 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
         return Ok(false);
     }
     let not_after = ticket.terms().not_after;
-    let (terms, is_due) = match ticket.kind() {
+    let (mut terms, is_due) = match ticket.kind() {
         TicketKind::Counted(_) => members.count_use(invite, member)?,
         TicketKind::Open(_) if now() > not_after => {
             return Err(Refusal::TicketExpired { not_after });
@@ -157,6 +173,9 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
         TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
     };
     if is_due {
+        if cluster.is_keyless(member) {
+            terms.scopes = terms.scopes.keyless().map_err(|_| Refusal::Malformed)?;
+        }
         let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
         // The member waits until its own directory has them.
         cluster
@@ -263,13 +282,13 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     patterns(&unknown)
 }
 
-fn no_longer_writable(cluster: &Cluster, before: &Scopes, now: &Scopes) -> Vec<String> {
+fn withdrawn_keys(cluster: &Cluster, before: &Scopes, now: &Scopes) -> Vec<String> {
     let names = cluster
         .view
         .caches()
         .into_iter()
         .map(|(.., config)| config.genesis.name);
-    let lost = names.filter(|name| before.may_write(name) && !now.may_write(name));
+    let lost = names.filter(|name| before.may_write(name) && !now.may_sign(name));
     lost.map(|name| name.to_string()).collect()
 }
 
@@ -298,6 +317,7 @@ fn reply(role: Role, scopes: &Scopes, pending: bool) -> RightsReply {
         role: role.into(),
         read: patterns(scopes.read()),
         write: patterns(scopes.write()),
+        no_key: scopes.is_keyless(),
         pending,
         unknown_caches: Vec::new(),
         keys_to_rotate: Vec::new(),

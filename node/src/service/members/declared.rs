@@ -17,7 +17,8 @@ use crate::service::caches::manage::{create_cache, patch_cache, replace_key};
 use crate::service::errors::ticket_failure;
 use crate::service::members::joining::enter_or_wait;
 use crate::service::state::join_state::JoinState;
-use crate::sys::data_dir::{Secrecy, read_file, read_secret, replace_file};
+use crate::service::state::ticket_file::{awaits_ticket, read_ticket};
+use crate::sys::data_dir::{Secrecy, read_secret, replace_file};
 use crate::sys::log::chain;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
@@ -101,7 +102,7 @@ impl Declared {
             ticket => ticket?,
         };
         let hash = blake3::hash(ticket.as_bytes()).to_hex();
-        if read_file(&record).is_ok_and(|used| used == *hash) {
+        if !awaits_ticket(&services.local) {
             return Ok(());
         }
         if !is_member {
@@ -145,16 +146,6 @@ pub(crate) fn close_private_caches(local: &Local) -> Result<(), CacheError> {
 
 fn ticket_faults(cause: &str) -> Vec<String> {
     vec![format!("mesh.ticket-file: {cause}")]
-}
-
-fn read_ticket(file: &Path) -> Result<String, String> {
-    // The error of opening it would put the ticket into the log.
-    if ticket_cluster(&file.to_string_lossy()).is_ok() {
-        return Err("this is a ticket: put it into a file, and name that file".to_owned());
-    }
-    let text = read_secret(file).map_err(|error| chain(&error))?;
-    pasted::ticket(&text)
-        .map_err(|count| format!("{} has {count} tickets, expected one", file.display()))
 }
 
 fn apply_caches(services: &Services) -> Vec<String> {

@@ -6,7 +6,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::revocation::Subject;
-use attic_p2p::record::{CopyPolicy, Record};
+use attic_p2p::record::{CopyPolicy, Record, Right};
 
 use crate::api::ErrorKind;
 use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
@@ -219,9 +219,10 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     });
     let mut writable = cluster.view.caches();
     writable.retain(|(id, _, config)| {
-        certified
+        let was_entitled = certified
             .as_ref()
-            .is_some_and(|certificate| certificate.scopes.may_write(&config.genesis.name))
+            .is_some_and(|certificate| certificate.scopes.may_sign(&config.genesis.name));
+        (was_entitled || cluster.view.has_grant(*id, node, Right::Sign, 0))
             && orphaned.iter().all(|(other, _)| other != id)
     });
     let open_tickets = {

@@ -21,12 +21,12 @@ use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::{Reach, addresses_of_all, own_addresses};
 use crate::cluster::network::query::SecretText;
 use crate::cluster::network::request::Redeem;
-use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
 use crate::service::members::admins::{parse_scopes, require_admin, until};
 use crate::service::members::first_sync;
 use crate::service::members::membership::found;
+use crate::service::{Services, keyless};
 use crate::sys::task::blocking;
 
 /// Makes a ticket. A node that is in no cluster founds one first.
@@ -34,7 +34,10 @@ pub(crate) async fn invite(
     services: &Arc<Services>,
     request: InviteRequest,
 ) -> Result<InviteReply, Failure> {
-    let scopes = parse_scopes(&request.read, &request.write)?;
+    let mut scopes = parse_scopes(&request.read, &request.write)?;
+    if request.no_key {
+        scopes = scopes.keyless().map_err(Failure::bad_request)?;
+    }
     if request.expires_seconds == 0 {
         let message = "a ticket must be valid for at least 1 second";
         return Err(Failure::bad_request(message));
@@ -50,6 +53,7 @@ pub(crate) async fn invite(
         }
     };
     require_admin(&cluster)?;
+    keyless::check_granters(&cluster, &scopes)?;
 
     let terms = Terms {
         role: request.role.into(),
@@ -89,7 +93,10 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
         ));
     }
     let changes = first_sync::require(services, &cluster).await?;
-    let terms = ticket.terms();
+    let mut terms = ticket.terms();
+    if cluster.is_keyless(cluster.context.me) {
+        terms.scopes = terms.scopes.keyless().map_err(Failure::bad_request)?;
+    }
     let mut reply = RedeemReply {
         renamed: changes.renamed,
         dropped: changes.dropped,

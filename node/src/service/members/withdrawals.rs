@@ -36,6 +36,7 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
         role: terms.role.into(),
         read: patterns(terms.scopes.read()),
         write: patterns(terms.scopes.write()),
+        no_key: terms.scopes.is_keyless(),
         expires: terms.not_after.0,
         withdrawn: gate.revocations.is_withdrawn(id),
     };

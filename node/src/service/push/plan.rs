@@ -21,6 +21,7 @@ use crate::cluster::requests::nix_store_request::is_removed;
 use crate::local::Local;
 use crate::local::removals::Quarantines;
 use crate::service::Services;
+use crate::service::push::hindrance::Hindrance;
 use crate::service::push::private;
 use crate::service::push::quarantine::QuarantineCheck;
 use crate::service::state::sessions::Session;
@@ -112,6 +113,10 @@ pub(crate) fn plan(
         full_because: full_because(services, &cache.name),
         quota_left,
         check_private: private::needs_check(services, caller, cache),
+        wait_because: Hindrance::of(services, cache).map(|hindrance| hindrance.cause().to_owned()),
+        logs_stay_local: services
+            .shared(cache)
+            .is_some_and(|(shared, cluster)| !cluster.owners.writer.is_accepted(shared.id)),
     })
 }
 

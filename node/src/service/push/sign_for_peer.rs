@@ -20,6 +20,7 @@ use crate::auth::token::TokenError;
 use crate::caches::Cache;
 use crate::caches::audience::{Audience, Missing, audience};
 use crate::caches::publish::Arrival;
+use crate::caches::signatures::check_required;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{Pull, Query, SignReply, SignRequest};
 use crate::cluster::network::request::FetchPathToSign;
@@ -107,6 +108,7 @@ fn sign(
     let record = path_of(cluster, from, request)?;
     refuse_unseen_quarantine(cluster, &record)?;
     let PathRecord { info, pushers, .. } = record;
+    check_required(&cache, &info)?;
     if request.token.as_bytes().is_empty() && cluster.view.is_temporary(from) {
         refuse_private(cluster, &cache, from, &info)?;
     }

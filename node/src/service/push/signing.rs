@@ -8,7 +8,8 @@
 //! never moves.
 //!
 //! A member that may write gets the key only from an owner of the cache, which may be off. Until then
-//! it has the pushes of its admin signed in the same way, by its own right and without a token.
+//! it has the pushes of its admin signed in the same way, by its own right and without a token. A member
+//! with `--no-key` does so for good.
 //!
 //! Tokens are secrets. A token is sent only to its issuer and to nodes that gain no rights from it.
 //!
@@ -112,12 +113,9 @@ impl Services {
                 let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
                 let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
                 let signing = RemoteSigning {
+                    token: token_to_show(caller, &shared, &cluster),
                     cluster,
                     cache: shared,
-                    token: match caller {
-                        Caller::Token(token) => Some(token.clone()),
-                        _ => None,
-                    },
                     replaces: arrival == Arrival::Pushed,
                     lease,
                     push,
@@ -152,6 +150,19 @@ fn needs_signer(
         }
         Caller::Anonymous | Caller::Invalid(_) => false,
     }
+}
+
+/// Signers must not see a token with other rights, so a keyless writer then asks by its own right.
+fn token_to_show(caller: &Caller, cache: &SharedCache, cluster: &Cluster) -> Option<Box<Token>> {
+    let Caller::Token(token) = caller else {
+        return None;
+    };
+    if cluster.context.is_keyless_writer(cache.id)
+        && !grants_only_writing(&token.caches, &cache.name)
+    {
+        return None;
+    }
+    Some(token.clone())
 }
 
 /// One caller's request for remote signing.
@@ -318,7 +329,7 @@ impl RemoteSigning {
         let cache = self.cache.id;
         let find = move || {
             let members = view.members().into_iter().map(|member| member.node);
-            let writers = members.filter(|node| *node != me && view.may_write(*node, cache));
+            let writers = members.filter(|node| *node != me && view.may_sign(*node, cache));
             rank(cache.as_bytes(), writers)
         };
         let writers = blocking(find).await;

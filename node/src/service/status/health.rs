@@ -130,7 +130,7 @@ pub(crate) fn joining(state: &JoinState) -> Option<Problem> {
         JoinState::Syncing | JoinState::Adopting => Warning.of(
             title,
             "",
-            "Leave it running and connected to a member. Until then, pushes stay on this node.",
+            "Leave it running and connected to a member. Until then, builds wait in the queue, and other pushes stay on this node.",
         ),
         JoinState::Failing(cause) => Error.of(
             title,
@@ -154,6 +154,19 @@ pub(crate) fn shadowed(RenamedCache { from, to }: &RenamedCache) -> Problem {
         format!("\"{from}\" is local, and the cluster's is \"{to}\" here"),
         "Get a new ticket, run `attic-node leave`, and then `attic-node join TICKET`. The cluster's cache gets its name, and the local one keeps its paths as NAME-local.",
     )
+}
+
+pub(crate) fn dropped(cache: &str) -> Problem {
+    let title = "Nix no longer uses a cache that was destroyed and made again";
+    let remedy = "To trust its new key, run `sudo attic-node use CACHE --system` on that machine. To do without it, delete `dropped-caches` in the data directory.";
+    Warning.of(title, cache, remedy)
+}
+
+pub(crate) fn leaking(members: &[String]) -> Option<Problem> {
+    let title =
+        "An administrator or owner of an older version gives signing keys to members with --no-key";
+    let remedy = "Upgrade it. Then run `attic-node key rotate CACHE` for each cache that those members write, and retire the old key.";
+    (!members.is_empty()).then(|| Warning.of(title, members.join(", "), remedy))
 }
 
 fn lapsing(cluster: &ClusterStatus) -> Option<Problem> {
@@ -296,6 +309,11 @@ fn absent_members(peers: &[PeerView]) -> Option<Problem> {
         1 => (Notice, "One member is away".to_owned()),
         several => (Notice, format!("{several} members are away")),
     };
+    let was_reached = |peer: &&PeerView| peer.temporary || peer.last_seen.is_some();
+    if severity == Notice && peers.iter().all(was_reached) {
+        let remedy = "That is fine while it is off. If it is on, see docs/troubleshooting.md.";
+        return Some(severity.of(title, absent.join(", "), remedy));
+    }
     let remedy = "If such a machine is on, check that its node runs and that firewalls pass its `mesh.listen`, by default TCP port 7746. If it comes and goes, a tunnel may drop large packets.";
     Some(severity.of(title, absent.join(", "), remedy))
 }

@@ -13,6 +13,7 @@ use crate::api::cluster::{
     ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, Reporter, Revoked,
 };
 use crate::api::failure::Failure;
+use crate::api::insight::Problem;
 use crate::api::sharing::SharingStatus;
 use crate::api::{Role, Status};
 use crate::cluster::membership::members::now;
@@ -22,11 +23,13 @@ use crate::jobs::copies::lost::lost_paths;
 use crate::metrics::rss_bytes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::keyless::leaking_members;
 use crate::service::state::probes::{BUCKET_TIMEOUT, Freshness};
 use crate::service::status::health;
 use crate::service::status::peers::views;
 use crate::service::status::stalls::Stalls;
 use crate::sys::clock::unix_now;
+use crate::sys::data_dir::read_file;
 use crate::sys::task::blocking;
 
 /// The state of this node.
@@ -70,6 +73,9 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         .extend(services.unapplied.lock().iter().map(health::unapplied));
     let stalls = Stalls::find(services).await;
     status.problems.extend(stalls.problems());
+    status
+        .problems
+        .extend(services.blocking(|services| dropped_caches(services)).await);
     let exclude_fault = services.local.config.exclude_fault.as_ref();
     status.problems.extend(exclude_fault.map(health::exclude));
     for (key, pattern) in &services.local.config.regex_like {
@@ -84,6 +90,9 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         status
             .problems
             .extend(shadowed(services).iter().map(health::shadowed));
+        let members = Arc::clone(&cluster);
+        let leaking = blocking(move || leaking_members(&members)).await;
+        status.problems.extend(health::leaking(&leaking));
         let ahead = services
             .probes
             .clock_ahead(&cluster.context, freshness)
@@ -95,6 +104,17 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     }
     status.problems.sort_by_key(|problem| problem.severity);
     status
+}
+
+/// Blocks on the disk.
+fn dropped_caches(services: &Services) -> Vec<Problem> {
+    let local = &services.local;
+    let names = read_file(&local.data.dropped_caches()).unwrap_or_default();
+    names
+        .lines()
+        .filter(|name| local.caches.find(name).is_some())
+        .map(health::dropped)
+        .collect()
 }
 
 /// The cluster as this node sees it.
@@ -112,12 +132,15 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
     let view = cluster.view.clone();
     let ids: Vec<CacheId> = shared.clone().map(|(id, _, _)| id).collect();
     let paths = blocking(move || ids.into_iter().map(|id| view.count_paths(id)).sum()).await;
+    let no_key = cluster.is_keyless(cluster.context.me);
     let caches = shared.map(|(id, cache, config)| ClusterCache {
         name: cache.name.clone(),
         founded_as: cache.settings.founded_as.clone(),
         public_keys: config.public_keys.iter().map(ToString::to_string).collect(),
         public: config.public,
-        writable: cache.secret.is_some(),
+        writable: cache.secret.is_some()
+            || (no_key && cluster.members.may_write(&config.genesis.name)),
+        no_key,
         readers: cluster.view.readers(id).max(1),
     });
     let addresses = own_addresses(&cluster.context);
@@ -217,7 +240,7 @@ pub(crate) fn sharing_for_guest(mut status: SharingStatus) -> SharingStatus {
     status.offer.cannot_sign = status
         .offer
         .cannot_sign
-        .map(|_| "this node may not write their cache".to_owned());
+        .map(|_| "this node does not have the key of their cache".to_owned());
     status
 }
 

@@ -125,6 +125,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         write: member
             .map(|certificate| patterns(certificate.scopes.write()))
             .unwrap_or_default(),
+        no_key: cluster.is_keyless(node),
         admin: entries.left_at.is_none() && cluster.members.view().names_admin(&node),
         pending: cluster.view.has_pending_rights(node),
         is_self: false,

@@ -9,6 +9,7 @@ use crate::api::insight::Severity::Warning;
 use crate::metrics::Metrics;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::push::hindrance::Hindrance;
 use crate::service::state::log_waits::LogWait;
 use crate::sys::push_queue::{QueueHealth, QueueStall};
 use crate::sys::task::blocking;
@@ -16,6 +17,7 @@ use crate::sys::worker::Worker;
 
 pub(crate) struct Stalls {
     queue: QueueHealth,
+    hindrance: Option<Hindrance>,
     logs: Vec<Problem>,
 }
 
@@ -24,6 +26,12 @@ impl Stalls {
         services
             .blocking(|services| Stalls {
                 queue: services.probes.queue(&services.local.data.queue()),
+                hindrance: services
+                    .local
+                    .caches
+                    .snapshot()
+                    .values()
+                    .find_map(|cache| Hindrance::of(services, cache)),
                 logs: stalled_logs(services),
             })
             .await
@@ -37,12 +45,21 @@ impl Stalls {
     }
 
     pub(crate) fn problems(self) -> impl Iterator<Item = Problem> {
-        unpushed(self.queue).into_iter().chain(self.logs)
+        unpushed(self.queue, self.hindrance)
+            .into_iter()
+            .chain(self.logs)
     }
 }
 
-fn unpushed(queue: QueueHealth) -> Option<Problem> {
+fn unpushed(queue: QueueHealth, hindrance: Option<Hindrance>) -> Option<Problem> {
     let waiting = format!("{} in the queue", queue.paths);
+    if let Some(hindrance) = hindrance
+        && queue.paths > 0
+        && queue.stall != Some(QueueStall::NoWorker)
+    {
+        let title = format!("Builds wait in the queue, because {}", hindrance.cause());
+        return Some(Warning.of(title, waiting, hindrance.remedy()));
+    }
     let restart =
         format!("{RESTART_PUSHER} for the service, or else `attic-node queue run CACHE`.");
     Some(match queue.stall? {

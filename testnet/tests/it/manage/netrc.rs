@@ -114,18 +114,15 @@ fn the_token_may_only_pull_the_caches_in_use() {
 }
 
 #[test]
-fn a_given_token_is_stored_only_if_it_can_do_nothing_but_pull() {
+fn nix_gets_a_given_token_only_if_it_can_do_nothing_but_pull() {
     let setup = Setup::new();
     let writer = setup
         .node
         .issue_token("ci", &["--pull", "a", "--push", "a"]);
-    let refused = setup
-        .run(&["use", "a"], &writer)
-        .prints("allows more than to pull");
-    assert!(
-        !refused.stderr.contains('✅') && !setup.netrc().exists(),
-        "{refused}"
-    );
+    setup.run(&["use", "a"], &writer);
+    let stored = setup.node.cli().json(&["token", "inspect", &setup.token()]);
+    assert_eq!(stored["caches"], json!({ "a": { "r": 1 } }));
+
     let reader = setup.node.issue_token("ci", &["--pull", "*"]);
     setup
         .run(&["use", "a"], &reader)

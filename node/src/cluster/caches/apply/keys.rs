@@ -32,15 +32,18 @@ impl Applier {
         let known = self.members.view();
         let is_withdrawn = known
             .rights_of(&self.view.me)
-            .is_some_and(|rights| !rights.scopes.may_write(&genesis.name));
+            .is_some_and(|rights| !rights.scopes.may_sign(&genesis.name));
         if is_withdrawn && cache.secret.is_some() && cache.settings.public_key.is_some() {
             self.local.caches.delete_keys(&cache.name)?;
-            tracing::info!(cache = %cache.name, "this node may no longer write a cache");
+            tracing::info!(cache = %cache.name, "this node may no longer sign for a cache");
         }
         // Clients trust only the key named in the cache's configuration.
         let fits = |secret: &SecretKey| Some(secret.public()) == cache.public_key();
         // The grant may date from an earlier membership with other rights.
         if self.members.may_write(&genesis.name)
+            && !self
+                .members
+                .is_keyless(&self.view.directory(), self.view.me)
             && !cache.secret.as_ref().is_some_and(fits)
             && let Some(secret) = self.keys_given(cache.id).find(fits)
         {

@@ -97,7 +97,9 @@ impl CacheConfigs {
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
         let name = &config.genesis.name;
         let writers = self.view.key_recipients().into_iter().filter(|member| {
-            member.scopes.may_write(name) && !self.writer.keys.is_excluded(member.node, name)
+            member.scopes.may_sign(name)
+                && !self.members.is_keyless(&self.view.directory(), member.node)
+                && !self.writer.keys.is_excluded(member.node, name)
         });
         let writers = writers.map(|member| (member.node, Ok(member.sealing_key)));
         let heir = self.members.view().genesis.cluster_key;

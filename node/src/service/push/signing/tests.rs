@@ -38,6 +38,7 @@ fn token(issuer: Issuer, caches: &str) -> Token {
         expires_at: None,
         caches: serde_json::from_str(caches).unwrap(),
         issuer,
+        parent: None,
     }
 }
 
@@ -104,8 +105,8 @@ fn a_token_is_shown_to_its_issuer_first_and_to_others_if_it_gives_them_nothing()
         (Issuer::Node(two), wide, vec![two]),
         (Issuer::Node(other), narrow, vec![one, two, three]),
         (Issuer::Node(other), wide, Vec::new()),
-        (Issuer::Configured, narrow, vec![one, two, three]),
-        (Issuer::Configured, wide, Vec::new()),
+        (Issuer::Configured(0), narrow, vec![one, two, three]),
+        (Issuer::Configured(0), wide, Vec::new()),
     ];
     for (issuer, rights, wanted) in rows {
         let shown = shown_to(&token(issuer, rights), &main, vec![one, two, three]);

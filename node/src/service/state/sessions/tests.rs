@@ -145,7 +145,8 @@ fn holder(subject: &str) -> Caller {
         issued_at: None,
         expires_at: None,
         caches: CacheRights::default(),
-        issuer: Issuer::Configured,
+        issuer: Issuer::Configured(0),
+        parent: None,
     }))
 }
 

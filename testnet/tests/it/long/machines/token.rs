@@ -14,8 +14,10 @@ fn root_and_a_trusted_user_can_each_give_the_daemon_a_token() {
     let token =
         printed(machine.root("attic-node token create --sub alice --validity 1h --pull team"));
     let alice = |script: &str| machine.user(&format!("export ATTIC_NODE_TOKEN={token}; {script}"));
-    alice("attic-node use team").prints("with sudo and --system");
-    alice("attic-node unuse team; test ! -e .config/nix/nix.conf").succeeds();
+    alice("attic-node use team")
+        .exits_with(1)
+        .prints("use team --system");
+    alice("test ! -e .config/nix/nix.conf").succeeds();
 
     machine.root_ok(
         "echo trusted-users = root alice >> /etc/nix/nix.conf; systemctl restart nix-daemon",
@@ -73,4 +75,35 @@ fn a_token_is_not_sent_to_another_account_that_took_the_port() {
     until("the port to be taken", || {
         list().fails().stderr.contains("port 7745 belongs to user")
     });
+}
+
+#[test]
+fn the_hint_for_a_tenant_whom_the_daemon_does_not_trust_works_as_printed() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    let far = "attic-node --data-dir /srv/far";
+    let token = printed(machine.root(&format!(
+        "systemd-run -p Type=notify {far} up --listen 127.0.0.1:8080
+        {far} token create --sub alice --validity 1h --pull team --push team --create-cache team"
+    )));
+    machine
+        .user(&format!(
+            "attic-node login work http://127.0.0.1:8080 {token}; attic-node cache create work:team"
+        ))
+        .succeeds();
+    let refused = machine.user("attic-node use work:team").exits_with(1);
+    machine.root_ok(
+        refused
+            .stderr
+            .split_once("run: sudo ")
+            .expect("a command")
+            .1,
+    );
+    shows(
+        machine.user("attic-node doctor work:team").succeeds(),
+        PROVEN,
+    );
+    machine.user("attic-node use work:team").succeeds();
+    machine
+        .root_ok("SUDO_USER=alice attic-node unuse work:team --system; test ! -e /etc/nix/netrc");
 }

@@ -1,0 +1,126 @@
+//! `login`
+
+use std::path::{self, Path};
+
+use attic_node_core::pasted;
+
+use crate::args::login::LoginArgs;
+use crate::client::Endpoint;
+use crate::context::Context;
+use crate::exit::{CliError, Result};
+use crate::input::secret;
+use crate::logins::{Login, LoginName, Logins};
+use crate::ui::Ui;
+
+pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
+    let ui = &context.ui;
+    let dir = context.logins_dir()?;
+    let Some(name) = &args.name else {
+        return list(ui, &Logins::read(&dir)?);
+    };
+    if args.remove {
+        Logins::change(&dir, |logins| logins.remove(name).map(drop))?;
+        ui.note(format_args!("✅ Removed login \"{name}\""));
+        ui.note("Nix keeps the caches and the token that `use` gave it, until `attic-node unuse CACHE`.");
+        return Ok(());
+    }
+    let login = wanted_login(context, args, &dir, name)?;
+    // Choosing the default needs no node.
+    if args.address.is_some()
+        || args.set_default.is_none()
+        || context.global_args().token_file.is_some()
+    {
+        context
+            .client_of(&login)?
+            .about()
+            .await
+            .map_err(CliError::Login)?;
+    }
+    let endpoint = login.endpoint.clone();
+    let has_token = login.token.is_some();
+    Logins::change(&dir, |logins| {
+        logins.logins.insert(name.clone(), login);
+        match args.set_default {
+            Some(true) => logins.default = Some(name.clone()),
+            Some(false) if logins.default.as_ref() == Some(name) => logins.default = None,
+            Some(false) | None => {}
+        }
+        Ok(())
+    })?;
+    let bare = if args.set_default == Some(true) {
+        ", or just CACHE"
+    } else {
+        ""
+    };
+    ui.note(format_args!(
+        "✅ Logged in to {endpoint}; its caches are {name}:CACHE{bare}"
+    ));
+    if !has_token {
+        ui.note("Without a token, this login can only use public caches.");
+    }
+    Ok(())
+}
+
+fn wanted_login(
+    context: &Context,
+    args: &LoginArgs,
+    dir: &Path,
+    name: &LoginName,
+) -> Result<Login> {
+    let stored = Logins::read(dir)?.remove(name);
+    let mut login = match &args.address {
+        None => stored?,
+        Some(address) => {
+            // The text is left out of the error, since it may be the token.
+            let endpoint: Endpoint = address
+                .trim()
+                .parse()
+                .map_err(|error| CliError::Usage(format!("the endpoint is {error}")))?;
+            match stored {
+                Ok(stored) if stored.endpoint == endpoint => stored,
+                Ok(_) | Err(_) => Login {
+                    endpoint,
+                    token: None,
+                    ca_file: None,
+                },
+            }
+        }
+    };
+    if let Some(token) = given_token(context, args)? {
+        login.token = Some(token);
+    }
+    if let Some(file) = &context.global_args().ca_file {
+        login.ca_file = Some(path::absolute(file).map_err(CliError::file("read", file))?);
+    }
+    Ok(login)
+}
+
+fn given_token(context: &Context, args: &LoginArgs) -> Result<Option<String>> {
+    let text = match (&args.token, &context.global_args().token_file) {
+        (Some(given), _) => secret::read(given).map_err(CliError::file("read token", given))?,
+        (None, Some(file)) => pasted::read_private(file)?,
+        (None, None) if args.address.is_some() && secret::is_input_redirected() => {
+            let piped = pasted::read_private(Path::new("-"))?;
+            return Ok(Some(pasted::token(&piped)).filter(|token| !token.is_empty()));
+        }
+        (None, None) => return Ok(None),
+    };
+    Ok(Some(pasted::token(&text)))
+}
+
+fn list(ui: &Ui, logins: &Logins) -> Result<()> {
+    if logins.logins.is_empty() {
+        ui.note("There is no login; `attic-node login NAME ENDPOINT TOKEN` adds one.");
+        return Ok(());
+    }
+    let answer = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
+    let rows = logins.logins.iter().map(|(name, login)| {
+        [
+            name.to_string(),
+            login.endpoint.to_string(),
+            answer(login.token.is_some()),
+            answer(logins.default.as_ref() == Some(name)),
+        ]
+    });
+    ui.table(["NAME", "ENDPOINT", "TOKEN", "DEFAULT"], 0..0, rows)
+}

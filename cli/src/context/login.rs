@@ -1,0 +1,133 @@
+//! Directs a command to the node of a login, and tells how root reaches the same node.
+
+use std::env;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use attic_store::CacheName;
+use rustix::process::geteuid;
+
+use crate::args::login::LoginChoice;
+use crate::client::Client;
+use crate::context::{Context, TOKEN_VARIABLE, token_in_environment};
+use crate::exit::{CliError, Result};
+use crate::logins::{Login, LoginName, Logins};
+use crate::machine::conf::sudo_user;
+use crate::machine::service::home_of;
+use crate::shell::quote;
+use crate::ui::login::LoginAdvice;
+
+impl Context {
+    pub(crate) fn choose_login(&mut self, choice: LoginChoice) -> Result<()> {
+        let (dir, name) = match choice {
+            LoginChoice::None => return Ok(()),
+            LoginChoice::Named(name) => (self.dir_with_login(&name)?, name),
+            LoginChoice::Default => {
+                // Below sudo, HOME may be that of another user.
+                let is_own = |dir: &PathBuf| {
+                    dir.metadata()
+                        .is_ok_and(|dir| dir.uid() == geteuid().as_raw())
+                };
+                let Some(dir) = self.sources.config_dir().filter(is_own) else {
+                    return Ok(());
+                };
+                let Some(name) = Logins::read(&dir)?.default else {
+                    return Ok(());
+                };
+                (dir, name)
+            }
+        };
+        self.take_login(&Logins::read(&dir)?.remove(&name)?)?;
+        let base = dir.parent().unwrap_or(&dir);
+        self.ui.login = Some(LoginAdvice {
+            name: name.to_string(),
+            as_root: format!(
+                "sudo env XDG_CONFIG_HOME={} {}",
+                quoted(base),
+                program_for_root()
+            ),
+        });
+        Ok(())
+    }
+
+    /// Below sudo, the invoking user's logins count where root has none of that name.
+    fn dir_with_login(&self, name: &LoginName) -> Result<PathBuf> {
+        let own = self.logins_dir()?;
+        if Logins::read(&own)?.logins.contains_key(name) {
+            return Ok(own);
+        }
+        Ok(sudo_user().and_then(|user| dir_of(&user)).unwrap_or(own))
+    }
+
+    /// A hook or a service has no HOME, so the account's entry counts there.
+    pub(crate) fn logins_dir(&self) -> Result<PathBuf> {
+        let unknown = "neither XDG_CONFIG_HOME nor HOME says where your logins are: set one to an absolute path";
+        self.sources
+            .config_dir()
+            .or_else(|| dir_of(&geteuid().as_raw().to_string()))
+            .ok_or_else(|| CliError::Usage(unknown.to_owned()))
+    }
+
+    fn take_login(&mut self, login: &Login) -> Result<()> {
+        self.args.endpoint = Some(login.endpoint.to_string());
+        self.args.ca_file = self.args.ca_file.take().or(login.ca_file.clone());
+        self.reads_token_variable = false;
+        self.is_login = true;
+        let token = login.token.as_deref().map(str::parse).transpose();
+        self.login_token =
+            token.map_err(|error| CliError::Usage(format!("the login's token is {error}")))?;
+        Ok(())
+    }
+
+    /// A client for a login that is not stored yet.
+    pub(crate) fn client_of(&self, login: &Login) -> Result<Client> {
+        let mut context = self.clone();
+        context.take_login(login)?;
+        context.client_with(context.login_token.clone())
+    }
+
+    /// The command with which root has all users' Nix use this cache of this node.
+    pub(crate) fn use_for_all(&self, cache: &CacheName) -> String {
+        let mut files = vec![("--token-file", self.args.token_file.clone())];
+        let mut words = Vec::new();
+        if let Some(login) = &self.ui.login {
+            words.push(login.use_for_all(cache));
+        } else {
+            words.push("sudo".to_owned());
+            words
+                .extend(token_in_environment().map(|_| format!("--preserve-env={TOKEN_VARIABLE}")));
+            words.push(format!("{} use {cache} --system", program_for_root()));
+            words.extend(
+                self.args
+                    .endpoint
+                    .iter()
+                    .map(|url| format!("--endpoint {}", quote(url))),
+            );
+            files.push(("--ca-file", self.args.ca_file.clone()));
+            if !self.is_for_service() {
+                let dir = self.config().ok().map(|config| config.data_dir);
+                files.push(("--data-dir", dir.filter(|dir| dir.exists())));
+            }
+        }
+        for (option, file) in files {
+            words.extend(file.map(|file| format!("{option} {}", quoted(&file))));
+        }
+        words.join(" ")
+    }
+}
+
+fn dir_of(user: &str) -> Option<PathBuf> {
+    Some(home_of(user)?.join(".config/attic-node"))
+}
+
+/// sudo replaces the user's `PATH`.
+fn program_for_root() -> String {
+    match env::current_exe() {
+        Ok(program) if !program.starts_with("/usr/bin") => quoted(&program),
+        Ok(_) | Err(_) => "attic-node".to_owned(),
+    }
+}
+
+fn quoted(path: &Path) -> String {
+    quote(&path.to_string_lossy())
+}

@@ -1,0 +1,309 @@
+//! Compares Nix's own plan, and the answers that it remembers, with what the node serves.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use attic_node_core::api::CacheView;
+use attic_node_core::api::insight::Problem;
+use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
+use attic_store::{PathInfo, Signature, StoreDir, StorePath, TrustedKeys};
+
+use crate::client::Client;
+use crate::format::span;
+use crate::machine::narinfo_cache::{NixMemory, Remembered};
+use crate::nix::LocalStore;
+use crate::nix::effect::{Settings, daemon_ignores_netrc};
+use crate::nix::installable::FlakeOutput;
+use crate::nix::program::{RunError, nix_command, output_within};
+use crate::ui::unix_now;
+
+/// The paths that Nix lacks of one subject.
+#[derive(Default)]
+pub(super) struct Needs<'a> {
+    /// The ones that were asked for.
+    pub(super) roots: Vec<StorePath>,
+    pub(super) served: Vec<(&'a CacheView, PathInfo)>,
+    /// References that must come from another substituter.
+    pub(super) unserved: Vec<StorePath>,
+}
+
+pub(super) struct Comparison<'a> {
+    pub(super) client: &'a Client,
+    pub(super) settings: &'a Settings,
+    pub(super) needs: &'a Needs<'a>,
+    /// The flake output that was named, if any.
+    pub(super) flake: Option<&'a str>,
+}
+
+impl Comparison<'_> {
+    /// The reason why Nix would not get the paths, or why that cannot be told.
+    pub(super) async fn problem(&self) -> Option<Problem> {
+        let memory = NixMemory::open();
+        for (cache, info) in &self.needs.served {
+            let url = self.client.endpoint().cache_url(&cache.name)?;
+            for answer in memory
+                .iter()
+                .flat_map(|memory| memory.answers(&url, info.path.hash()))
+            {
+                if let Some(problem) = self.stale(cache, info, &answer).await {
+                    return Some(problem);
+                }
+            }
+        }
+        let started = unix_now();
+        let verdict = self.ask_nix().unwrap_or_else(|error| {
+            Some(Error.of(
+                "Nix cannot say whether it would fetch it",
+                error.to_string(),
+                "Correct what Nix names.",
+            ))
+        });
+        // Nix may have made its database just now.
+        let Some(memory) = NixMemory::open() else {
+            let title =
+                "The answers that the Nix daemon remembers were not compared with the node's";
+            return verdict.or(Some(Notice.of(
+                title,
+                "",
+                "If Nix does not fetch it, run this command with sudo.",
+            )));
+        };
+        memory.forget_misses_since(started);
+        verdict
+    }
+
+    async fn stale(
+        &self,
+        cache: &CacheView,
+        info: &PathInfo,
+        answer: &Remembered,
+    ) -> Option<Problem> {
+        let age = unix_now().saturating_sub(answer.at);
+        let Some(url) = &answer.nar_url else {
+            return (age < self.seconds(MISS_TTL)).then(|| self.remembered_miss(&info.path));
+        };
+        if age >= self.seconds("narinfo-cache-positive-ttl") {
+            return None;
+        }
+        let difference = if self.client.probe_object(&cache.name, url).await.is_err() {
+            "it names a file that the cache no longer has"
+        } else if !is_trusted(self.settings, info, answer.signatures.split(' ')) {
+            "it lacks the signature that the path has now"
+        } else {
+            return None;
+        };
+        let title = format!("Nix remembers an outdated answer for {}", info.path.name());
+        Some(Error.of(
+            title,
+            difference,
+            format!("Run {}.", self.fresh_copy(&info.path)),
+        ))
+    }
+
+    fn ask_nix(&self) -> Result<Option<Problem>, RunError> {
+        let mut unknown = unknown_elsewhere(&self.needs.unserved);
+        if unknown.is_empty() {
+            unknown = unknown_paths(nix_command("nix-store"), &self.needs.roots)?;
+        }
+        for path in &unknown {
+            if let Some((cache, _)) = self.served(path) {
+                let url = self
+                    .client
+                    .endpoint()
+                    .cache_url(&cache.name)
+                    .unwrap_or_default();
+                if self.settings.has_substituter(&url) {
+                    return Ok(Some(self.remembered_miss(path)));
+                }
+                let title = format!(
+                    "Nix does not ask \"{}\", which has {}",
+                    cache.name,
+                    path.name()
+                );
+                return Ok(Some(Error.of(
+                    title,
+                    "",
+                    format!("Run `attic-node use {}`.", cache.name),
+                )));
+            }
+        }
+        if !unknown.is_empty() {
+            let names: Vec<String> = unknown.iter().take(NAMED_MAX).map(full).collect();
+            let remedy = "Push them with `attic-node push` on a machine that has them.";
+            return Ok(Some(Error.of(
+                "No substituter has some of its references",
+                names.join(", "),
+                remedy,
+            )));
+        }
+        self.flake
+            .map_or(Ok(None), |flake| self.ask_for_flake(flake))
+    }
+
+    /// A flake can bring settings of its own.
+    fn ask_for_flake(&self, flake: &str) -> Result<Option<Problem>, RunError> {
+        let store = LocalStore::system();
+        let plan = |more: &[&str]| {
+            messages(store.flake_command(&[&["build", "--dry-run"], more].concat(), flake))
+        };
+        let printed = plan(&[])?;
+        let builds = printed.contains(WILL_BUILD);
+        let config = FlakeOutput::parse(Path::new(flake))
+            .and_then(|output| store.flake_settings(output))
+            .unwrap_or_default();
+        let is_ignored = |name: &str| {
+            printed
+                .lines()
+                .any(|line| line.contains("ignoring") && line.contains(&format!("'{name}'")))
+        };
+        let replaces = |name: &str| !config[name].is_null() && !is_ignored(name);
+        let blame = |name: &str| {
+            let remedy = format!("In flake.nix, write `extra-{name}` in place of `{name}`.");
+            Some(Error.of(
+                "Nix would build it, although the cache has it",
+                format!("the flake's `nixConfig.{name}` replaces this machine's list"),
+                remedy,
+            ))
+        };
+        if !builds {
+            // A dry run checks no signatures.
+            let keys = config[KEYS].to_string();
+            let lacks_key = self
+                .needs
+                .served
+                .iter()
+                .any(|(cache, _)| !keys.contains(&cache.public_key));
+            return Ok(if replaces(KEYS) && lacks_key && !daemon_ignores_netrc() {
+                blame(KEYS)
+            } else {
+                None
+            });
+        }
+        if printed.contains("Internet access") && !plan(&["--substitute"])?.contains(WILL_BUILD) {
+            let title = "`nix build` asks no cache while this machine has no network";
+            return Ok(Some(Warning.of(
+                title,
+                "",
+                "Give it `--option substitute true`.",
+            )));
+        }
+        if let Some(name) = ["substituters", "binary-caches"]
+            .into_iter()
+            .find(|name| replaces(name))
+        {
+            return Ok(blame(name));
+        }
+        let remedy =
+            format!("Check the flake's `nixConfig`, and see `nix build --dry-run -vv {flake}`.");
+        Ok(Some(Error.of(
+            "Nix would build it, although the cache has it",
+            "",
+            remedy,
+        )))
+    }
+
+    fn remembered_miss(&self, path: &StorePath) -> Problem {
+        let remedy = format!(
+            "Wait {} at most, or run {}.",
+            span(self.seconds(MISS_TTL)),
+            self.fresh_copy(path)
+        );
+        Error.of(
+            format!("Nix remembers a miss for {}", path.name()),
+            "",
+            remedy,
+        )
+    }
+
+    /// The command that fetches a path whatever Nix remembers.
+    fn fresh_copy(&self, path: &StorePath) -> String {
+        let url = self
+            .served(path)
+            .and_then(|(cache, _)| self.client.endpoint().cache_url(&cache.name));
+        format!(
+            "`nix --extra-experimental-features nix-command copy --refresh --from {} {}`",
+            url.unwrap_or_default(),
+            full(path)
+        )
+    }
+
+    fn served(&self, path: &StorePath) -> Option<&(&CacheView, PathInfo)> {
+        self.needs
+            .served
+            .iter()
+            .find(|(_, info)| info.path == *path)
+    }
+
+    fn seconds(&self, setting: &str) -> u64 {
+        self.settings
+            .get(setting)
+            .and_then(|value| value.parse().ok())
+            .unwrap_or(0)
+    }
+}
+
+/// Whether Nix would take the path with these signatures.
+pub(super) fn is_trusted<'a>(
+    settings: &Settings,
+    info: &PathInfo,
+    signatures: impl Iterator<Item = &'a str>,
+) -> bool {
+    if info.ca.is_some() || settings.get("require-sigs") == Some("false") {
+        return true;
+    }
+    let keys = TrustedKeys::new(settings.list(KEYS).filter_map(|key| key.parse().ok()));
+    let signatures: Vec<Signature> = signatures.filter_map(|text| text.parse().ok()).collect();
+    keys.verify(&info.fingerprint(&StoreDir::default()), &signatures)
+        .is_some()
+}
+
+/// Asks with an empty store and memory, since a user cannot make the daemon forget a miss.
+fn unknown_elsewhere(paths: &[StorePath]) -> Vec<StorePath> {
+    let Ok(dir) = tempfile::tempdir() else {
+        return Vec::new();
+    };
+    let mut command = nix_command("nix-store");
+    command.arg("--store").arg(dir.path());
+    command
+        .env("XDG_CACHE_HOME", dir.path())
+        .env("NIX_CACHE_HOME", dir.path());
+    let mut unknown = unknown_paths(command, paths).unwrap_or_default();
+    unknown.retain(|path| paths.contains(path));
+    unknown
+}
+
+/// The paths in these closures that this `nix-store` can neither fetch nor build.
+fn unknown_paths(mut command: Command, paths: &[StorePath]) -> Result<Vec<StorePath>, RunError> {
+    if paths.is_empty() {
+        return Ok(Vec::new());
+    }
+    command
+        .args(["--realise", "--dry-run"])
+        .args(paths.iter().map(full));
+    let printed = messages(command)?;
+    let (_, unknown) = printed
+        .split_once("don't know how to build")
+        .unwrap_or_default();
+    Ok(unknown
+        .split_whitespace()
+        .filter_map(|word| StorePath::parse_full(&StoreDir::default(), word).ok())
+        .collect())
+}
+
+fn messages(mut command: Command) -> Result<String, RunError> {
+    let output = output_within(&mut command, PLAN_TIMEOUT)?;
+    Ok(String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+pub(super) fn full(path: &StorePath) -> String {
+    path.full(&StoreDir::default())
+}
+
+pub(super) const NAMED_MAX: usize = 5;
+pub(super) const MISS_TTL: &str = "narinfo-cache-negative-ttl";
+const KEYS: &str = "trusted-public-keys";
+/// **Source**: `printMissing` in Nix's `shared.cc`.
+const WILL_BUILD: &str = "will be built";
+/// A flake is evaluated within this time.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(120);

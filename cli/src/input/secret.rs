@@ -1,0 +1,108 @@
+//! Reads a ticket or token that a command is given, and takes it off the command line.
+
+use std::env;
+use std::ffi::OsString;
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use attic_node_core::pasted;
+use rustix::fs::{FileType, fstat};
+use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
+
+use crate::ui::Ui;
+
+/// `given` itself, the text of the file or pipe that it names, or standard input for `-`.
+pub(crate) fn read(given: &str) -> io::Result<String> {
+    if is_named(given) {
+        return pasted::read(Path::new(given));
+    }
+    Ok(given.to_owned())
+}
+
+/// Whether standard input is a pipe or a file, so that it may have a secret.
+pub(crate) fn is_input_redirected() -> bool {
+    let kind = fstat(io::stdin()).map(|input| FileType::from_raw_mode(input.st_mode));
+    matches!(kind, Ok(FileType::Fifo | FileType::RegularFile))
+}
+
+/// Every account can read a command line. Unless `arguments` name a file, the process starts the
+/// program again with the secret in a pipe, and this does not return.
+pub(crate) fn hide(ui: &Ui, noun: &str, secret: &str, arguments: &[String]) {
+    if !is_named(&arguments.join(" "))
+        && let Err(error) = restart(secret, arguments)
+    {
+        ui.warn(format_args!(
+            "other accounts can read the {noun} in the process list ({error}): with `-` it is read from standard input"
+        ));
+    }
+}
+
+fn is_named(given: &str) -> bool {
+    given == "-" || Path::new(given).metadata().is_ok_and(|file| !file.is_dir())
+}
+
+fn restart(secret: &str, arguments: &[String]) -> io::Result<()> {
+    let (reader, mut writer) = io::pipe()?;
+    // Nobody reads yet, so a secret that is longer than the pipe's buffer must fail.
+    ioctl_fionbio(&writer, true)?;
+    writer.write_all(secret.as_bytes())?;
+    drop(writer);
+    let pipe = PathBuf::from(format!("/dev/fd/{}", reader.as_raw_fd()));
+    if !pipe.exists() {
+        return Err(ErrorKind::Unsupported.into());
+    }
+    fcntl_setfd(&reader, FdFlags::empty())?;
+    let mut all = env::args_os();
+    let name = all.next().unwrap_or_default();
+    Err(Command::new(env::current_exe()?)
+        .arg0(name)
+        .args(replaced(all.collect(), arguments, pipe.into()))
+        .exec())
+}
+
+/// The command line with `new` in place of the `old` arguments, between which options may stand.
+fn replaced(mut all: Vec<OsString>, old: &[String], new: OsString) -> Vec<OsString> {
+    // From the end, since pasted text may repeat the verb.
+    let mut end = all.len();
+    for argument in old.iter().rev() {
+        if let Some(at) = all[..end]
+            .iter()
+            .rposition(|other| other == argument.as_str())
+        {
+            all.remove(at);
+            end = at;
+        }
+    }
+    all.insert(end, new);
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pipe_takes_the_place_of_all_words_of_the_ticket() {
+        for (line, ticket, wanted) in [
+            ("join T", "T", "join pipe"),
+            (
+                "--data-dir d join A --json B",
+                "A B",
+                "--data-dir d join pipe --json",
+            ),
+            (
+                "join attic-node join T --share",
+                "attic-node join T",
+                "join pipe --share",
+            ),
+        ] {
+            let all = line.split(' ').map(OsString::from).collect();
+            let old: Vec<String> = ticket.split(' ').map(str::to_owned).collect();
+            let wanted: Vec<&str> = wanted.split(' ').collect();
+            assert_eq!(replaced(all, &old, "pipe".into()), wanted);
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The nodes that a user has logged in to.
+//!
+//! **Shape** of `logins.toml`: an optional `default`, and a table `[logins.NAME]` for each login.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display, Formatter};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use attic_node_core::sys::data_dir::read_secret;
+use serde::{Deserialize, Serialize};
+
+use crate::client::Endpoint;
+use crate::exit::{CliError, Result};
+use crate::files::{self, Readers};
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Logins {
+    /// The login that a bare cache name means.
+    pub(crate) default: Option<LoginName>,
+    pub(crate) logins: BTreeMap<LoginName, Login>,
+}
+
+/// It has a secret, so there is no `Debug`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub(crate) struct Login {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) token: Option<String>,
+    pub(crate) ca_file: Option<PathBuf>,
+}
+
+impl Logins {
+    /// A file that this user cannot reach, as in the home of another, counts as missing.
+    pub(crate) fn read(dir: &Path) -> Result<Logins> {
+        let file = dir.join(FILE);
+        if !file.exists() {
+            return Ok(Logins::default());
+        }
+        let text = read_secret(&file)?;
+        // The error's own text would quote the line, and so the token.
+        toml::from_str(&text).map_err(|error| {
+            let before = text.bytes().take(error.span().unwrap_or_default().start);
+            let line = 1 + before.filter(|byte| *byte == b'\n').count();
+            CliError::Usage(format!(
+                "{}:{line}: {}; correct that line, or delete the file and log in again",
+                file.display(),
+                error.message()
+            ))
+        })
+    }
+
+    /// Saves the logins as `change` leaves them, unless it fails.
+    pub(crate) fn change(dir: &Path, change: impl FnOnce(&mut Logins) -> Result<()>) -> Result<()> {
+        fs::create_dir_all(dir).map_err(CliError::file("create", dir))?;
+        let lock = File::open(dir).map_err(CliError::file("open", dir))?;
+        // Some network file systems have no locks.
+        let _ = lock.lock();
+        let mut logins = Logins::read(dir)?;
+        change(&mut logins)?;
+        let text = toml::to_string(&logins).map_err(|error| CliError::Usage(error.to_string()))?;
+        let file = dir.join(FILE);
+        files::write_secret(&file, text.as_bytes(), Readers::Owner)
+            .map_err(CliError::file("write", &file))
+    }
+
+    pub(crate) fn remove(&mut self, name: &LoginName) -> Result<Login> {
+        self.default.take_if(|default| default == name);
+        self.logins.remove(name).ok_or_else(|| {
+            CliError::Usage(format!(
+                "there is no login \"{name}\": `attic-node login` lists them, and `attic-node login {name} ENDPOINT TOKEN` adds it"
+            ))
+        })
+    }
+}
+
+/// The part of `NAME:CACHE` before the colon.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) struct LoginName(String);
+
+impl FromStr for LoginName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<LoginName, &'static str> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '+' | '.');
+        if text.len() <= NAME_LEN_MAX
+            && text.starts_with(char::is_alphanumeric)
+            && text.chars().all(is_allowed)
+        {
+            return Ok(LoginName(text.to_owned()));
+        }
+        Err(
+            "a login's name has up to 64 letters, digits, -, _, + or ., and begins with a letter or digit",
+        )
+    }
+}
+
+impl TryFrom<String> for LoginName {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<LoginName, &'static str> {
+        text.parse()
+    }
+}
+
+impl Display for LoginName {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+const FILE: &str = "logins.toml";
+const NAME_LEN_MAX: usize = 64;

@@ -1,0 +1,39 @@
+//! Tells the node which caches Nix used until they were destroyed. If one is made again, Nix does not
+//! trust it by itself, and the node reports that.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use attic_node_core::sys::data_dir::DataDir;
+use attic_store::CacheName;
+
+use crate::files;
+use crate::machine::conf::Scope;
+use crate::machine::service::data_dir;
+
+pub(crate) fn add(caches: impl Iterator<Item = CacheName>) {
+    change(|dropped| dropped.extend(caches));
+}
+
+pub(crate) fn forget_used() {
+    change(|dropped| dropped.retain(|name| Scope::of_system().read().urls(name).is_empty()));
+}
+
+/// The file only feeds a warning, so a failure must not keep Nix's keys from being corrected.
+fn change(change: impl FnOnce(&mut BTreeSet<CacheName>)) {
+    let file = DataDir::new(data_dir()).dropped_caches();
+    // The node's user owns the directory, and could put a link or a pipe there.
+    let is_plain = file.symlink_metadata().is_ok_and(|found| found.is_file());
+    let text = if is_plain {
+        fs::read_to_string(&file).unwrap_or_default()
+    } else {
+        String::new()
+    };
+    let before: BTreeSet<CacheName> = text.lines().filter_map(|line| line.parse().ok()).collect();
+    let mut dropped = before.clone();
+    change(&mut dropped);
+    if dropped != before {
+        let lines: Vec<&str> = dropped.iter().map(CacheName::as_str).collect();
+        let _ = files::replace(&file, lines.join("\n").as_bytes(), 0o644);
+    }
+}

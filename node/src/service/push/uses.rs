@@ -1,0 +1,34 @@
+//! Counts building with a path as a use of it, like a download.
+
+use attic_store::{StoreError, StorePathHash};
+
+use crate::auth::Caller;
+use crate::service::Services;
+use crate::sys::clock::unix_now;
+
+/// Renews the paths in each cache that has them, and that the caller may use. Blocks.
+pub(crate) fn note_uses(
+    services: &Services,
+    caller: &Caller,
+    paths: &[StorePathHash],
+) -> Result<(), StoreError> {
+    let local = &services.local;
+    for cache in local.caches.snapshot().values() {
+        let rights = services.rights(caller, cache.name.as_str());
+        if !(cache.settings.public || rights.pull || rights.push) {
+            continue;
+        }
+        let shared = services.shared(cache);
+        for hash in paths {
+            if local.store.listed_path(&cache.name, hash)?.is_some() {
+                local.store.touch(&cache.name, hash, unix_now());
+            }
+            if let Some((shared, cluster)) = &shared
+                && cluster.view.is_announced(shared.id, hash)
+            {
+                cluster.owners.retention.note_read(cache, *hash);
+            }
+        }
+    }
+    Ok(())
+}

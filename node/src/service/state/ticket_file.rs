@@ -1,0 +1,29 @@
+//! The ticket that `mesh.ticket-file` names.
+
+use std::path::Path;
+
+use crate::local::Local;
+use crate::pasted;
+use crate::sys::data_dir::{read_file, read_secret};
+use crate::sys::log::chain;
+
+/// Whether the configuration names a ticket that this node has yet to use. Blocks on the disk.
+pub(crate) fn awaits_ticket(local: &Local) -> bool {
+    let Some(file) = &local.config.cluster.ticket_file else {
+        return false;
+    };
+    let Ok(used) = read_file(&local.data.used_ticket()) else {
+        return true;
+    };
+    read_ticket(file).is_ok_and(|ticket| used != *blake3::hash(ticket.as_bytes()).to_hex())
+}
+
+pub(crate) fn read_ticket(file: &Path) -> Result<String, String> {
+    // The error of opening it would put the ticket into the log.
+    if ticket_cluster(&file.to_string_lossy()).is_ok() {
+        return Err("this is a ticket: put it into a file, and name that file".to_owned());
+    }
+    let text = read_secret(file).map_err(|error| chain(&error))?;
+    pasted::ticket(&text)
+        .map_err(|count| format!("{} has {count} tickets, expected one", file.display()))
+}
