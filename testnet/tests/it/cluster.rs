@@ -10,6 +10,7 @@ mod damage;
 mod debug_links;
 mod declared;
 mod join;
+mod keyless;
 mod keys;
 mod names;
 mod partition;
@@ -50,6 +51,7 @@ use std::time::{Duration, Instant};
 
 use testnet::cluster::Cluster;
 use testnet::nix::random_path;
+use testnet::node::TestNode;
 use testnet::program::until;
 
 use crate::support::{fetch_verified, narinfo_status};
@@ -92,6 +94,14 @@ fn spread(cluster: &Cluster, node: usize, others: &[usize], name: &str, len: usi
     let path = random_path(name, len);
     cluster[node].push(&[&path]).succeeds();
     all_answer(cluster, others, &path, 200);
+    path
+}
+
+/// Queues a new path on a node, as its hook does after a build.
+#[track_caller]
+fn queue_build(node: &TestNode, name: &str) -> String {
+    let path = random_path(name, 1000);
+    node.user_with(&[("OUT_PATHS", &path)]).run_ok(&["hook"]);
     path
 }
 

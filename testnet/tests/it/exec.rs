@@ -179,3 +179,10 @@ fn an_excluded_build_is_named_and_no_later_run_pushes_it() {
     let runs = node.cli().home().join(".local/state/attic-node/runs");
     assert_eq!(fs::read_dir(runs).unwrap().count(), 0);
 }
+
+#[test]
+fn a_command_that_builds_nothing_is_told_how_to_push_its_result() {
+    TestNode::start()
+        .run_ok(&["exec", "main", "--", "true"])
+        .prints("attic-node push main ./result");
+}

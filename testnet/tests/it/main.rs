@@ -8,6 +8,7 @@ mod crash;
 mod credentials;
 mod demo;
 mod docs;
+mod doctor;
 mod exec;
 mod first_hours;
 mod fixtures;
@@ -25,8 +26,10 @@ mod sharing;
 mod substitute;
 mod support;
 mod temp_dir;
+mod tenants;
 mod unattended;
 mod upstream;
+mod workstation;
 
 mod long {
     mod machines;

@@ -6,6 +6,8 @@ use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::sys::{temp_dir, write_private};
 
+use super::{all_answer, queue_build, spread};
+
 #[test]
 fn a_node_joins_when_its_ticket_appears_and_stays_out_after_leaving() {
     let mut cluster = Cluster::new(2);
@@ -104,4 +106,23 @@ fn a_cache_becomes_private_while_other_files_are_missing() {
         node.crash_and_restart();
         assert_eq!(node.get("/main/nix-cache-info").status, 404, "{config}");
     }
+}
+
+#[test]
+fn builds_wait_for_the_ticket_and_earlier_paths_stay_local() {
+    let mut cluster = Cluster::new(2);
+    let earlier = spread(&cluster, 1, &[], "before-the-ticket", 1000);
+    let dir = temp_dir();
+    let file = dir.path().join("ticket");
+    cluster[1].configure(&format!("[mesh]\nticket-file = {file:?}"));
+    cluster[1].crash_and_restart();
+    let built = queue_build(&cluster[1], "before-the-join");
+    let pusher = cluster[1].cli().start(&["queue", "run", "main"]);
+    pusher.wait_for_stderr("has not joined");
+    cluster[1]
+        .run(&["status"])
+        .prints("Builds wait in the queue, because the node has not joined");
+    write_private(&file, &cluster.invite(0, &["--write", "main"]));
+    all_answer(&cluster, &[0], &built, 200);
+    all_answer(&cluster, &[0], &earlier, 404);
 }

@@ -12,6 +12,7 @@ use testnet::sys::temp_dir;
 use testnet::tools;
 
 use crate::docs::repository;
+use crate::workstation::derivation;
 
 mod admins;
 mod advice;
@@ -75,12 +76,6 @@ impl Lab {
         machine.use_nix(version);
         machine
     }
-}
-
-fn derivation(name: &str, script: &str) -> String {
-    format!(
-        r#"derivation {{ name = "{name}"; system = builtins.currentSystem; builder = "/bin/sh"; args = [ "-c" "{script}" ]; }}"#
-    )
 }
 
 fn build(machine: &Machine, name: &str) -> String {

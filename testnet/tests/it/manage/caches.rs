@@ -465,3 +465,20 @@ fn the_admin_api_needs_the_token() {
     node.publish("main", &upload);
     assert_serves(node, &upload);
 }
+
+#[test]
+fn a_public_default_and_a_dropped_upstream_key_are_mentioned() {
+    let node = TestNode::start();
+    node.run_ok(&["cache", "create", "team"])
+        .prints("Anybody who reaches the node");
+    let skip = [
+        "cache",
+        "configure",
+        "team",
+        "--skip-signed-by",
+        &node.public_key("main"),
+    ];
+    node.run_ok(&skip)
+        .prints("lacks the key of cache.nixos.org");
+    assert!(!node.run_ok(&skip).stderr.contains("warning"));
+}

@@ -18,6 +18,7 @@ use testnet::sys::{temp_dir, unix_time};
 
 use super::{Lab, build, derivation, printed};
 use crate::docs::repository;
+use crate::workstation::Workstation;
 
 /// Runs the action's script as GitHub's runner does. The machine has no Node.js, so the script runs
 /// outside, and its program inside.
@@ -165,29 +166,38 @@ fn jobs_push_what_they_build(machine: fn(&mut Lab) -> Machine) {
 }
 
 #[test]
-fn the_action_allows_a_job_without_rights_only_for_a_pull_request_from_a_fork() {
+fn the_action_allows_a_job_without_rights_only_if_it_gets_no_secrets_or_asks_for_that() {
     let dir = temp_dir();
     let event = dir.path().join("event.json");
-    for (name, head, is_allowed) in [
-        ("pull_request", "fork/app", true),
-        ("pull_request", "acme/app", false),
-        ("pull_request_target", "fork/app", false),
-        ("push", "fork/app", false),
+    let bot = "dependabot[bot]";
+    for (name, head, actor, input, is_allowed) in [
+        ("pull_request", "fork/app", "ann", "", true),
+        ("pull_request", "acme/app", "ann", "false", false),
+        ("pull_request_target", "fork/app", "ann", "", false),
+        ("push", "fork/app", "ann", "", false),
+        ("push", "acme/app", "ann", "true", true),
+        ("push", "acme/app", bot, "", true),
+        ("pull_request", "acme/app", bot, "", true),
+        ("pull_request_target", "acme/app", bot, "", true),
+        ("deployment_status", "acme/app", bot, "", true),
+        ("workflow_run", "acme/app", bot, "", false),
     ] {
         let repository_of = |name| json!({ "repo": { "full_name": name } });
-        let request = json!({ "pull_request": { "head": repository_of(head), "base": repository_of("acme/app") } });
+        let request = json!({ "pull_request": { "user": { "login": actor }, "head": repository_of(head), "base": repository_of("acme/app") } });
         fs::write(&event, request.to_string()).unwrap();
         let mut node = Command::new("node");
         node.arg(repository("cli/packaging/action/index.cjs"))
             .env("INPUT_PROGRAM", "echo")
             .env("GITHUB_STATE", dir.path().join("state"))
+            .env("GITHUB_ACTOR", actor)
+            .env("INPUT_ALLOW-READ-ONLY", input)
             .env("GITHUB_EVENT_NAME", name)
             .env("GITHUB_EVENT_PATH", &event);
         let called = printed(program::run(&mut node));
         assert_eq!(
             called.contains("--allow-read-only"),
             is_allowed,
-            "{name} of {head}"
+            "{name} of {head} by {actor}"
         );
     }
 }
@@ -200,4 +210,19 @@ fn a_job_that_fails_has_pushed_its_builds_and_leaves_no_trace() {
 #[test]
 fn a_job_that_fails_has_pushed_its_builds_with_newer_nix() {
     jobs_push_what_they_build(Lab::machine_with_newer_nix);
+}
+
+#[test]
+fn the_action_pushes_results_that_the_runner_had_already() {
+    let node = TestNode::start();
+    let runner = Workstation::new();
+    let path = runner.build("earlier", "echo > $out");
+    let action = repository("cli/packaging/action/index.cjs");
+    runner.run(&format!(
+        "mount -t tmpfs none /var/lib
+        export GITHUB_STATE=state INPUT_ENDPOINT=http://{} INPUT_TOKEN={} INPUT_PATHS='./missing\n./result'
+        node {action:?}; STATE_phase=started node {action:?}",
+        node.address(), node.token()
+    )).exits_with(1).prints("not pushed: ./missing");
+    node.read_whole(&path);
 }

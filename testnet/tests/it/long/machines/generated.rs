@@ -1,36 +1,32 @@
-//! The services of the NixOS module, on a Debian machine whose files are generated like those of NixOS.
+//! The files that the NixOS module makes, on a Debian machine that runs them as NixOS would.
+
+use std::process::Command;
 
 use testnet::machine::Machine;
-use testnet::program::until;
+use testnet::program::{self, until};
+use testnet::tools;
 
 use super::{Lab, PROVEN, build, fetch, printed, replace_key, shows, trusts};
 use crate::docs::repository;
 
-/// Sets up what the module makes of `followCaches = [ "main" "mian" ]`, `privateCaches = [ "team" ]`
-/// and `push = "main"`. `test.nix` checks that its units differ from the package's only as here.
-fn like_nixos(lab: &mut Lab, ticket: &str) -> Machine {
-    let pusher = repository("cli/packaging/attic-node-push.service.in");
-    std::fs::copy(pusher, lab.files.path().join("pusher")).unwrap();
-    let machine = lab.machine();
-    machine.root_ok(&format!(
-        r#"touch /etc/NIXOS; mkdir -p /etc/static /run/current-system /var/lib/sw/bin
-        generate() {{ cat > "/tmp/${{1##*/}}"; ln -sf "$(nix-store --add "/tmp/${{1##*/}}")" "/etc/static/${{1##*/}}"; ln -sf "/etc/static/${{1##*/}}" "$1"; }}
-        for program in nix nix-store nix-instantiate systemctl; do ln -s "$(command -v $program)" /var/lib/sw/bin; done
-        unit() {{ sed 's|^.Service.$|&\nEnvironment=PATH=/var/lib/sw/bin|' | generate "/etc/systemd/system/$1.service"; }}
-        unit attic-node < /lib/systemd/system/attic-node.service
-        sed 's|^ExecStart=.*|& --file {FOLLOWED} --cache=main --cache=mian --private=team|' /lib/systemd/system/attic-node-follow.service | unit attic-node-follow
-        sed 's|@PROGRAM@|/usr/bin/attic-node|; s|@CACHE@|main|' /mnt/pusher | unit attic-node-push
-        for pair in multi-user.target:attic-node attic-node.service:attic-node-push; do
-          mkdir -p "/etc/systemd/system/${{pair%:*}}.wants"; ln -s "../${{pair#*:}}.service" "/etc/systemd/system/${{pair%:*}}.wants"
-        done
-        usermod --append --groups nix-users attic-node
-        install -m 600 -o attic-node /dev/null /etc/ticket; echo {ticket} > /etc/ticket
-        printf 'data-dir = "/var/lib/attic-node"\n[mesh]\nticket-file = "/etc/ticket"\n' | generate /etc/attic-node/config.toml
-        attic-node queue hook --queue /var/lib/attic-node/queue - > /etc/push-hook; chmod 755 /etc/push-hook
-        {{ cat /etc/nix/nix.conf; printf 'substituters =\npost-build-hook = /etc/push-hook\n!include {FOLLOWED}\n'; }} | generate /etc/nix/nix.conf
-        systemctl daemon-reload; systemctl restart nix-daemon; systemctl start attic-node"#
-    ));
+/// A machine with a read-only store, and all that [`switch`] needs.
+fn like_nixos(lab: &mut Lab) -> Machine {
+    let mut copy = Command::new("cp");
+    copy.args(["--recursive", "--dereference"])
+        .arg(tools::nixpkgs_lib())
+        .arg(repository("cli/packaging"))
+        .arg(repository("testnet/scripts/nixos"));
+    program::run(copy.arg(lab.files.path())).succeeds();
+    let machine = lab.bare_machine();
+    let nix = tools::newer_nix().pop().expect("at least one").version;
+    machine.root_ok(&format!("/mnt/nixos/prepare.sh {nix}"));
     machine
+}
+
+/// Evaluates the module with these options, and switches to its files.
+#[track_caller]
+fn switch(machine: &Machine, options: &str) {
+    machine.root_ok(&format!("/mnt/nixos/switch.sh '{{ {options} }}'"));
 }
 
 /// Waits until the daemon has read a file with this key.
@@ -45,14 +41,27 @@ fn await_key(machine: &Machine, key: &str) {
 }
 
 #[test]
-fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed() {
+fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed_with_nixpkgs_with_newer_nix()
+ {
     let mut lab = Lab::new();
     let debian = lab.machine();
     debian.root_ok(
         "attic-node install; attic-node cluster init; attic-node cache create team --private",
     );
     let ticket = printed(debian.root("attic-node invite --write main --read '*' --read team"));
-    let mut nixos = like_nixos(&mut lab, &ticket);
+    let mut nixos = like_nixos(&mut lab);
+    nixos.root_ok(&format!(
+        "install -m 600 -o attic-node /dev/null /etc/ticket; echo {ticket} > /etc/ticket"
+    ));
+    let joining = r#"settings.mesh.ticket-file = "/etc/ticket";"#;
+    switch(&nixos, joining);
+    // The node's unit stays as it is, so it does not start the two new ones.
+    switch(
+        &nixos,
+        &format!(
+            r#"{joining} followCaches = [ "main" "mian" ]; privateCaches = [ "team" ]; push = "main";"#
+        ),
+    );
     await_key(&nixos, &printed(debian.root("attic-node key show main")));
     fetch(&debian, &build(&nixos, "of-nixos"));
 
@@ -79,6 +88,7 @@ fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed() 
     let path = build(&debian, "after");
     debian.root_ok(&format!("attic-node push main {path}"));
     fetch(&nixos, &path);
+    fetch(&debian, &build(&nixos, "after-the-reboot"));
 
     for command in [
         "install",
@@ -92,6 +102,26 @@ fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed() 
         shows(refused, "services.attic-node");
     }
     assert!(trusts(&nixos, &new));
+}
+
+#[test]
+fn a_join_by_hand_reports_no_fault_with_nixpkgs_with_newer_nix() {
+    let mut lab = Lab::new();
+    let debian = lab.machine();
+    debian.root_ok(
+        "attic-node install; attic-node cluster init; attic-node cache create team --private",
+    );
+    let ticket = printed(debian.root("attic-node invite"));
+    let nixos = like_nixos(&mut lab);
+    switch(&nixos, r#"followCaches = [ "main" ];"#);
+    await_key(&nixos, &printed(nixos.root("attic-node key show main")));
+    // The follower may always come too late.
+    let joined = nixos.root_ok(&format!(
+        "systemctl stop attic-node-follow; attic-node join {ticket}"
+    ));
+    assert!(!joined.stderr.contains('❌'), "{joined}");
+    shows(nixos.user("attic-node doctor"), PROVEN);
+    shows(nixos.root("attic-node doctor team"), "privateCaches");
 }
 
 /// With `nix.enable = false`, the module generates its own files, and nix.conf stays the owner's.

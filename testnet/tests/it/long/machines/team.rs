@@ -10,7 +10,7 @@ use testnet::static_cache::StaticCache;
 use testnet::sys::{temp_dir, write_private};
 use testnet::tinyproxy::Tinyproxy;
 
-use super::{Lab, await_path, build, derivation, printed};
+use super::{Lab, await_path, build, derivation, fetch, printed, trusts};
 
 fn is_listed(machine: &Machine, name: &str) -> bool {
     printed(machine.root("attic-node ls main")).contains(name)
@@ -185,4 +185,42 @@ fn the_service_reaches_a_private_upstream_through_a_proxy_while_its_token_change
             .user(&format!("nix-store --realise {path}"))
             .succeeds();
     }
+}
+
+#[test]
+fn the_last_build_of_a_keyless_laptop_reaches_the_team_before_it_is_off() {
+    let mut lab = Lab::new();
+    let server = lab.machine();
+    let laptop = lab.machine();
+    server.root_ok("attic-node install --copies all");
+    let ticket = printed(server.root("attic-node invite --write main --no-key"));
+    laptop
+        .root(&format!("attic-node install {ticket} --share-builds"))
+        .exits_with(1)
+        .prints("--no-key");
+    laptop.root_ok(&format!(
+        "attic-node install {ticket} --share-store --push main --build-once"
+    ));
+    let last = derivation("last", "/bin/head -c 5000000 /dev/urandom > $out");
+    let built = laptop.root(&format!(
+        "nix-build --store daemon --no-substitute -E '{last}'; systemctl poweroff"
+    ));
+    fetch(&server, built.stdout.trim());
+}
+
+#[test]
+fn the_administrator_sees_a_laptop_that_has_lost_a_cache_which_was_made_again() {
+    let mut lab = Lab::new();
+    let server = lab.machine();
+    let laptop = lab.machine();
+    let ticket = printed(server.root("attic-node install >&2; attic-node invite"));
+    laptop.root_ok(&format!("attic-node install {ticket}"));
+    let key = printed(server.root("attic-node key show main"));
+    server.root_ok("systemctl stop attic-node-follow; attic-node cache destroy main --no-confirm");
+    until("Nix to drop the cache", || !trusts(&laptop, &key));
+    server.root_ok("attic-node cache create main");
+    let is_reported = || printed(server.root("attic-node peers --json")).contains("made again");
+    until("the warning", is_reported);
+    laptop.root_ok("attic-node use main --system");
+    until("its end", || !is_reported());
 }

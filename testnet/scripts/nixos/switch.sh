@@ -1,0 +1,31 @@
+#!/bin/sh
+# Switches a test machine to the files that the module makes of these options.
+#
+#   switch.sh '{ push = "main"; }'
+#
+# As in the NixOS manual, "What happens during a system switch?": changed units stop, /etc changes,
+# and then those units and the targets start.
+set -eu
+
+system=$(nix-build --no-out-link --no-substitute --option sandbox false /mnt/nixos/system.nix --arg options "$1")
+changed=
+for unit in attic-node.service attic-node-follow.service attic-node-push.service nix-daemon.service; do
+  if systemctl --quiet is-active $unit && ! cmp --silent /etc/systemd/system/$unit "$system/etc/systemd/system/$unit"; then
+    systemctl stop $unit
+    changed="$changed $unit"
+  fi
+done
+
+ln -sfn "$system" /nix/var/nix/gcroots/system
+ln -sfn "$system/etc" /etc/static
+cd /etc/static
+find . -type l | while read -r file; do
+  mkdir -p "/etc/${file%/*}"
+  case $file in
+    ./systemd/*) cp --no-dereference --remove-destination "$file" "/etc/$file" ;;
+    *) ln -sf "/etc/static/${file#./}" "/etc/$file" ;;
+  esac
+done
+
+systemctl daemon-reload
+echo "$changed sockets.target multi-user.target" | xargs systemctl start

@@ -1,0 +1,81 @@
+//! `doctor PATH` agrees with what Nix then does.
+
+use std::fs;
+
+use testnet::node::TestNode;
+
+use crate::workstation::{Workstation, derivation};
+
+/// A node, a machine that builds, and one whose Nix uses `main`.
+fn office() -> (TestNode, Workstation, Workstation) {
+    let node = TestNode::start();
+    let [builder, user] = [(); 2].map(|()| Workstation::logged_in(&node, &node.token()));
+    builder.run_ok("attic-node login --set-default work");
+    user.run_ok("attic-node login --set-default work; attic-node use main");
+    user.run_ok("echo substitute = true >> .config/nix/nix.conf");
+    (node, builder, user)
+}
+
+fn write_flake(station: &Workstation, config: &str) {
+    let app = derivation("app", "echo > $out; echo > $dev")
+        .replace("builder", r#"outputs = [ "out" "dev" ]; builder"#);
+    let flake = format!("{{ {config} outputs = _: {{ app = {app}; }}; }}");
+    fs::create_dir_all(station.file("project")).unwrap();
+    fs::write(station.file("project/flake.nix"), flake).unwrap();
+}
+
+#[test]
+fn it_leaves_no_miss_behind_and_names_a_flakes_settings() {
+    let (_node, builder, user) = office();
+    let doctor = "attic-node doctor ./project#app";
+    write_flake(&builder, "");
+    write_flake(&user, "");
+    user.run(doctor).exits_with(1).prints("Nobody offers app");
+    builder.run_ok("attic-node push main ./project#app");
+    user.run_ok(doctor).prints("app-dev");
+    for (name, value) in [("substituters", "dummy://"), ("trusted-public-keys", "")] {
+        write_flake(&user, &format!("nixConfig.{name} = [ \"{value}\" ];"));
+        user.run(doctor)
+            .exits_with(1)
+            .prints(&format!("nixConfig.{name}"));
+    }
+    write_flake(&user, "");
+    user.run_ok("nix build --max-jobs 0 ./project#app");
+}
+
+#[test]
+fn a_missing_reference_is_named_and_not_remembered() {
+    let (_node, builder, user) = office();
+    let path = builder.build(
+        "app",
+        &format!("echo ${{{}}} > $out", derivation("lib", "echo > $out")),
+    );
+    builder.run_ok("attic-node push main --no-closure result");
+    user.run(&format!("attic-node doctor {path}"))
+        .exits_with(1)
+        .prints("No substituter has");
+    builder.run_ok("attic-node push main result");
+    user.run_ok(&format!("nix-store --realise {path}"));
+}
+
+#[test]
+fn an_outdated_answer_is_named_with_a_command_that_helps() {
+    let (_node, builder, user) = office();
+    let push = || {
+        builder.run_ok("rm -f result; nix-store --gc");
+        let path = builder.build("app", "/bin/date +%N > $out");
+        builder.run_ok("attic-node push main result");
+        path
+    };
+    let path = push();
+    user.run_ok(&format!("attic-node doctor {path}"));
+    builder.run_ok("attic-node rm main result");
+    push();
+    user.run(&format!("nix-store --realise {path}")).fails();
+    let report = user
+        .run(&format!("attic-node doctor {path}"))
+        .exits_with(1)
+        .prints("outdated answer");
+    user.run_ok(report.stdout.split('`').nth(1).unwrap());
+    user.run_ok(&format!("test -e {path}"));
+}
