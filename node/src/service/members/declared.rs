@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use attic_store::SecretKey;
 
-use crate::api::{CachePatch, RetentionPeriod, ticket_cluster};
+use crate::api::{CachePatch, RetentionPeriod};
 use crate::caches::CacheError;
 use crate::config::CacheConfig;
 use crate::local::Local;

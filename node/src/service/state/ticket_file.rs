@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::api::ticket_cluster;
 use crate::local::Local;
 use crate::pasted;
 use crate::sys::data_dir::{read_file, read_secret};
