@@ -244,7 +244,7 @@ impl Connection {
     }
 
     /// Reads the head of an answer and leaves its body unread.
-    pub fn read_head(&mut self) -> Result<Response> {
+    fn read_head(&mut self) -> Result<Response> {
         let head = self.read_until(b"\r\n\r\n")?;
         parse_head(&head).ok_or_else(|| invalid(&head))
     }

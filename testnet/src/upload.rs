@@ -116,16 +116,11 @@ impl Upload {
 
     /// Its narinfo with the value of one line replaced, or the line added.
     pub fn narinfo_with(&self, field: &str, value: &str) -> String {
-        let others = self.narinfo_without(field);
-        format!("{others}{field}: {value}\n")
-    }
-
-    /// Its narinfo without one of its lines.
-    pub fn narinfo_without(&self, field: &str) -> String {
         let start = format!("{field}:");
         let narinfo = self.narinfo();
         let others = narinfo.lines().filter(|line| !line.starts_with(&start));
-        others.map(|line| format!("{line}\n")).collect()
+        let others: String = others.map(|line| format!("{line}\n")).collect();
+        format!("{others}{field}: {value}\n")
     }
 
     /// The request that uploads the NAR, without a token.

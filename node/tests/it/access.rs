@@ -22,6 +22,7 @@ async fn denials_are_identical() {
     let objects = [
         "nix-cache-info".to_owned(),
         sample.narinfo_name(),
+        sample.url(),
         format!("{}.narinfo", absent.hash()),
         format!("{}.ls", sample.hash()),
         format!("nar/{}.nar.zst", sample.nar_hash().nix32()),
@@ -29,10 +30,14 @@ async fn denials_are_identical() {
         format!("log/{}", store_path("a.drv")),
         "nonsense".to_owned(),
     ];
-    for method in [Method::GET, Method::HEAD] {
+    for (method, status) in [
+        (Method::GET, 404),
+        (Method::HEAD, 404),
+        (Method::DELETE, 405),
+    ] {
         for object in &objects {
             let ask = |cache: &str| node.request(method.clone(), &format!("/{cache}/{object}"));
-            let wanted = ask("absent").send().await.expect(404).undated();
+            let wanted = ask("absent").send().await.expect(status).undated();
             let stranger = |cache| ask(cache).token("wrong");
             for call in [ask("private"), stranger("private"), stranger("absent")] {
                 assert_eq!(call.send().await.undated(), wanted, "{object}");
@@ -47,6 +52,7 @@ async fn denials_are_identical() {
         assert_eq!(reply.header("cache-control"), "private, no-cache");
         node.get(&narinfo).await.expect(404);
     }
+    assert!(!node.has(&sample).await, "another cache does not have it");
 }
 
 /// Responses from a public cache carry attic's visibility header.
@@ -156,6 +162,7 @@ async fn writes_are_refused_alike_for_present_and_absent() {
     let node = node_with_private(&sample).await;
     let targets = [
         format!("/private/{}", sample.narinfo_name()),
+        format!("/private/{}", sample.url()),
         sample.narinfo_target(),
         format!("/absent/{}", sample.url()),
         "/main/nix-cache-info".to_owned(),
@@ -172,27 +179,64 @@ async fn writes_are_refused_alike_for_present_and_absent() {
         let reply = put(&target).token("wrong").send().await;
         assert_eq!(reply.undated(), stranger, "{target}");
     }
+
+    let target = sample.nar_target("");
+    let upload = |authorization: &str| {
+        let call = node.request(Method::PUT, &target).body(sample.nar.clone());
+        call.header("authorization", authorization).send()
+    };
+    let token = node.token();
+    for wrong in [
+        "Bearer ",
+        "Basic ###",
+        &basic("", "wrong"),
+        &basic(token, ""),
+        token,
+    ] {
+        let status = upload(wrong).await.status;
+        assert!(status == 401 || status == 403, "{wrong}: {status}");
+        node.get(&target).await.expect(404);
+    }
+    upload(&basic("anyone", token)).await.expect(201);
+}
+
+fn basic(user: &str, password: &str) -> String {
+    let credentials = data_encoding::BASE64.encode(format!("{user}:{password}").as_bytes());
+    format!("Basic {credentials}")
 }
 
 #[tokio::test]
 async fn the_admin_api_is_closed_to_strangers() {
     let node = TestNode::start().await;
-    for route in [
-        "status",
-        "caches",
-        "caches/main/paths",
-        "caches/absent",
-        "usage",
-        "nonsense",
-        "push/x/missing",
-    ] {
+    let routes = [
+        ("GET", "status"),
+        ("GET", "caches"),
+        ("POST", "caches"),
+        ("GET", "caches/absent"),
+        ("PATCH", "caches/main"),
+        ("DELETE", "caches/main"),
+        ("POST", "caches/main/key/import"),
+        ("POST", "caches/main/key/rotate"),
+        ("GET", "caches/main/paths"),
+        ("POST", "caches/main/remove"),
+        ("GET", "caches/main/pins"),
+        ("PUT", "caches/main/pins/x"),
+        ("DELETE", "caches/main/pins/x"),
+        ("GET", "usage"),
+        ("POST", "gc"),
+        ("POST", "verify"),
+        ("POST", "push"),
+        ("GET", "no-such-route"),
+        ("GET", "push/x/missing"),
+    ];
+    for (method, route) in routes {
         let target = format!("/_node/v1/{route}");
-        assert_eq!(node.get(&target).await.status, 401, "{route}");
-        let wrong = node.request(Method::GET, &target).token("wrong");
-        assert_eq!(wrong.send().await.status, 403, "{route}");
+        let call = || node.request(method.parse().unwrap(), &target).body("");
+        assert_eq!(call().send().await.status, 401, "{method} {route}");
+        let wrong = call().token("wrong").send().await;
+        assert_eq!(wrong.status, 403, "{method} {route}");
     }
-    let basic = data_encoding::BASE64.encode(format!("any:{}", &node.bearer()[7..]).as_bytes());
-    let basic = format!("Basic {basic}");
+    let basic = basic("any", node.token());
     let status = node.get_with("/_node/v1/status", "authorization", &basic);
     status.await.expect(200);
 }
@@ -224,12 +268,14 @@ async fn foreign_hosts_are_refused() {
         "/main/nix-cache-info",
         narinfo.as_str(),
         "/healthz",
+        "/metrics",
         "/_node/v1/status",
     ] {
         for host in [
             "evil.example",
             "evil.example:7745",
             "127.0.0.1.evil.example",
+            "cache.lan.evil.example",
             "",
         ] {
             let reply = node.request(Method::GET, target).host(host).send().await;
@@ -260,13 +306,21 @@ async fn other_methods_are_refused_and_change_nothing() {
     let sample = Sample::file("sample", b"contents");
     let node = TestNode::holding(&sample).await;
     let target = sample.narinfo_target();
-    for method in ["POST", "DELETE", "PATCH", "OPTIONS", "TRACE", "PROPFIND"] {
+    let before = node.get(&target).await.expect(200);
+    for method in [
+        "POST", "DELETE", "PATCH", "OPTIONS", "TRACE", "MOVE", "PROPFIND", "get",
+    ] {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let reply = node.request(method.clone(), &target).admin().send().await;
         assert_eq!(reply.status, 405, "{method}");
         assert_eq!(reply.header("allow"), "GET, HEAD, PUT");
+        for target in [target.as_str(), "/main/nix-cache-info", "/main", "/"] {
+            let reply = node.request(method.clone(), target).admin().send().await;
+            assert!(reply.status.is_client_error(), "{method} {target}");
+            assert_eq!(reply.header("access-control-allow-origin"), "");
+        }
     }
-    node.get(&target).await.expect(200);
+    assert_eq!(node.get(&target).await.body, before.body);
 }
 
 /// Nothing of a target reaches the disk.
@@ -294,6 +348,18 @@ async fn traversal_is_answered_404() {
         "/main//etc/passwd",
         "//etc/passwd",
         "/main/./nix-cache-info",
+        "/main/../keys/main.key",
+        "/main/..%2fadmin-token",
+        "/main/..%252f..%252fetc/passwd",
+        "/main/....//....//etc/passwd",
+        "/main/nar/%2fetc%2fpasswd",
+        "/main/nar//etc/passwd",
+        "/main/%00.narinfo",
+        "/main/.",
+        "/main/..",
+        "/%00",
+        "/.env",
+        "http://localhost/main/../../admin-token",
         "/main/.git/config",
         "/.well-known/x",
         "/main/",
@@ -305,5 +371,29 @@ async fn traversal_is_answered_404() {
         let status = answer.split(' ').nth(1).unwrap_or_default();
         assert!(matches!(status, "404" | "400"), "{target}: {answer}");
         assert!(!answer.contains("passwd"), "{target} is reflected");
+    }
+
+    let key = std::fs::read_to_string(node.data_dir().join("keys/main.key")).unwrap();
+    let data_dir = node.data_dir().display().to_string();
+    let upload = format!(
+        "Authorization: {}\r\nContent-Length: 1\r\n\r\nx",
+        node.bearer()
+    );
+    let outside_caches = [
+        "/_node/v1/../../admin-token",
+        "/_node/v1/caches/..%2f..%2fadmin-token",
+        "file:///etc/passwd",
+    ];
+    for target in targets.into_iter().chain(outside_caches) {
+        for (method, rest) in [("GET", "\r\n"), ("HEAD", "\r\n"), ("PUT", &upload)] {
+            let head = format!("{method} {target} HTTP/1.1\r\nHost: localhost\r\n");
+            let request = format!("{head}Connection: close\r\n{rest}");
+            let answer = node.raw(&request).await;
+            let is_refused = answer.is_empty() || answer.starts_with("HTTP/1.1 4");
+            assert!(is_refused, "{method} {target}: {answer}");
+            for secret in [node.token(), key.trim(), &data_dir, "root:"] {
+                assert!(!answer.contains(secret), "{method} {target}: {answer}");
+            }
+        }
     }
 }

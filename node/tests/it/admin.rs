@@ -13,12 +13,17 @@ use crate::harness::{Sample, TestNode, store_path};
 #[tokio::test]
 async fn probes_and_metrics() {
     let node = TestNode::start().await;
-    assert_eq!(node.get("/healthz").await.text(), "ok\n");
-    assert_eq!(node.get("/readyz").await.text(), "ready\n");
+    assert_eq!(node.get("/healthz").await.expect(200).text(), "ok\n");
+    assert_eq!(node.get("/readyz").await.expect(200).text(), "ready\n");
     for series in [
         "narinfo_hits_total{source=\"local\"}",
         "narinfo_hits_total{source=\"peer\"}",
         "sent_bytes_total{source=\"upstream\"}",
+        "narinfo_hits_total{source=\"s3\"}",
+        "narinfo_hits_total{source=\"upstream\"}",
+        "narinfo_misses_total",
+        "nar_sent_bytes_total",
+        "push_paths_total",
         "gc_runs_total",
         "push_new_bytes_total",
         "http_requests_total{route=\"nar\",status=\"2xx\"}",
@@ -30,6 +35,8 @@ async fn probes_and_metrics() {
     let file_size = node.download(&sample).await.len() as f64;
     let hits = node.metric("narinfo_hits_total{source=\"local\"}").await;
     assert_eq!(hits, 1.0);
+    assert!(!node.has(&sample.twin()).await);
+    assert_eq!(node.metric("narinfo_misses_total").await, 1.0);
     assert_eq!(node.metric("nar_sent_bytes_total").await, file_size);
     assert_eq!(node.metric("push_paths_total").await, 1.0);
     let uploads = "http_requests_total{route=\"upload\",status=\"2xx\"}";

@@ -49,8 +49,14 @@ async fn an_idle_connection_is_closed_and_a_kept_one_is_not() {
 async fn a_stalled_body_is_answered_408() {
     let node = TestNode::with(&[("http.body-idle-timeout", "200ms")]).await;
     let sample = Sample::noise("sample", 1_000_000);
-    let mut stream = node.begin_upload(&sample, 1000).await;
-    assert!(closed(&mut stream).await.starts_with("HTTP/1.1 408 "));
+    let mut stalled = Vec::new();
+    for _ in 0..50 {
+        stalled.push(node.begin_upload(&sample, 1000).await);
+    }
+    node.get("/main/nix-cache-info").await.expect(200);
+    for mut stream in stalled {
+        assert!(closed(&mut stream).await.starts_with("HTTP/1.1 408 "));
+    }
     node.head(&sample.nar_target("")).await.expect(404);
 }
 
@@ -96,16 +102,17 @@ async fn a_thousand_open_connections_do_no_harm() {
 async fn heads_and_paths_are_bounded() {
     let node = TestNode::start().await;
     for len in [4 << 10, 40 << 10, 200 << 10] {
-        let request = format!(
-            "GET /main/{} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n",
-            "a".repeat(len)
-        );
-        let answer = node.raw(&request).await;
-        let status = answer.split(' ').nth(1).unwrap_or("closed");
-        assert!(
-            matches!(status, "404" | "414" | "431" | "closed"),
-            "{len}: {status}"
-        );
+        for name in ["a".repeat(len), "a/".repeat(len / 2)] {
+            let request = format!(
+                "GET /main/{name} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+            );
+            let answer = node.raw(&request).await;
+            let status = answer.split(' ').nth(1).unwrap_or("closed");
+            assert!(
+                matches!(status, "404" | "414" | "431" | "closed"),
+                "{len}: {status}"
+            );
+        }
     }
     let long = format!("X: {}\r\n", "a".repeat(1 << 20));
     for headers in [long, "X: y\r\n".repeat(1000)] {
@@ -114,6 +121,7 @@ async fn heads_and_paths_are_bounded() {
         let is_refused = answer.is_empty() || answer.starts_with("HTTP/1.1 431");
         assert!(is_refused, "{answer}");
     }
+    node.get("/main/nix-cache-info").await.expect(200);
 }
 
 #[tokio::test]

@@ -1,10 +1,12 @@
 //! The read API: narinfos, NARs, listings, logs.
 
 use std::fs;
+use std::time::Duration;
 
 use attic_node_core::api::CacheView;
 use futures::future::join_all;
 use hyper::Method;
+use tokio::time::timeout;
 
 use crate::harness::{Sample, TestNode, store_path};
 
@@ -57,7 +59,10 @@ async fn every_field_comes_back_as_it_was_pushed() {
     let mut info = narinfo.info.clone();
     info.signatures.clear();
     assert_eq!(info, sample.info());
-    let text = node.get(&sample.narinfo_target()).await.text();
+    let reply = node.get(&sample.narinfo_target()).await;
+    assert_eq!(reply.header("content-type"), "text/x-nix-narinfo");
+    let text = reply.text();
+    assert!(!text.contains('\r') && text.ends_with('\n'));
     let lines: Vec<_> = text
         .lines()
         .map(|line| line.split_once(": ").unwrap())
@@ -77,6 +82,7 @@ async fn every_field_comes_back_as_it_was_pushed() {
     let mut references: Vec<String> = sample.references.iter().map(|r| r.to_string()).collect();
     references.sort();
     assert_eq!(value("References"), references.join(" "));
+    assert!(value("Sig").starts_with("main"), "{text}");
 }
 
 /// The URL of a NAR is keyed by its hash.
@@ -91,29 +97,19 @@ async fn nar_url_is_keyed_by_content() {
     assert_eq!(node.narinfo("main", &twin).await.url, url);
 }
 
-#[tokio::test]
-async fn the_plain_nar_is_offered_too() {
-    let sample = Sample::noise("sample", 3_000_000);
-    let node = TestNode::holding(&sample).await;
-    let target = sample.nar_target("");
-    let reply = node.get(&target).await;
-    assert_eq!(reply.body, sample.nar);
-    assert_eq!(
-        node.head(&target).await.header("content-length"),
-        sample.nar.len().to_string()
-    );
-    let part = node.get_with(&target, "range", "bytes=100-2999999").await;
-    assert_eq!(part.status, 206);
-    assert_eq!(part.body, sample.nar[100..3_000_000]);
-}
-
-/// Length, tag and ranges over the concatenated frames.
+/// Length, tag and ranges over the concatenated frames, and over the plain NAR.
 #[tokio::test]
 async fn ranges_have_exact_bodies_and_headers() {
     let sample = Sample::noise("sample", 5_000_000);
     let node = TestNode::holding(&sample).await;
-    let target = sample.nar_target(".zst");
-    let whole = node.get(&target).await;
+    assert_eq!(node.get(&sample.nar_target("")).await.body, sample.nar);
+    for suffix in [".zst", ""] {
+        check_ranges(&node, &sample.nar_target(suffix)).await;
+    }
+}
+
+async fn check_ranges(node: &TestNode, target: &str) {
+    let whole = node.get(target).await;
     let size = whole.body.len();
     assert_eq!(whole.header("content-length"), size.to_string());
     assert_eq!(whole.header("accept-ranges"), "bytes");
@@ -128,9 +124,10 @@ async fn ranges_have_exact_bodies_and_headers() {
         ("bytes=-1".to_owned(), size - 1..size),
         ("bytes=2500000-".to_owned(), 2_500_000..size),
         (format!("bytes=7-{}", size * 2), 7..size),
+        (format!("bytes=-{}", size * 2), 0..size),
     ];
     for (header, range) in rows {
-        let part = node.request(Method::GET, &target).header("range", &header);
+        let part = node.request(Method::GET, target).header("range", &header);
         let part = part.header("if-range", &etag).send().await;
         assert_eq!(part.status, 206, "{header}");
         assert_eq!(part.body, whole.body[range.clone()], "{header}");
@@ -151,7 +148,8 @@ async fn odd_ranges_are_harmless() {
     let sample = Sample::noise("sample", 10_000);
     let node = TestNode::holding(&sample).await;
     let target = sample.nar_target(".zst");
-    let size = node.get(&target).await.body.len();
+    let whole = node.get(&target).await.body;
+    let size = whole.len();
     let thousand = format!("bytes={}", vec!["0-9999"; 1000].join(","));
     for header in [
         "bytes=5-4",
@@ -162,7 +160,7 @@ async fn odd_ranges_are_harmless() {
     ] {
         let reply = node.get_with(&target, "range", header).await;
         assert_eq!(reply.status, 200, "{header}");
-        assert_eq!(reply.body.len(), size, "{header}");
+        assert_eq!(reply.body, whole, "{header}");
     }
     let stale = node.request(Method::GET, &target);
     let stale = stale
@@ -240,7 +238,10 @@ async fn head_is_get_without_the_body() {
         sample.nar_target(".zst"),
         sample.nar_target(""),
         format!("/main/{}.narinfo", store_path("absent").hash()),
+        format!("/main/nar/{}.nar.zst", "0".repeat(52)),
         "/absent/nix-cache-info".to_owned(),
+        "/healthz".to_owned(),
+        "/readyz".to_owned(),
     ] {
         let get = node.get(&target).await;
         let head = node.head(&target).await;
@@ -250,7 +251,16 @@ async fn head_is_get_without_the_body() {
             get.body.len().to_string(),
             "{target}"
         );
-        for name in ["content-type", "etag", "accept-ranges", "cache-control"] {
+        assert_eq!(get.header("content-encoding"), "", "{target}");
+        assert_eq!(get.header("access-control-allow-origin"), "", "{target}");
+        for name in [
+            "content-length",
+            "content-type",
+            "etag",
+            "accept-ranges",
+            "cache-control",
+            "x-attic-cache-visibility",
+        ] {
             assert_eq!(head.header(name), get.header(name), "{target} {name}");
         }
     }
@@ -264,6 +274,9 @@ async fn listings_are_derived_from_the_nar() {
     let reply = node.get(&format!("/main/{}.ls", sample.hash())).await;
     assert_eq!(reply.header("content-type"), "application/json");
     let listing: serde_json::Value = reply.json();
+    assert_eq!(listing["version"], 1);
+    assert_eq!(listing["root"]["type"], "regular");
+    assert_eq!(listing["root"]["size"], 10);
     let offset = listing["root"]["narOffset"].as_u64().unwrap() as usize;
     assert_eq!(&sample.nar[offset..offset + 10], b"0123456789");
 }
@@ -359,7 +372,11 @@ async fn a_pack_lost_under_a_running_node_is_a_404_before_the_first_byte() {
 /// Every miss is a plain 404, whatever was asked.
 #[tokio::test]
 async fn misses_are_404() {
-    let node = TestNode::start().await;
+    let sample = Sample::file("sample", b"contents");
+    let node = TestNode::holding(&sample).await;
+    let hash = sample.hash().to_string();
+    let with_query = format!("/main/{hash}.narinfo?x=y");
+    node.get(&with_query).await.expect(200);
     let absent = store_path("absent");
     for target in [
         format!("/main/{}.narinfo", absent.hash()),
@@ -368,12 +385,28 @@ async fn misses_are_404() {
         format!("/main/nar/{}.nar", "0".repeat(52)),
         format!("/main/nar/{}.nar.xz", "0".repeat(52)),
         format!("/main/log/{}", store_path("x.drv")),
+        format!("/main/log/{}", store_path("x?y.drv")),
+        format!("/main/realisations/sha256:{}!out.doi", "0".repeat(64)),
+        format!("/main/build-trace-v2/{absent}.drv/out.doi"),
+        format!("/main/debuginfo/{}.debug", "0".repeat(40)),
+        format!("/main/{}.narinfo", hash.to_uppercase()),
+        format!("/main/{}.narinfo", &hash[1..]),
+        format!("/main/{hash}0.narinfo"),
+        format!("/main/{hash}.narinfo/"),
+        format!("/main//{hash}.narinfo"),
+        format!("/main/{hash}"),
+        format!("/main/{hash}%00.narinfo"),
+        format!("/other/{hash}.narinfo"),
+        "/main".to_owned(),
+        "/main/".to_owned(),
+        "/main/nar/".to_owned(),
         "/main/nar/x".to_owned(),
         "/main/x".to_owned(),
         "/x".to_owned(),
         "//".to_owned(),
     ] {
-        let reply = node.get(&target).await;
+        let reply = timeout(Duration::from_secs(5), node.get(&target));
+        let reply = reply.await.expect(&target);
         assert_eq!(reply.status, 404, "{target}");
         assert_eq!(reply.text().as_str(), "not found\n", "{target}");
     }

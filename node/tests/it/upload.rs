@@ -10,7 +10,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{Sample, TestNode, signed, store_path, upload_url};
+use crate::harness::{Sample, TestNode, closed, signed, store_path, upload_url};
 use crate::upstream::server::compress;
 
 async fn put_encoded(node: &TestNode, target: &str, coding: &str, body: impl Into<Bytes>) -> Reply {
@@ -76,15 +76,20 @@ async fn a_second_upload_is_idempotent() {
 async fn a_narinfo_adds_signatures_and_changes_nothing_else() {
     let sample = Sample::file("sample", b"one");
     let node = TestNode::holding(&sample).await;
-    let key = SecretKey::generate("me-1", [7; 32]).unwrap();
-    put_signed(&node, &sample, &key).await.expect(201);
-    assert_eq!(node.narinfo("main", &sample).await.info.signatures.len(), 2);
+    for (name, seed) in [("one-1", 1), ("two-1", 2), ("one-1", 1)] {
+        let key = SecretKey::generate(name, [seed; 32]).unwrap();
+        put_signed(&node, &sample, &key).await.expect(201);
+    }
+    let before = node.get(&sample.narinfo_target()).await.text();
+    for (start, count) in [("Sig: ", 3), ("Sig: one-1:", 1), ("Sig: two-1:", 1)] {
+        assert_eq!(before.matches(start).count(), count, "{before}");
+    }
 
     let other = Sample::file("sample", b"two");
     node.put_nar(&other).await.expect(201);
     node.put_narinfo(&other).await.expect(409);
-    let served = node.narinfo("main", &sample).await;
-    assert_eq!(served.info.nar_hash, sample.nar_hash());
+    assert_eq!(node.get(&sample.narinfo_target()).await.text(), before);
+    node.assert_serves(&sample).await;
 }
 
 /// An inconsistent narinfo is refused and not published.
@@ -96,15 +101,42 @@ async fn a_narinfo_that_lies_is_refused() {
     let right = sample.narinfo();
     let reply = node.put(&target, right.clone()).await;
     assert_eq!(reply.status, 400, "NAR absent");
+    assert!(!node.has(&sample).await);
     node.put_nar(&sample).await.expect(201);
     let other = Sample::file("other", b"other");
+    node.put_nar(&other).await.expect(201);
     let nar_hash = sample.nar_hash();
     let wrong_hash = other.nar_hash();
     let path = sample.path.to_string();
     let other_path = other.path.to_string();
     let size = format!("NarSize: {}\n", sample.nar.len());
     let wrong = |key| right.replace(&format!("{key}{nar_hash}"), &format!("{key}{wrong_hash}"));
+    let without = |field: &str| -> String {
+        let others = right.split_inclusive('\n');
+        others.filter(|line| !line.starts_with(field)).collect()
+    };
+    let with = |field: &str, value: &str| format!("{}{field}: {value}\n", without(field));
     let rows = [
+        without("StorePath"),
+        without("URL"),
+        without("NarHash"),
+        with("StorePath", &format!("/nix/store/../{path}")),
+        with("StorePath", &format!("/nix/store/{path}/x")),
+        with("NarHash", &nar_hash.to_string()[..58]),
+        with("NarHash", "md5:00000000000000000000000000"),
+        with("NarSize", "18446744073709551616"),
+        with("NarSize", "-1"),
+        with("FileHash", "sha256:xyz"),
+        with("FileSize", "many"),
+        with("URL", &format!("nar/{}.nar", "0".repeat(52))),
+        with("URL", &other.url()),
+        with("URL", "nar/../../etc/passwd"),
+        with("URL", "file:///etc/passwd"),
+        with("References", "not a reference"),
+        with("Deriver", "../x.drv"),
+        with("Sig", &format!("key:{}", "#".repeat(88))),
+        with("CA", "fixed:r:md9:00000000000000000000000000000000"),
+        with("CA", &format!("text:{nar_hash}\nCA: text:{nar_hash}")),
         wrong("NarHash: "),
         wrong("FileHash: "),
         right.replace(&size, "NarSize: 1\n"),
@@ -116,6 +148,8 @@ async fn a_narinfo_that_lies_is_refused() {
         right.replace("/nix/store", "/gnu/store"),
         right.replace(&path, &other_path),
         right.replace("-sample", "-."),
+        right.replace("-sample", ""),
+        right.replace("sample", &"n".repeat(212)),
         right.replace("URL: nar/", "URL: ../nar/"),
         right.replace("URL: nar/", "URL: http://elsewhere/nar/"),
         right.replace("References: ", "References: /nix/store/x"),
@@ -135,8 +169,10 @@ async fn a_narinfo_that_lies_is_refused() {
         assert!(is_short_line, "{text:?}");
         assert!(!node.has(&sample).await, "{text:?}");
     }
+    node.put(&target, vec![0xff; 1000]).await.expect(400);
     node.put(&target, vec![b'x'; 2 << 20]).await.expect(413);
     node.put(&target, right).await.expect(201);
+    node.assert_serves(&sample).await;
 }
 
 /// A signature in the name of a known key must be good; unknown ones are kept.
@@ -316,16 +352,31 @@ async fn malformed_object_names_are_explained() {
     }
 }
 
-/// An upload whose client goes away is invisible.
+/// An upload whose client goes away or stalls is invisible.
 #[tokio::test]
 async fn an_interrupted_upload_is_invisible() {
-    let node = TestNode::start().await;
+    let node = TestNode::with(&[("http.body-idle-timeout", "1s")]).await;
     let sample = Sample::noise("sample", 3_000_000);
-    let mut stream = node.begin_upload(&sample, 2_000_000).await;
-    stream.shutdown().await.unwrap();
-    // The node closes once it has given up.
-    let _ = stream.read_to_end(&mut Vec::new()).await;
-    node.head(&sample.nar_target("")).await.expect(404);
+    let target = sample.nar_target("");
+    let bearer = node.bearer();
+    let head = format!("PUT {target} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {bearer}");
+    let part = &sample.nar[..2_000_000];
+    for framing in [
+        format!("Content-Length: {}\r\n", sample.nar.len()),
+        format!("Transfer-Encoding: chunked\r\n\r\n{:x}", part.len()),
+    ] {
+        for goes_away in [true, false] {
+            let mut stream = node.connect(&format!("{head}\r\n{framing}\r\n")).await;
+            stream.write_all(part).await.unwrap();
+            if goes_away {
+                stream.shutdown().await.unwrap();
+            }
+            let answer = closed(&mut stream).await;
+            let is_refused = answer.is_empty() || answer.starts_with("HTTP/1.1 4");
+            assert!(is_refused, "{answer}");
+            node.head(&target).await.expect(404);
+        }
+    }
     node.publish("main", &sample).await;
 }
 
@@ -472,5 +523,6 @@ async fn five_hundred_concurrent_uploads() {
     let views = samples.iter().map(|sample| node.narinfo("main", sample));
     for (sample, narinfo) in samples.iter().zip(join_all(views).await) {
         assert_eq!(narinfo.info.nar_hash, sample.nar_hash());
+        node.assert_serves(sample).await;
     }
 }

@@ -8,8 +8,6 @@ use testnet::http::{Connection, Request, Response};
 use testnet::nar::{Node, stream_file, tokens};
 use testnet::node::TestNode;
 use testnet::seed::Seed;
-use testnet::served::Served;
-use testnet::sys::in_parallel;
 use testnet::upload::Upload;
 use zstd::zstd_safe::CParameter;
 
@@ -91,34 +89,6 @@ fn an_upload_becomes_visible_with_its_narinfo() {
         assert_eq!(node.get(&url).status, 200);
         assert_serves(node, &upload);
     }
-}
-
-/// Writes need the token, as Basic auth (netrc) or as a bearer token.
-#[test]
-fn without_the_token_nothing_is_written() {
-    let node = &TestNode::start();
-    let upload = Upload::file(&mut Seed::for_test("token"), "token", "token");
-    let target = format!("/main/{}", upload.url());
-    let put = || Request::put(&target, upload.file.clone());
-    let basic = |user: &str, password: &str| {
-        let credentials = base64(format!("{user}:{password}").as_bytes());
-        put().header("Authorization", &format!("Basic {credentials}"))
-    };
-    let refused = [
-        put(),
-        put().token("wrong"),
-        put().token(""),
-        basic("", "wrong"),
-        basic(&node.token(), ""),
-        put().header("Authorization", "Basic ###"),
-        put().header("Authorization", &node.token()),
-    ];
-    for request in refused {
-        let status = node.send(request.clone()).status;
-        assert!(matches!(status, 401 | 403), "{request:?}: {status}");
-        assert_eq!(node.get(&target).status, 404);
-    }
-    node.send(basic("anyone", &node.token())).assert_accepted();
 }
 
 /// A NAR that Nix would not unpack is refused whole.
@@ -227,116 +197,6 @@ fn invalid_compression_is_refused_and_leaves_nothing() {
     leaves_nothing(node);
 }
 
-/// A narinfo is refused if it is wrong or some Nix version cannot parse it.
-#[test]
-fn invalid_narinfos_are_refused() {
-    let node = &TestNode::start();
-    let mut seed = Seed::for_test("lying_narinfos");
-    let honest = Upload::random(&mut seed, "honest", 50_000).zstd();
-    let other = Upload::file(&mut seed, "other", "other");
-    put_nar(node, &honest).assert_accepted();
-    put_nar(node, &other).assert_accepted();
-    let narinfo = honest.narinfo();
-    let path = honest.path();
-    let base = honest.base_name();
-    let long_name = format!("/nix/store/{}-{}", honest.hash, "n".repeat(212));
-    let refuses = |narinfo: &str| {
-        let response = put_narinfo(node, &honest, narinfo);
-        response.assert_refused(narinfo);
-        // Nix shows only short reasons.
-        assert!(response.body.len() < 1024, "{narinfo}");
-        assert_eq!(narinfo_status(node, &honest.hash), 404);
-    };
-    refuses("");
-    refuses("<html>");
-    refuses(&narinfo.replace('\n', "\r\n"));
-    refuses(narinfo.trim_end());
-    for field in ["StorePath", "URL", "NarHash", "NarSize"] {
-        refuses(&honest.narinfo_without(field));
-    }
-    let ca = "text:sha256:1b8m03r63zqhnjf7l5wnldhh7c134ap5vpj0850ymkq1iyzicy5s";
-    for (field, value) in [
-        ("StorePath", other.path().as_str()),
-        ("StorePath", &path.replace("/nix/store", "/gnu/store")),
-        ("StorePath", &format!("/nix/store/../{base}")),
-        ("StorePath", &format!("{path}/x")),
-        ("StorePath", &format!("/nix/store/{}", honest.hash)),
-        ("StorePath", &long_name),
-        ("NarHash", &other.nar_hash().to_string()),
-        ("NarHash", &honest.nar_hash().to_string()[..58]),
-        ("NarHash", "md5:00000000000000000000000000"),
-        ("NarSize", "0"),
-        ("NarSize", "50001"),
-        ("NarSize", "18446744073709551616"),
-        ("NarSize", "-1"),
-        ("FileHash", &other.file_hash().to_string()),
-        ("FileHash", "sha256:xyz"),
-        ("FileSize", "7"),
-        ("FileSize", "many"),
-        ("Compression", "rot13"),
-        ("URL", &format!("nar/{}.nar.zst", "0".repeat(52))),
-        ("URL", &other.url()),
-        ("URL", "nar/../../etc/passwd"),
-        ("URL", "file:///etc/passwd"),
-        ("URL", "http://example.org/x.nar.zst"),
-        ("References", &other.path()),
-        ("References", "not a reference"),
-        ("Deriver", "../x.drv"),
-        ("Sig", "garbage"),
-        ("Sig", &format!("key:{}", "#".repeat(88))),
-        ("CA", "garbage"),
-        ("CA", "fixed:r:md9:00000000000000000000000000000000"),
-        ("CA", &format!("{ca}\nCA: {ca}")),
-    ] {
-        refuses(&honest.narinfo_with(field, value));
-    }
-    let binary = put(node, &honest.narinfo_target("main"), seed.bytes(1000));
-    binary.assert_refused("binary");
-    for len in [(1 << 20) + 1, 64 << 20] {
-        let big = narinfo.clone() + &"X: y\n".repeat(len / 5);
-        let response = put_narinfo(node, &honest, &big);
-        assert_eq!(response.status, 413, "{len} bytes");
-    }
-    assert_eq!(narinfo_status(node, &honest.hash), 404);
-    put_narinfo(node, &honest, &narinfo).assert_accepted();
-    assert_eq!(node.read(&path), Served::Whole(honest.nar.clone()));
-}
-
-#[test]
-fn a_narinfo_without_its_nar_is_refused() {
-    let node = &TestNode::start();
-    let upload = Upload::file(&mut Seed::for_test("no_nar"), "no-nar", "x");
-    let response = put_narinfo(node, &upload, &upload.narinfo());
-    response.assert_refused("the upload");
-    assert_eq!(narinfo_status(node, &upload.hash), 404);
-}
-
-#[test]
-fn an_interrupted_upload_is_invisible() {
-    let node = &TestNode::with_config("[http]\nbody-idle-timeout = \"1s\"\n");
-    let mut seed = Seed::for_test("interrupted");
-    let upload = Upload::random(&mut seed, "interrupted", 2_000_000);
-    let half = &upload.file[..upload.file.len() / 2];
-    let with_length = format!("Content-Length: {}\r\n", upload.file.len());
-    let chunked = format!("Transfer-Encoding: chunked\r\n\r\n{:x}", half.len());
-    for framing in [&with_length, &chunked] {
-        for ends in [true, false] {
-            let mut connection = begin_put(node, &upload, framing);
-            connection.send_raw(half).expect("send");
-            if ends {
-                connection.finish_sending();
-            }
-            // Expect a prompt 4xx or a closed connection.
-            let started = Instant::now();
-            if let Ok(response) = connection.read_response(false) {
-                response.assert_refused("the upload");
-            }
-            assert_within(started, Duration::from_secs(20), "the request");
-            assert_eq!(node.get(&format!("/main/{}", upload.url())).status, 404);
-        }
-    }
-}
-
 #[test]
 fn bodies_are_framed_or_refused() {
     let node = &TestNode::start();
@@ -361,69 +221,6 @@ fn bodies_are_framed_or_refused() {
     }
 }
 
-/// libcurl asks before it sends a large body, and waits a second for the answer.
-#[test]
-fn expect_is_answered_before_the_body_is_sent() {
-    let node = &TestNode::start();
-    let upload = Upload::file(&mut Seed::for_test("expect"), "expect", "expect");
-    let len = upload.file.len();
-    let headers = format!("Content-Length: {len}\r\nExpect: 100-continue\r\n");
-    let mut connection = begin_put(node, &upload, &headers);
-    assert_eq!(connection.read_head().expect("an answer").status, 100);
-    connection.send_raw(&upload.file).expect("send");
-    let response = connection.read_response(false).expect("an answer");
-    response.assert_accepted();
-}
-
-#[test]
-fn published_things_cannot_be_overwritten() {
-    let node = &TestNode::start();
-    let mut seed = Seed::for_test("immutable");
-    let upload = Upload::file(&mut seed, "first", "first");
-    node.publish("main", &upload);
-    let before = node.get(&upload.narinfo_target("main")).text();
-
-    let second = Upload {
-        hash: upload.hash.clone(),
-        ..Upload::file(&mut seed, "first", "second")
-    };
-    put_nar(node, &second).assert_accepted();
-    let refused = put_narinfo(node, &second, &second.narinfo());
-    refused.assert_refused("another NAR");
-    let after = node.get(&upload.narinfo_target("main")).text();
-    assert_eq!(before, after);
-
-    let cache_info = put(
-        node,
-        "/main/nix-cache-info",
-        b"StoreDir: /gnu/store\n".as_slice(),
-    );
-    cache_info.assert_refused("nix-cache-info");
-    let text = node.get("/main/nix-cache-info").text();
-    assert!(text.starts_with("StoreDir: /nix/store\n"), "{text}");
-    assert_serves(node, &upload);
-}
-
-/// `nix store sign` uploads a narinfo again: its signatures are added, none is lost.
-#[test]
-fn signatures_are_merged() {
-    let node = &TestNode::start();
-    let upload = Upload::file(&mut Seed::for_test("signatures"), "signatures", "x");
-    let sig = |name: &str, byte: u8| format!("{name}:{}", base64(&[byte; 64]));
-    put_nar(node, &upload);
-    for signature in [sig("one", 1), sig("two", 2), sig("one", 1)] {
-        let narinfo = upload.narinfo_with("Sig", &signature);
-        put_narinfo(node, &upload, &narinfo).assert_accepted();
-    }
-    let narinfo = node.narinfo("main", &upload.hash);
-    let signatures = &narinfo.fields()["Sig"];
-    for signature in [sig("one", 1), sig("two", 2)] {
-        assert_eq!(signatures.matches(&signature).count(), 1, "{signatures}");
-    }
-    // The third is the node's own.
-    assert_eq!(signatures.split(' ').count(), 3, "{signatures}");
-}
-
 /// Newer Nix versions may compress narinfos. The compressed body must never be stored as is.
 #[test]
 fn content_encoding_on_a_narinfo_is_decoded_or_refused() {
@@ -442,18 +239,6 @@ fn content_encoding_on_a_narinfo_is_decoded_or_refused() {
             assert!((400..500).contains(&status), "{status}");
             assert_eq!(narinfo_status(node, &upload.hash), 404);
         }
-    }
-}
-
-/// No client has to retry.
-#[test]
-fn five_hundred_concurrent_uploads_all_succeed() {
-    let node = &TestNode::start();
-    let mut seed = Seed::for_test("crash");
-    let uploads = Upload::many(&mut seed, "small", 500, 9000);
-    in_parallel(0..uploads.len(), |n| node.publish("main", &uploads[n]));
-    for upload in &uploads {
-        assert_serves(node, upload);
     }
 }
 
@@ -478,8 +263,4 @@ fn compress(bytes: &[u8], parameter: CParameter) -> Vec<u8> {
     encoder.set_parameter(parameter).expect("a valid parameter");
     io::copy(&mut &*bytes, &mut encoder).expect("compress");
     encoder.finish().expect("finish")
-}
-
-fn base64(bytes: &[u8]) -> String {
-    data_encoding::BASE64.encode(bytes)
 }

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
 
 use serde_json::{Value, json};
-use testnet::http::Request;
 use testnet::nix::{KeyPair, NixClient};
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, Outcome, until};
@@ -13,7 +12,7 @@ use testnet::served::Served;
 use testnet::sys::unix_time;
 use testnet::upload::Upload;
 
-use crate::support::{assert_serves, fresh_path, root_and_leaf};
+use crate::support::{fresh_path, root_and_leaf};
 
 #[test]
 fn paths_are_listed_measured_and_removed() {
@@ -420,50 +419,6 @@ fn secrets_are_readable_by_their_owner_only() {
         assert!(!output.stdout.contains(secret), "{output}");
     }
     assert!(!node.log().contains(secret), "the key is logged");
-}
-
-/// Every admin route needs a token, except reading a public cache's settings.
-#[test]
-fn the_admin_api_needs_the_token() {
-    let node = &TestNode::start();
-    let routes = [
-        ("GET", "status"),
-        ("GET", "caches"),
-        ("POST", "caches"),
-        ("GET", "caches/absent"),
-        ("PATCH", "caches/main"),
-        ("DELETE", "caches/main"),
-        ("POST", "caches/main/key/import"),
-        ("POST", "caches/main/key/rotate"),
-        ("GET", "caches/main/paths"),
-        ("POST", "caches/main/remove"),
-        ("GET", "caches/main/pins"),
-        ("PUT", "caches/main/pins/x"),
-        ("DELETE", "caches/main/pins/x"),
-        ("GET", "usage"),
-        ("POST", "gc"),
-        ("POST", "verify"),
-        ("POST", "push"),
-        ("GET", "no-such-route"),
-    ];
-    for (method, route) in routes {
-        let target = format!("/_node/v1/{route}");
-        for token in [None, Some("wrong")] {
-            let mut request = Request::new(method, &target).header("Content-Length", "0");
-            if let Some(token) = token {
-                request = request.token(token);
-            }
-            let response = node.send(request);
-            let status = response.status;
-            assert!(
-                matches!(status, 401 | 403),
-                "{method} {route} with {token:?}: {status}"
-            );
-        }
-    }
-    let upload = Upload::file(&mut Seed::for_test("admin"), "admin", "x");
-    node.publish("main", &upload);
-    assert_serves(node, &upload);
 }
 
 #[test]

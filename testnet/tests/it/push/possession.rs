@@ -20,7 +20,7 @@ use testnet::served::Served;
 use testnet::upload::Upload;
 
 use super::directory;
-use crate::support::{assert_serves, undated};
+use crate::support::assert_serves;
 
 /// A client that speaks the push API by hand.
 struct Pusher<'a> {
@@ -277,51 +277,4 @@ fn the_push_api_needs_the_token() {
             unknown.status
         );
     }
-}
-
-/// A private cache looks the same whether it has what a stranger asks for or not, and the same as
-/// a cache that does not exist.
-#[test]
-fn a_stranger_cannot_distinguish_present_from_absent() {
-    let node = &TestNode::start();
-    node.run_ok(&["cache", "create", "private", "--private"]);
-    let mut seed = Seed::for_test("secrecy_stranger");
-    let present = Upload::random(&mut seed, "present", 90_000);
-    let absent = Upload::random(&mut seed, "absent", 90_000);
-    node.publish("private", &present);
-    let targets = |upload: &Upload| {
-        let hash = &upload.hash;
-        let nar = upload.nar_hash().nix32();
-        [
-            format!("{hash}.narinfo"),
-            format!("{hash}.ls"),
-            format!("nar/{nar}.nar.zst"),
-            format!("nar/{nar}.nar"),
-            upload.url(),
-            format!("log/{hash}-x.drv"),
-            "nix-cache-info".to_owned(),
-        ]
-    };
-    let ask = |method: &str, cache: &str, target: &str, token: &str| {
-        let mut request = Request::new(method, &format!("/{cache}/{target}"));
-        if !token.is_empty() {
-            request = request.token(token);
-        }
-        undated(node.send(request))
-    };
-    for (one, other) in targets(&present).iter().zip(&targets(&absent)) {
-        for method in ["GET", "HEAD", "PUT", "DELETE"] {
-            for token in ["", "wrong"] {
-                let wanted = ask(method, "private", one, token);
-                assert!(wanted.status >= 400, "{method} {one}: {}", wanted.status);
-                for cache in ["private", "no-such"] {
-                    assert_eq!(wanted, ask(method, cache, other, token), "{method} {one}");
-                }
-            }
-        }
-    }
-    let narinfo = Request::get(&present.narinfo_target("private")).token(&node.token());
-    assert_eq!(node.send(narinfo).status, 200);
-    let stranger = node.read(&present.hash);
-    assert_eq!(stranger, Served::Absent, "another cache does not have it");
 }
