@@ -12,7 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::http::request::Shared;
 use crate::http::state::Server;
-use crate::metrics::cluster::CLUSTER_METRICS;
+use crate::metrics::cluster::ClusterValues;
 use crate::service::status::overview::{brief, current};
 use crate::service::status::stalls::Stalls;
 
@@ -89,8 +89,8 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
                 .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1))
         });
     server.local.metrics.members_away.set(away.unwrap_or(0));
-    let values = cluster.map_or([0; CLUSTER_METRICS.len()], |cluster| cluster.metrics());
-    server.local.metrics.cluster.set(values);
+    let values = cluster.map_or(ClusterValues::default(), |cluster| cluster.metrics());
+    server.local.metrics.cluster.set(values.in_order());
     server
         .services
         .resolver

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use self::Kind::{Current, Total};
 use crate::metrics::table::{Level, registered};
 
 /// Set on scrape; 0 outside a cluster.
@@ -17,7 +16,7 @@ impl ClusterMetrics {
             let name = format!("mesh_{name}");
             // Earlier versions exported only gauges, so counters keep theirs for compatibility.
             let gauge = registered(registry, &name, help);
-            let counter = (kind == Total).then(|| registered(registry, &name, help));
+            let counter = (kind == Kind::Total).then(|| registered(registry, &name, help));
             (gauge, counter.unwrap_or_default())
         }))
     }
@@ -41,167 +40,70 @@ pub(crate) enum Kind {
     Total,
 }
 
-/// Kind, name and help text of each metric.
-pub(crate) const CLUSTER_METRICS: [(Kind, &str, &str); 45] = [
-    (Current, "peers", "Connected nodes of the cluster"),
-    (Current, "members", "Nodes of the cluster"),
-    (
-        Current,
-        "path_records",
-        "Number of path records, including removed paths until their author compacts",
-    ),
-    (Current, "log_segments", "Segments of all logs"),
-    (Current, "log_size_bytes", "Bytes of all logs"),
-    (
-        Current,
-        "logs_too_long",
-        "Nodes whose log is longer than mesh.log-max; the excess is ignored",
-    ),
-    (Total, "gossip_sent", "Gossip messages sent"),
-    (Total, "gossip_received", "Gossip messages received"),
-    (Total, "gossip_rejected", "Invalid gossip messages"),
-    (
-        Current,
-        "gossip_lag_segments",
-        "Segments that the connected peer who is furthest ahead has and this node has not",
-    ),
-    (
-        Current,
-        "gossip_queue_paths",
-        "Paths published here and not yet announced to the cluster",
-    ),
-    (
-        Current,
-        "copies_queue_paths",
-        "Paths published here whose copies on other nodes are not checked yet",
-    ),
-    (
-        Total,
-        "sync_sent_bytes",
-        "Bytes sent to compare and complete logs",
-    ),
-    (
-        Total,
-        "sync_received_bytes",
-        "Bytes received to compare and complete logs",
-    ),
-    (Total, "misbehaviour", "Times a member misbehaved"),
-    (
-        Total,
-        "records_rejected",
-        "Records of this node that could not be published",
-    ),
-    (
-        Total,
-        "bans_wrong_bytes",
-        "Peers banned because of wrong bytes",
-    ),
-    (
-        Total,
-        "bans_protocol",
-        "Peers banned for breaking the protocol",
-    ),
-    (
-        Total,
-        "bans_records",
-        "Peers banned because of invalid records or claims about logs",
-    ),
-    (Total, "bans_flood", "Peers banned because of flooding"),
-    (Current, "banned", "Peers that are banned now"),
-    (
-        Total,
-        "gossip_limited",
-        "Gossip messages dropped because their sender sent too many",
-    ),
-    (
-        Total,
-        "gossip_dropped",
-        "Gossip messages dropped because this node was too slow",
-    ),
-    (
-        Total,
-        "gossip_unsent",
-        "Gossip messages dropped because the receiving peer was too slow",
-    ),
-    (
-        Total,
-        "requests_limited",
-        "Requests of peers dropped because their sender sent too many",
-    ),
-    (
-        Total,
-        "requests_dropped",
-        "Requests of peers dropped because this node was too slow",
-    ),
-    (
-        Total,
-        "streams_dropped",
-        "Streams of peers reset because they had too many",
-    ),
-    (
-        Total,
-        "inbound_failed",
-        "Connections from outside that were not admitted or failed on the way",
-    ),
-    (
-        Total,
-        "network_restarts",
-        "Starts of the network's task after it panicked",
-    ),
-    (
-        Total,
-        "bulk_received_bytes",
-        "Bytes of chunks received from peers",
-    ),
-    (Total, "bulk_sent_bytes", "Bytes of chunks sent to peers"),
-    (
-        Total,
-        "requests_refused",
-        "Peer requests refused for exceeding a limit",
-    ),
-    (Current, "flights", "NARs being fetched from peers"),
-    (Total, "flights_landed", "NARs fetched from peers"),
-    (
-        Total,
-        "flights_failed",
-        "NARs that could not be fetched from peers",
-    ),
-    (Total, "hedged_bytes", "Bytes asked of a second peer"),
-    (
-        Current,
-        "log_damaged",
-        "Corrupt log segments awaiting repair",
-    ),
-    (Total, "log_mended", "Corrupt log segments repaired"),
-    (
-        Total,
-        "state_healed",
-        "Times the folded state was wrong and was rebuilt",
-    ),
-    (Total, "dials_failed", "Failed connection attempts"),
-    (
-        Total,
-        "addresses_confirmed",
-        "Times a peer found that it can reach an address of ours",
-    ),
-    (
-        Total,
-        "circuits_carried",
-        "Connections of others carried as a relay",
-    ),
-    (
-        Total,
-        "holes_punched",
-        "Direct connections made after meeting through a relay",
-    ),
-    (
-        Current,
-        "promised_paths",
-        "Paths that this node has promised to keep",
-    ),
-    (
-        Current,
-        "paths_lacking_copies",
-        "Paths stored here that fewer than mesh.replicas members have promised to keep",
-    ),
-];
+macro_rules! cluster_metrics {
+    ($($name:ident: $kind:ident, $help:literal;)*) => {
+        /// Kind, name and help text of each metric.
+        pub(crate) const CLUSTER_METRICS: [(Kind, &str, &str); [$($help),*].len()] =
+            [$((Kind::$kind, stringify!($name), $help)),*];
+
+        /// The value of each metric, under its name.
+        #[derive(Default)]
+        pub(crate) struct ClusterValues {
+            $(pub(crate) $name: u64,)*
+        }
+
+        impl ClusterValues {
+            pub(crate) fn in_order(&self) -> [u64; CLUSTER_METRICS.len()] {
+                [$(self.$name),*]
+            }
+        }
+    };
+}
+
+cluster_metrics! {
+    peers: Current, "Connected nodes of the cluster";
+    members: Current, "Nodes of the cluster";
+    path_records: Current, "Number of path records, including removed paths until their author compacts";
+    log_segments: Current, "Segments of all logs";
+    log_size_bytes: Current, "Bytes of all logs";
+    logs_too_long: Current, "Nodes whose log is longer than mesh.log-max; the excess is ignored";
+    gossip_sent: Total, "Gossip messages sent";
+    gossip_received: Total, "Gossip messages received";
+    gossip_rejected: Total, "Invalid gossip messages";
+    gossip_lag_segments: Current, "Segments that the connected peer who is furthest ahead has and this node has not";
+    gossip_queue_paths: Current, "Paths published here and not yet announced to the cluster";
+    copies_queue_paths: Current, "Paths published here whose copies on other nodes are not checked yet";
+    sync_sent_bytes: Total, "Bytes sent to compare and complete logs";
+    sync_received_bytes: Total, "Bytes received to compare and complete logs";
+    misbehaviour: Total, "Times a member misbehaved";
+    records_rejected: Total, "Records of this node that could not be published";
+    bans_wrong_bytes: Total, "Peers banned because of wrong bytes";
+    bans_protocol: Total, "Peers banned for breaking the protocol";
+    bans_records: Total, "Peers banned because of invalid records or claims about logs";
+    bans_flood: Total, "Peers banned because of flooding";
+    banned: Current, "Peers that are banned now";
+    gossip_limited: Total, "Gossip messages dropped because their sender sent too many";
+    gossip_dropped: Total, "Gossip messages dropped because this node was too slow";
+    gossip_unsent: Total, "Gossip messages dropped because the receiving peer was too slow";
+    requests_limited: Total, "Requests of peers dropped because their sender sent too many";
+    requests_dropped: Total, "Requests of peers dropped because this node was too slow";
+    streams_dropped: Total, "Streams of peers reset because they had too many";
+    inbound_failed: Total, "Connections from outside that were not admitted or failed on the way";
+    network_restarts: Total, "Starts of the network's task after it panicked";
+    bulk_received_bytes: Total, "Bytes of chunks received from peers";
+    bulk_sent_bytes: Total, "Bytes of chunks sent to peers";
+    requests_refused: Total, "Peer requests refused for exceeding a limit";
+    flights: Current, "NARs being fetched from peers";
+    flights_landed: Total, "NARs fetched from peers";
+    flights_failed: Total, "NARs that could not be fetched from peers";
+    hedged_bytes: Total, "Bytes asked of a second peer";
+    log_damaged: Current, "Corrupt log segments awaiting repair";
+    log_mended: Total, "Corrupt log segments repaired";
+    state_healed: Total, "Times the folded state was wrong and was rebuilt";
+    dials_failed: Total, "Failed connection attempts";
+    addresses_confirmed: Total, "Times a peer found that it can reach an address of ours";
+    circuits_carried: Total, "Connections of others carried as a relay";
+    holes_punched: Total, "Direct connections made after meeting through a relay";
+    promised_paths: Current, "Paths that this node has promised to keep";
+    paths_lacking_copies: Current, "Paths stored here that fewer than mesh.replicas members have promised to keep";
+}

@@ -2,12 +2,11 @@
 
 use crate::exchange::BanCause;
 use crate::metrics::Origin;
-use crate::metrics::cluster::CLUSTER_METRICS;
+use crate::metrics::cluster::ClusterValues;
 use crate::service::cluster::Cluster;
 
 impl Cluster {
-    /// Metric values, in the order of [`CLUSTER_METRICS`].
-    pub(crate) fn metrics(&self) -> [u64; CLUSTER_METRICS.len()] {
+    pub(crate) fn metrics(&self) -> ClusterValues {
         let (stats, segments, bytes) = self.view.sizes();
         let counters = *self.counters.borrow();
         let status = self.context.network.status();
@@ -16,52 +15,53 @@ impl Cluster {
         let lags = peers.filter_map(|peer| Some(self.view.lag(peer.node)?.behind));
         let repairs = self.view.replica().repairs();
         let too_long = self.view.replica().too_long();
-        [
-            status.peers.len() as u64,
-            stats.logs as u64,
-            stats.paths as u64,
-            segments,
-            bytes,
-            too_long as u64,
-            counters.gossip_sent,
-            counters.gossip_received,
-            counters.gossip_rejected,
-            lags.max().unwrap_or(0),
-            self.owners.announcer.noted() as u64,
-            self.owners.promises.queue.paths.untried() as u64,
-            counters.sync_sent_bytes,
-            counters.sync_received_bytes,
-            counters.misbehaved,
-            counters.rejected_records,
-            self.exchange.bans(BanCause::WrongBytes),
-            self.exchange.bans(BanCause::Protocol),
-            self.exchange.bans(BanCause::Records),
-            self.exchange.bans(BanCause::Flood),
-            self.context.banned(),
-            status.counters.gossip_limited,
-            status.counters.gossip_dropped,
-            status.counters.gossip_unsent,
-            status.counters.requests_limited,
-            status.counters.requests_dropped,
-            status.counters.bulk_dropped,
-            status.counters.inbound_failed,
-            status.counters.restarts,
-            self.exchange.traffic().all().received,
-            self.exchange.traffic().all().sent,
-            self.providers.chunks.stats().refused,
-            downloads.running,
-            downloads.completed,
-            downloads.failed,
-            self.paths().chunks.totals().hedged,
-            repairs.damaged as u64,
-            repairs.repaired,
-            repairs.corrected,
-            status.counters.dials_failed,
-            status.counters.confirmed,
-            status.counters.circuits_carried,
-            status.counters.punched,
-            self.owners.promises.count() as u64,
-            self.owners.promises.shortage.lacking().paths,
-        ]
+        let promises = &self.owners.promises;
+        ClusterValues {
+            peers: status.peers.len() as u64,
+            members: stats.logs as u64,
+            path_records: stats.paths as u64,
+            log_segments: segments,
+            log_size_bytes: bytes,
+            logs_too_long: too_long as u64,
+            gossip_sent: counters.gossip_sent,
+            gossip_received: counters.gossip_received,
+            gossip_rejected: counters.gossip_rejected,
+            gossip_lag_segments: lags.max().unwrap_or(0),
+            gossip_queue_paths: self.owners.announcer.noted() as u64,
+            copies_queue_paths: promises.queue.paths.untried() as u64,
+            sync_sent_bytes: counters.sync_sent_bytes,
+            sync_received_bytes: counters.sync_received_bytes,
+            misbehaviour: counters.misbehaved,
+            records_rejected: counters.rejected_records,
+            bans_wrong_bytes: self.exchange.bans(BanCause::WrongBytes),
+            bans_protocol: self.exchange.bans(BanCause::Protocol),
+            bans_records: self.exchange.bans(BanCause::Records),
+            bans_flood: self.exchange.bans(BanCause::Flood),
+            banned: self.context.banned(),
+            gossip_limited: status.counters.gossip_limited,
+            gossip_dropped: status.counters.gossip_dropped,
+            gossip_unsent: status.counters.gossip_unsent,
+            requests_limited: status.counters.requests_limited,
+            requests_dropped: status.counters.requests_dropped,
+            streams_dropped: status.counters.bulk_dropped,
+            inbound_failed: status.counters.inbound_failed,
+            network_restarts: status.counters.restarts,
+            bulk_received_bytes: self.exchange.traffic().all().received,
+            bulk_sent_bytes: self.exchange.traffic().all().sent,
+            requests_refused: self.providers.chunks.stats().refused,
+            flights: downloads.running,
+            flights_landed: downloads.completed,
+            flights_failed: downloads.failed,
+            hedged_bytes: self.paths().chunks.totals().hedged,
+            log_damaged: repairs.damaged as u64,
+            log_mended: repairs.repaired,
+            state_healed: repairs.corrected,
+            dials_failed: status.counters.dials_failed,
+            addresses_confirmed: status.counters.confirmed,
+            circuits_carried: status.counters.circuits_carried,
+            holes_punched: status.counters.punched,
+            promised_paths: promises.count() as u64,
+            paths_lacking_copies: promises.shortage.lacking().paths,
+        }
     }
 }
