@@ -7,11 +7,11 @@ use attic_node_core::sys::web::Web;
 use attic_store::cache_name::CacheName;
 use attic_store::signature::TrustedKeys;
 use attic_store::store_path::{StoreDir, StorePath, StorePathHash};
-use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::args::import::{ImportNixCacheArgs, ImportOptions, ImportVerb};
 use crate::client::Client;
+use crate::commands::import::report::ImportReport;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count};
@@ -21,12 +21,13 @@ use crate::nix::{Closure, LocalPath};
 use crate::push::plan::Tally;
 use crate::push::private::PrivatePaths;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions};
-use crate::sending::{explain_path, observer, report_skipped, report_too_large, warn_of_disclosed};
+use crate::sending::{observer, report_skipped, report_too_large, warn_of_disclosed};
 use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::ui::progress::CountingObserver;
 
 mod attic;
+mod report;
 mod target;
 
 pub(super) async fn run(context: &Context, verb: ImportVerb) -> Result<()> {
@@ -91,7 +92,7 @@ async fn nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
             args.from
         ));
     }
-    import.conclude()
+    import.report.conclude()
 }
 
 /// One run of `import`.
@@ -100,16 +101,7 @@ struct Import<'a> {
     client: Client,
     how: ImportOptions,
     observer: Arc<dyn Observer>,
-    /// Paths imported, or that would be in a dry run.
-    imported: u64,
-    /// Paths that the sources have, as far as they are announced.
-    announced: u64,
-    /// Paths that were already cached.
-    cached: u64,
-    /// Paths that stay away, because they were removed or quarantined.
-    removed: u64,
-    /// Name and reason of each failure.
-    failed: Vec<(String, String)>,
+    report: ImportReport<'a>,
     /// The paths of the current cache whose upload failed. Their referrers fail too.
     lacking: BTreeSet<StorePath>,
 }
@@ -132,11 +124,7 @@ impl<'a> Import<'a> {
             client: context.client()?,
             how,
             observer: observer(ui, how.json, true),
-            imported: 0,
-            announced: 0,
-            cached: 0,
-            removed: 0,
-            failed: Vec::new(),
+            report: ImportReport::new(ui, how),
             lacking: BTreeSet::new(),
         })
     }
@@ -144,27 +132,14 @@ impl<'a> Import<'a> {
     /// Begins the import into a cache.
     fn announce(&mut self, cache: &CacheName, status: &str, paths: u64) -> Result<()> {
         self.lacking.clear();
-        self.announced += paths;
-        if self.how.json {
-            return self.ui.json(&json!({
-                "event": "cache", "cache": cache, "status": status, "paths": paths,
-            }));
-        }
-        let paths = count(paths, "path");
-        let verb = if self.how.dry_run {
-            "Would import"
-        } else {
-            "Importing"
-        };
-        self.ui.note(format_args!(
-            "⚙️ {verb} {paths} to \"{cache}\" ({status})..."
-        ));
-        Ok(())
+        self.report.announce(cache, status, paths)
     }
 
     fn unusable(&mut self, argument: &str, reason: &str) {
         self.observer.event(&Event::Unusable(argument, reason));
-        self.failed.push((argument.to_owned(), reason.to_owned()));
+        self.report
+            .failed
+            .push((argument.to_owned(), reason.to_owned()));
     }
 
     /// Imports the found paths, or lists them in a dry run.
@@ -190,15 +165,12 @@ impl<'a> Import<'a> {
         };
         let mut plan = Plan::make(&self.client, &to.cache, closure, options).await?;
         warn_of_disclosed(self.ui, &plan);
-        self.count_removed(&plan.removed)?;
+        self.report.count_removed(&plan.removed)?;
         let tally = Tally::of(plan.paths());
         report_skipped(&*self.observer, plan.paths());
         let refused = report_too_large(&*self.observer, plan.paths());
-        let named = |(path, reason): (StorePath, String)| (path.to_string(), reason);
-        self.cached += tally.cached;
-        self.lacking
-            .extend(refused.iter().map(|(path, _)| path.clone()));
-        self.failed.extend(refused.into_iter().map(named));
+        self.report.cached += tally.cached;
+        self.note_failed(refused);
         if self.how.dry_run {
             let missing = plan.to_send().cloned().collect();
             plan.abandon().await?;
@@ -207,27 +179,21 @@ impl<'a> Import<'a> {
         plan.nars = Some(Arc::clone(&to.nars));
         plan.lacking = self.lacking.clone();
         let bar = self.ui.wait("Importing");
-        let done = self.imported;
-        let left = self.announced.saturating_sub(self.cached + self.removed);
-        bar.show("Importing", done, left.max(done + tally.send));
+        let done = self.report.imported;
+        let total = self.report.expected().max(done + tally.send);
+        bar.show("Importing", done, total);
         let observer = Arc::new(CountingObserver(Arc::clone(&self.observer), bar));
         let failed = plan.push(&Options::new(self.how.jobs), observer).await?;
-        self.imported += tally.send - failed.len() as u64;
-        self.lacking
-            .extend(failed.iter().map(|(path, _)| path.clone()));
-        self.failed.extend(failed.into_iter().map(named));
+        self.report.imported += tally.send - failed.len() as u64;
+        self.note_failed(failed);
         Ok(())
     }
 
-    fn count_removed(&mut self, paths: &[LocalPath]) -> Result<()> {
-        self.removed += paths.len() as u64;
-        if self.how.dry_run || self.how.json {
-            for path in paths {
-                let reason = Some("removed or quarantined");
-                explain_path(self.ui, self.how.json, &path.info, "skip", reason)?;
-            }
+    fn note_failed(&mut self, paths: Vec<(StorePath, String)>) {
+        for (path, reason) in paths {
+            self.report.failed.push((path.to_string(), reason));
+            self.lacking.insert(path);
         }
-        Ok(())
     }
 
     /// Prints the `--dry-run` report for paths missing from the cache.
@@ -239,51 +205,7 @@ impl<'a> Import<'a> {
         };
         let checked = spawn_blocking(|| paths.into_iter().map(check).collect::<Vec<_>>());
         for (info, failure) in checked.await? {
-            let status = if failure.is_some() { "fail" } else { "import" };
-            explain_path(self.ui, self.how.json, &info, status, failure.as_deref())?;
-            match failure {
-                Some(reason) => self.failed.push((info.path.to_string(), reason)),
-                None => self.imported += 1,
-            }
-        }
-        Ok(())
-    }
-
-    fn conclude(self) -> Result<()> {
-        let ui = self.ui;
-        let how = self.how;
-        let imported = self.imported;
-        let cached = self.cached;
-        let failed = self.failed;
-        if how.json {
-            ui.json(&json!({
-                "event": "done", "imported": imported, "cached": cached, "failed": failed.len(),
-                "removed": self.removed,
-            }))?;
-        }
-        if self.removed > 0 {
-            ui.note(format_args!(
-                "left out, since removed or quarantined here: {}; `attic-node push` brings a path back",
-                count(self.removed, "path")
-            ));
-        }
-        for (name, reason) in &failed {
-            ui.note(format_args!("not imported: {name}: {reason}"));
-        }
-        if !failed.is_empty() {
-            let wanted = imported + cached + failed.len() as u64;
-            let message = format!("{} of {wanted} not imported", failed.len());
-            return Err(CliError::Incomplete(message));
-        }
-        match how {
-            ImportOptions { json: true, .. } => {}
-            ImportOptions { dry_run: true, .. } => ui.note(format_args!(
-                "{} to import, {cached} already there; nothing was imported",
-                count(imported, "path")
-            )),
-            ImportOptions { .. } => ui.note(format_args!(
-                "✅ All done! ({imported} imported, {cached} already there)"
-            )),
+            self.report.explain(&info, failure)?;
         }
         Ok(())
     }

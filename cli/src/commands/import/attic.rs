@@ -50,7 +50,7 @@ pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> 
             import.attic_cache(&attic, cache, &known).await?;
         }
     }
-    import.conclude()
+    import.report.conclude()
 }
 
 /// Keys that attic's upstream key names may refer to: the key of cache.nixos.org and the keys of

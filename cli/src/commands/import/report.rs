@@ -1,0 +1,124 @@
+//! Counts and prints what an import has done.
+
+use attic_store::{CacheName, PathInfo};
+use serde_json::json;
+
+use crate::args::import::ImportOptions;
+use crate::exit::{CliError, Result};
+use crate::format::count;
+use crate::nix::LocalPath;
+use crate::sending::explain_path;
+use crate::ui::Ui;
+
+pub(super) struct ImportReport<'a> {
+    ui: &'a Ui,
+    how: ImportOptions,
+    /// Paths imported, or that would be in a dry run.
+    pub(super) imported: u64,
+    /// Paths that the sources have, as far as they are announced.
+    announced: u64,
+    /// Paths that were already cached.
+    pub(super) cached: u64,
+    /// Paths that stay away, because they were removed or quarantined.
+    removed: u64,
+    /// Name and reason of each failure.
+    pub(super) failed: Vec<(String, String)>,
+}
+
+impl<'a> ImportReport<'a> {
+    pub(super) fn new(ui: &'a Ui, how: ImportOptions) -> ImportReport<'a> {
+        ImportReport {
+            ui,
+            how,
+            imported: 0,
+            announced: 0,
+            cached: 0,
+            removed: 0,
+            failed: Vec::new(),
+        }
+    }
+
+    pub(super) fn announce(&mut self, cache: &CacheName, status: &str, paths: u64) -> Result<()> {
+        self.announced += paths;
+        if self.how.json {
+            return self.ui.json(&json!({
+                "event": "cache", "cache": cache, "status": status, "paths": paths,
+            }));
+        }
+        let paths = count(paths, "path");
+        let verb = if self.how.dry_run {
+            "Would import"
+        } else {
+            "Importing"
+        };
+        self.ui.note(format_args!(
+            "⚙️ {verb} {paths} to \"{cache}\" ({status})..."
+        ));
+        Ok(())
+    }
+
+    /// The announced paths that are not known to be cached or removed.
+    pub(super) fn expected(&self) -> u64 {
+        self.announced.saturating_sub(self.cached + self.removed)
+    }
+
+    /// Reports a missing path in a dry run.
+    pub(super) fn explain(&mut self, info: &PathInfo, failure: Option<String>) -> Result<()> {
+        let status = if failure.is_some() { "fail" } else { "import" };
+        explain_path(self.ui, self.how.json, info, status, failure.as_deref())?;
+        match failure {
+            Some(reason) => self.failed.push((info.path.to_string(), reason)),
+            None => self.imported += 1,
+        }
+        Ok(())
+    }
+
+    pub(super) fn count_removed(&mut self, paths: &[LocalPath]) -> Result<()> {
+        self.removed += paths.len() as u64;
+        if self.how.dry_run || self.how.json {
+            for path in paths {
+                let reason = Some("removed or quarantined");
+                explain_path(self.ui, self.how.json, &path.info, "skip", reason)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn conclude(self) -> Result<()> {
+        let ui = self.ui;
+        let imported = self.imported;
+        let cached = self.cached;
+        let failed = self.failed;
+        if self.how.json {
+            ui.json(&json!({
+                "event": "done", "imported": imported, "cached": cached, "failed": failed.len(),
+                "removed": self.removed,
+            }))?;
+        }
+        if self.removed > 0 {
+            ui.note(format_args!(
+                "left out, since removed or quarantined here: {}; `attic-node push` brings a path back",
+                count(self.removed, "path")
+            ));
+        }
+        for (name, reason) in &failed {
+            ui.note(format_args!("not imported: {name}: {reason}"));
+        }
+        if !failed.is_empty() {
+            let wanted = imported + cached + failed.len() as u64;
+            let message = format!("{} of {wanted} not imported", failed.len());
+            return Err(CliError::Incomplete(message));
+        }
+        match self.how {
+            ImportOptions { json: true, .. } => {}
+            ImportOptions { dry_run: true, .. } => ui.note(format_args!(
+                "{} to import, {cached} already there; nothing was imported",
+                count(imported, "path")
+            )),
+            ImportOptions { .. } => ui.note(format_args!(
+                "✅ All done! ({imported} imported, {cached} already there)"
+            )),
+        }
+        Ok(())
+    }
+}
