@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::path_filter::FilterArgs;
 use crate::signals::interruptible;
-use crate::unattended::job::{Access, of_job};
+use crate::unattended::job::node::{Access, of_job};
 
 mod admin;
 mod build_once;

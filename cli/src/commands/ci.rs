@@ -14,7 +14,7 @@ use crate::format::chain;
 use crate::sending::{BatchPusher, observer};
 use crate::signals::Signals;
 use crate::ui::Ui;
-use crate::unattended::job::JobDir;
+use crate::unattended::job::dir::JobDir;
 use crate::unattended::unhooked::Unhooked;
 use crate::unattended::worker::push_forever;
 

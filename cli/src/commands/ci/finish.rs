@@ -17,7 +17,8 @@ use crate::sending::{BatchPusher, note_nothing_built, observer};
 use crate::show::cluster::show_left;
 use crate::signals::interruptible;
 use crate::ui::Ui;
-use crate::unattended::job::{Job, JobDir};
+use crate::unattended::job::Job;
+use crate::unattended::job::dir::JobDir;
 use crate::unattended::runner::Identity;
 use crate::unattended::unhooked::Unhooked;
 

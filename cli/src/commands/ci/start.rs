@@ -18,7 +18,8 @@ use crate::sending::{BatchPusher, check_cache, observer};
 use crate::signals::interruptible;
 use crate::steps::joining::{self, Joined};
 use crate::ui::{Ui, unix_now};
-use crate::unattended::job::{Job, JobDir};
+use crate::unattended::job::Job;
+use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::Run;
 use crate::unattended::runner::Identity;
 

@@ -28,7 +28,7 @@ use crate::nix::{Extent, LocalStore};
 use crate::queue::backlog::{Batch, Entry};
 use crate::queue::claims::ExecClaims;
 use crate::ui::{Ui, unix_now};
-use crate::unattended::job::JobDir;
+use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::Run;
 
 pub(super) struct Watcher {

@@ -1,0 +1,89 @@
+//! The directory of CI jobs, and what stays in it from one job to the next.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use rustix::process::geteuid;
+
+use crate::exit::{CliError, Result};
+use crate::files;
+use crate::machine::conf::sudo_user;
+use crate::machine::service::home_of;
+use crate::queue::backlog::KEPT_MAX;
+use crate::queue::claims::ExecClaims;
+use crate::unattended::run::state_home;
+use crate::unattended::runner::Identity;
+
+/// The directory of root's jobs, or of those of a user who owns the Nix store.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct JobDir(pub(super) PathBuf);
+
+impl JobDir {
+    pub(crate) fn own() -> Option<JobDir> {
+        if geteuid().is_root() {
+            return Some(JobDir(OF_ROOT.into()));
+        }
+        Some(JobDir(state_home()?.join("ci")))
+    }
+
+    /// All in which a job that concerns this user may be, with or without sudo.
+    pub(crate) fn all() -> Vec<JobDir> {
+        let mut all: Vec<JobDir> = JobDir::own().into_iter().collect();
+        all.push(JobDir(OF_ROOT.into()));
+        all.dedup();
+        let home = sudo_user().and_then(|user| home_of(&user));
+        all.extend(home.map(|home| JobDir(home.join(".local/state/attic-node/ci"))));
+        all
+    }
+
+    pub(crate) fn create(&self) -> Result<()> {
+        let created = fs::create_dir_all(&self.0)
+            .and_then(|()| fs::set_permissions(&self.0, Permissions::from_mode(0o755)));
+        created.map_err(CliError::file("create", &self.0))
+    }
+
+    pub(crate) fn runs(&self) -> PathBuf {
+        self.0.join("runs")
+    }
+
+    pub(crate) fn claims(&self) -> ExecClaims {
+        ExecClaims(self.0.join("claims"))
+    }
+
+    /// Records why a job has not pushed all, for each later `ci finish` of it; `None` forgets that.
+    pub(crate) fn set_failure(&self, job: &Identity, reason: Option<&str>) -> Result<()> {
+        let file = self.failure_file(job);
+        let Some(reason) = reason else {
+            let _ = fs::remove_file(file);
+            return Ok(());
+        };
+        files::write(&file, reason.as_bytes(), 0o600).map_err(CliError::file("write", &file))
+    }
+
+    pub(crate) fn failure(&self, job: &Identity) -> Option<String> {
+        fs::read_to_string(self.failure_file(job)).ok()
+    }
+
+    fn failure_file(&self, job: &Identity) -> PathBuf {
+        let name = blake3::hash(job.job.as_bytes()).to_hex();
+        self.0.join("failed").join(&name[..32])
+    }
+
+    /// Removes old records, and the directories that are empty.
+    pub(crate) fn tidy(&self) {
+        let failed = self.0.join("failed");
+        for file in fs::read_dir(&failed).into_iter().flatten().flatten() {
+            let modified = file.metadata().and_then(|file| file.modified());
+            let age = modified.ok().and_then(|time| time.elapsed().ok());
+            if age.is_some_and(|age| age.as_secs() > KEPT_MAX) {
+                let _ = fs::remove_file(file.path());
+            }
+        }
+        for dir in [&failed, &self.runs(), &self.0] {
+            let _ = fs::remove_dir(dir);
+        }
+    }
+}
+
+const OF_ROOT: &str = "/var/lib/attic-node-ci";
