@@ -23,7 +23,7 @@ pub(super) struct Catalog {
     /// Held while the database is open: closing one descriptor of a file drops all locks that the
     /// process has on it.
     reading: Mutex<()>,
-    pub(super) session: Mutex<Session>,
+    session: Mutex<Session>,
     /// The daemon's earlier answers that are final, since it takes a request for each path.
     final_entries: Mutex<HashMap<String, Entry>>,
 }
@@ -137,6 +137,18 @@ impl Catalog {
     /// Keeps Nix from collecting `path` for the next seconds, if there is a daemon.
     pub(super) fn protect(&self, path: &StorePath) {
         self.session.lock().protect(path.full(&StoreDir::default()));
+    }
+
+    pub(super) fn is_shut_out(&self) -> bool {
+        self.session.lock().is_shut_out()
+    }
+
+    pub(super) fn tidy_session(&self) {
+        self.session.lock().tidy();
+    }
+
+    pub(super) fn release_session(&self) {
+        self.session.lock().release();
     }
 
     fn read<T>(&self, query: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> io::Result<T> {

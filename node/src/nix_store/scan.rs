@@ -13,9 +13,28 @@ pub(super) struct Scan {
     pub(super) probed_at: Option<Instant>,
 }
 
+impl Scan {
+    pub(super) fn is_probe_due(&self) -> bool {
+        self.probed_at
+            .is_none_or(|at| at.elapsed() >= PROBE_INTERVAL)
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.paused_until.is_some_and(|end| Instant::now() < end)
+    }
+}
+
 /// The state of the store, the rules and the private paths that the inventory reflects.
+#[derive(PartialEq)]
+pub(super) struct ScanInputs {
+    pub(super) catalog: Version,
+    pub(super) rules: Rules,
+    pub(super) privacy: PrivacyVersion,
+}
+
+/// The first and the last scan with the same inputs.
 pub(super) struct Seen {
-    pub(super) state: (Version, Rules, PrivacyVersion),
+    pub(super) inputs: ScanInputs,
     pub(super) first: Instant,
     pub(super) last: Instant,
 }
@@ -28,4 +47,5 @@ impl Seen {
     }
 }
 
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
