@@ -76,24 +76,36 @@ pub(crate) async fn withdraw(
         let unheeding = Vec::new();
         return Ok(TicketRevoked { id, unheeding });
     }
-    let subject = Subject::withdrawal(id);
+    log_withdrawal(&cluster, id).await?;
+    // Every member admits with an open ticket.
+    let admitting = if is_open {
+        let members = cluster.view.members();
+        members.iter().map(|member| member.node).collect()
+    } else {
+        cluster.view.admins().into_iter().collect()
+    };
+    let unheeding = unheeding(&cluster, admitting).await;
+    Ok(TicketRevoked { id, unheeding })
+}
+
+/// Applies the withdrawal here, and writes it to the log for the other members.
+async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure> {
+    let subject = Subject::withdrawal(ticket);
     let known = cluster.members.view().revocations.signed(subject).cloned();
-    let withdrawal = known.map_or_else(|| cluster.members.sign_revocation(subject), Ok)?;
+    let withdrawal = match known {
+        Some(withdrawal) => withdrawal,
+        None => cluster.members.sign_revocation(subject)?,
+    };
     cluster.members.revoke_known(&withdrawal);
     let writer = Arc::clone(&cluster.owners.writer);
     let commit = blocking(move || writer.append(vec![Record::Revoke(withdrawal)])).await;
     commit.logged().await?;
+    Ok(())
+}
 
-    let mut admitting: BTreeSet<NodeId> = if is_open {
-        cluster
-            .view
-            .members()
-            .iter()
-            .map(|member| member.node)
-            .collect()
-    } else {
-        cluster.view.admins().into_iter().collect()
-    };
+/// The members that may still accept the ticket: the withdrawal has not reached them, or they are
+/// too old to understand it.
+async fn unheeding(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<Unheeding> {
     admitting.remove(&cluster.context.me);
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
@@ -115,7 +127,7 @@ pub(crate) async fn withdraw(
             });
         }
     }
-    Ok(TicketRevoked { id, unheeding })
+    unheeding
 }
 
 /// The key of the ticket, and whether it is an open one.
@@ -129,10 +141,8 @@ async fn find(cluster: &Arc<Cluster>, which: &TicketRevoke) -> Result<(NodeId, b
                     "this is a ticket of another cluster",
                 ));
             }
-            Ok((
-                ticket.key().id(),
-                matches!(ticket.kind(), TicketKind::Open(_)),
-            ))
+            let is_open = matches!(ticket.kind(), TicketKind::Open(_));
+            Ok((ticket.key().id(), is_open))
         }
         TicketRevoke::Id(id) => {
             let cluster = Arc::clone(cluster);
