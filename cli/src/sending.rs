@@ -510,15 +510,9 @@ impl<'a> BatchPusher<'a> {
 
     /// Whether the node tells this pusher of the private paths that are queued with their referrers.
     async fn finds_private(&self, batch: &Batch) -> Result<bool> {
-        let own = format!("it {}", HoldCause::Private.words());
         let private: BTreeSet<StorePath> = batch
             .iter()
-            .filter(|(_, entry)| {
-                entry
-                    .reason
-                    .as_ref()
-                    .is_some_and(|reason| reason.starts_with(&own))
-            })
+            .filter(|(_, entry)| HoldCause::Private.is_about_itself(entry))
             .map(|(path, _)| path.clone())
             .collect();
         let store = self.store.clone();
@@ -539,11 +533,6 @@ impl<'a> BatchPusher<'a> {
                 continue;
             };
             let path = &path.info.path;
-            let subject = if path == needed {
-                "it".to_owned()
-            } else {
-                format!("it needs {needed}, which")
-            };
             let remedy = match cause {
                 HoldCause::Private => format!(
                     "\"{cache}\" is public; push to a private cache instead, or publish it with \
@@ -557,7 +546,7 @@ impl<'a> BatchPusher<'a> {
                 ),
                 HoldCause::Unknown => NOBODY_CAN_TELL.to_owned(),
             };
-            let reason = format!("{subject} {}, and {remedy}", cause.words());
+            let reason = format!("{}, and {remedy}", cause.reason(path, needed));
             self.observer.event(&Event::Failed(path, &reason));
             failed.push((path.clone(), reason));
         }

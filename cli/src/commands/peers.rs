@@ -179,7 +179,7 @@ fn columns(screen: Screen, peers: &[&PeerView]) -> Vec<Column> {
 fn route(peer: &PeerView) -> String {
     match peer.route {
         Some(Route::Direct | Route::Relayed) => or_dash(peer.route_text()),
-        None if peer.state == PeerState::not_dialed() => "when needed".to_owned(),
+        None if peer.is_dialed_on_demand() => "when needed".to_owned(),
         Some(Route::OutOfReach) | None => "-".to_owned(),
     }
 }
@@ -225,7 +225,7 @@ fn note(peer: &PeerView) -> String {
         notes.push(format!("writes {}", writes(peer)));
     }
     notes.extend(troubles(peer));
-    if peer.state == PeerState::not_dialed() {
+    if peer.is_dialed_on_demand() {
         notes.push("dialed only when needed".to_owned());
     } else if peer.route != Some(Route::Direct) {
         notes.extend(peer.route_text());
@@ -248,7 +248,7 @@ fn troubles(peer: &PeerView) -> Vec<String> {
         PeerState::Connected if peer.log_too_long => {
             Some("publishes more than is kept of one node (mesh.log-max)".to_owned())
         }
-        PeerState::Away { reason } if peer.state != PeerState::not_dialed() => reason.clone(),
+        PeerState::Away { reason } if !peer.is_dialed_on_demand() => reason.clone(),
         PeerState::Banned {
             banned_until,
             reason,

@@ -32,6 +32,21 @@ impl HoldCause {
         }
     }
 
+    /// The start of the reason for which `path` is held back. The cause lies in `needed`.
+    pub(crate) fn reason(self, path: &StorePath, needed: &StorePath) -> String {
+        if path == needed {
+            format!("it {}", self.words())
+        } else {
+            format!("it needs {needed}, which {}", self.words())
+        }
+    }
+
+    /// Whether a queued path has this cause itself, and not through a reference.
+    pub(crate) fn is_about_itself(self, entry: &Entry) -> bool {
+        let reason = entry.reason.as_deref().unwrap_or_default();
+        reason.starts_with(&format!("it {}", self.words()))
+    }
+
     /// Why a queued path was held back at its last attempt, if it was.
     pub(crate) fn of(entry: &Entry) -> Option<HoldCause> {
         let reason = entry.reason.as_ref()?;

@@ -192,7 +192,7 @@ pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
     loop {
         let mut peers = client.peers().await?;
         peers.retain(|peer| {
-            !matches!(peer.state, PeerState::Left { .. }) && peer.state != PeerState::not_dialed()
+            !matches!(peer.state, PeerState::Left { .. }) && !peer.is_dialed_on_demand()
         });
         for peer in peers.iter().filter(|peer| is_connected(peer)) {
             if connected.insert(peer.node) {

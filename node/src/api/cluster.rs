@@ -583,6 +583,11 @@ pub struct PeerView {
 }
 
 impl PeerView {
+    /// Whether it is away only because it is not needed. An older node says so only in the reason.
+    pub fn is_dialed_on_demand(&self) -> bool {
+        self.not_dialed || self.state == PeerState::not_dialed()
+    }
+
     /// The route in words.
     pub fn route_text(&self) -> Option<String> {
         let via = self.via_name.as_deref().unwrap_or("a member");

@@ -273,7 +273,7 @@ fn handover(cluster: &ClusterStatus) -> Option<Problem> {
 fn absent_members(peers: &[PeerView]) -> Option<Problem> {
     let peers: Vec<&PeerView> = peers
         .iter()
-        .filter(|peer| peer.state != PeerState::not_dialed())
+        .filter(|peer| !peer.is_dialed_on_demand())
         .collect();
     let absent = peers
         .iter()
