@@ -19,6 +19,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::http::client::{Client, ClientAddress};
 use crate::http::connection::{Activity, Timeouts, Verdict, Watched};
 use crate::http::{ConnectionService, Endpoint};
+use crate::local::Local;
 use crate::sys::log::chain;
 use crate::sys::task::log_panic;
 
@@ -54,6 +55,7 @@ fn sweep_period(timeouts: &Timeouts) -> Duration {
 
 /// The connections of one listener.
 struct Connections {
+    local: Arc<Local>,
     endpoint: Endpoint,
     max: usize,
     timeouts: Timeouts,
@@ -81,6 +83,7 @@ impl Connections {
                 idle: config.idle_timeout,
                 send: config.send_idle_timeout,
             },
+            local: Arc::clone(&endpoint.server.local),
             endpoint,
             max,
             http,
@@ -98,7 +101,7 @@ impl Connections {
         client: Client,
     ) {
         if self.table.len() >= self.max && !self.close_longest_waiting() {
-            self.endpoint.server.local.metrics.connections_refused.inc();
+            self.local.metrics.connections_refused.inc();
             return;
         }
         let activity = Arc::new(Activity::new(self.start));
@@ -131,14 +134,14 @@ impl Connections {
             }
         });
         self.table.insert(handle.id(), (activity, handle));
-        self.endpoint.server.local.metrics.connections.inc();
+        self.local.metrics.connections.inc();
     }
 
     fn forget(&mut self, done: Result<(Id, ()), JoinError>) {
         let id = done.as_ref().map_or_else(JoinError::id, |(id, ())| *id);
         log_panic(done.map(drop));
         if self.table.remove(&id).is_some() {
-            self.endpoint.server.local.metrics.connections.dec();
+            self.local.metrics.connections.dec();
         }
     }
 
@@ -171,21 +174,21 @@ impl Connections {
         };
         if let Some((_, handle)) = self.table.remove(&id) {
             handle.abort();
-            self.endpoint.server.local.metrics.connections.dec();
+            self.local.metrics.connections.dec();
         }
         true
     }
 
     /// Drains requests in flight until the timeout; idle connections close at once.
     async fn finish(mut self) {
-        let time_limit = self.endpoint.server.local.config.http.shutdown_timeout;
+        let time_limit = self.local.config.http.shutdown_timeout;
         if timeout(time_limit, self.graceful.shutdown()).await.is_err() {
             let connections = self.table.len();
             tracing::warn!(connections, "closing connections still in use");
         }
         self.tasks.shutdown().await;
         let left = i64::try_from(self.table.len()).unwrap_or(i64::MAX);
-        self.endpoint.server.local.metrics.connections.dec_by(left);
+        self.local.metrics.connections.dec_by(left);
     }
 }
 

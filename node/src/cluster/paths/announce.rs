@@ -304,6 +304,11 @@ impl PathAnnouncer {
             .standing(key, &row.info.nar_hash, UnixTime(row.pushed_at))
     }
 
+    /// Whether this node may have missed the removal of a path that was pushed at this Unix time.
+    pub(crate) fn was_absent_since(&self, time: u64) -> bool {
+        self.members.files.absent_until() >= Some(time)
+    }
+
     /// Number of paths waiting to be announced.
     pub(crate) fn noted(&self) -> usize {
         let noted = self.pending.read().len();

@@ -108,15 +108,12 @@ impl Survey<'_> {
             (Standing::Expired, _) => Difference::Expired {
                 is_needed: is_needed(Needed::ByUse)?,
             },
-            (Standing::Unrecorded, None) => {
-                let files = &self.announcer.writer.keys.members.files;
-                Difference::Unrecorded {
-                    is_used: self.retention.is_read_elsewhere(cache, &hash)
-                        || is_needed(Needed::ByUse)?,
-                    is_pinned: is_needed(Needed::ByPins)?,
-                    is_doubtful: files.absent_until() >= Some(row.pushed_at),
-                }
-            }
+            (Standing::Unrecorded, None) => Difference::Unrecorded {
+                is_used: self.retention.is_read_elsewhere(cache, &hash)
+                    || is_needed(Needed::ByUse)?,
+                is_pinned: is_needed(Needed::ByPins)?,
+                is_doubtful: self.announcer.was_absent_since(row.pushed_at),
+            },
             (Standing::Replaced(dot, record), _) => Difference::Replaced(Replacement {
                 rival: self.announcer.promises.rival(&record),
                 is_announced: self.context().view.build(cache.id, &hash, nar).is_some(),
