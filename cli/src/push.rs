@@ -50,7 +50,7 @@ use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
 use crate::push::meter::Meter;
 use crate::push::objects::Source;
-use crate::push::plan::{HoldCause, Planned, Verdict, decide};
+use crate::push::plan::{HoldCause, Planned, SendVerdict, decide};
 use crate::push::private::PrivatePaths;
 use crate::push::session::{Session, Sessions, request_session};
 use crate::push::state::PushState;
@@ -213,7 +213,7 @@ impl Plan {
             );
         }
         let mut paths = decide(closure, &reply, options.ignore_upstream);
-        let lacks_room = |planned: &Planned| matches!(planned.verdict, Verdict::NoRoom { .. });
+        let lacks_room = |planned: &Planned| matches!(planned.verdict, SendVerdict::NoRoom { .. });
         if paths.iter().any(lacks_room) {
             let reconsidered = spawn_blocking(move || {
                 reconsider(&mut paths, params);
@@ -355,7 +355,7 @@ impl Plan {
     pub fn to_send(&self) -> impl Iterator<Item = &LocalPath> {
         self.paths
             .iter()
-            .filter(|planned| matches!(planned.verdict, Verdict::Send { .. }))
+            .filter(|planned| matches!(planned.verdict, SendVerdict::Send { .. }))
             .map(|planned| &planned.path)
     }
 
@@ -396,7 +396,9 @@ impl Plan {
         // Paths in the cache that may be outputs of content-addressed derivations.
         let mut outputs = BTreeSet::new();
         for Planned { path, verdict } in &self.paths {
-            if matches!(verdict, Verdict::Send { .. } | Verdict::Cached) && path.info.ca.is_some() {
+            if matches!(verdict, SendVerdict::Send { .. } | SendVerdict::Cached)
+                && path.info.ca.is_some()
+            {
                 outputs.insert(path.info.path.clone());
             }
         }
@@ -429,14 +431,16 @@ impl Plan {
         let mut lacking = self.lacking;
         for Planned { path, verdict } in self.paths {
             match verdict {
-                Verdict::Send { .. } => paths.push(Arc::new(path)),
-                Verdict::TooLarge { .. } | Verdict::NoRoom { .. } | Verdict::HeldBack { .. } => {
+                SendVerdict::Send { .. } => paths.push(Arc::new(path)),
+                SendVerdict::TooLarge { .. }
+                | SendVerdict::NoRoom { .. }
+                | SendVerdict::HeldBack { .. } => {
                     lacking.insert(path.info.path);
                 }
-                Verdict::Cached if self.reply.untold.contains(path.info.path.hash()) => {
+                SendVerdict::Cached if self.reply.untold.contains(path.info.path.hash()) => {
                     observer.event(&Event::Unannounced(&path.info.path));
                 }
-                Verdict::Cached | Verdict::Upstream { .. } => {}
+                SendVerdict::Cached | SendVerdict::Upstream { .. } => {}
             }
         }
         let Some(grant) = &self.reply.session else {

@@ -317,10 +317,10 @@ const WAIT: Duration = Duration::from_millis(10);
 mod tests {
     use super::*;
     use crate::fixtures::path;
-    use crate::queue::backlog::Entry;
+    use crate::queue::backlog::QueueEntry;
 
     fn batch(numbers: std::ops::Range<u64>) -> Batch {
-        numbers.map(|n| (path(n), Entry::new(n))).collect()
+        numbers.map(|n| (path(n), QueueEntry::new(n))).collect()
     }
 
     fn queue() -> (tempfile::TempDir, Queue) {

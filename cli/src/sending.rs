@@ -19,13 +19,13 @@ use crate::nix::build_log::BuildLogs;
 use crate::nix::built::Mark;
 use crate::nix::{Closure, Extent, LocalStore};
 use crate::path_filter::FilterArgs;
-use crate::push::plan::{HoldCause, Planned, Verdict};
+use crate::push::plan::{HoldCause, Planned, SendVerdict};
 use crate::push::private::PrivatePaths;
 use crate::push::rebuilt::is_built_since;
 use crate::push::uses::Builds;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::queue::Queue;
-use crate::queue::backlog::{Backlog, Batch, Entry, pause};
+use crate::queue::backlog::{Backlog, Batch, QueueEntry, pause};
 use crate::queue::claims::ExecClaims;
 use crate::ui::progress::{Bars, JsonLines};
 use crate::ui::{Ui, unix_now};
@@ -115,12 +115,12 @@ pub(crate) fn explain_path(
 pub(crate) fn report_skipped(observer: &dyn Observer, plan: &[Planned]) {
     for Planned { path, verdict } in plan {
         match verdict {
-            Verdict::Cached => observer.event(&Event::Cached(&path.info)),
-            Verdict::Upstream { key } => observer.event(&Event::Upstream(&path.info, key)),
-            Verdict::Send { .. }
-            | Verdict::TooLarge { .. }
-            | Verdict::NoRoom { .. }
-            | Verdict::HeldBack { .. } => {}
+            SendVerdict::Cached => observer.event(&Event::Cached(&path.info)),
+            SendVerdict::Upstream { key } => observer.event(&Event::Upstream(&path.info, key)),
+            SendVerdict::Send { .. }
+            | SendVerdict::TooLarge { .. }
+            | SendVerdict::NoRoom { .. }
+            | SendVerdict::HeldBack { .. } => {}
         }
     }
 }
@@ -129,10 +129,10 @@ pub(crate) fn report_skipped(observer: &dyn Observer, plan: &[Planned]) {
 pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(StorePath, String)> {
     let failure = |Planned { path, verdict }: &Planned| {
         let most = match verdict {
-            Verdict::TooLarge { nar_size_max } => {
+            SendVerdict::TooLarge { nar_size_max } => {
                 format!("the node takes at most {}", bytes(*nar_size_max))
             }
-            Verdict::NoRoom { room, because } => {
+            SendVerdict::NoRoom { room, because } => {
                 let limit = format!(
                     "at most {} fit below the size cap of the node (store.size-cap)",
                     bytes(*room)
@@ -142,10 +142,10 @@ pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(Stor
                     None => limit,
                 }
             }
-            Verdict::Send { .. }
-            | Verdict::Cached
-            | Verdict::Upstream { .. }
-            | Verdict::HeldBack { .. } => return None,
+            SendVerdict::Send { .. }
+            | SendVerdict::Cached
+            | SendVerdict::Upstream { .. }
+            | SendVerdict::HeldBack { .. } => return None,
         };
         let reason = format!("NAR of {}; {most}", bytes(path.info.nar_size));
         to.event(&Event::Failed(&path.info.path, &reason));
@@ -185,7 +185,7 @@ pub(crate) fn note_nothing_built(ui: &Ui, cache: &CacheName) {
 /// A hint about paths skipped because an upstream cache signed them; `None` if no path was.
 pub(crate) fn left_out(plan: &[Planned]) -> Option<String> {
     let key = |planned: &Planned| match &planned.verdict {
-        Verdict::Upstream { key } => Some(key.clone()),
+        SendVerdict::Upstream { key } => Some(key.clone()),
         _ => None,
     };
     let keys: Vec<String> = plan.iter().filter_map(key).collect();
@@ -431,7 +431,7 @@ impl<'a> BatchPusher<'a> {
         let mut failed = report_too_large(&*self.observer, plan.paths());
         // A private path is no failure if only excluded builds need it.
         let holds_a_build = plan.paths().iter().any(|Planned { path, verdict }| {
-            matches!(verdict, Verdict::HeldBack { .. }) && batch.contains_key(&path.info.path)
+            matches!(verdict, SendVerdict::HeldBack { .. }) && batch.contains_key(&path.info.path)
         });
         if holds_a_build || excluded == 0 {
             failed.extend(self.report_held_back(&plan));
@@ -458,7 +458,7 @@ impl<'a> BatchPusher<'a> {
         if let Some(excluded) = &self.excluded {
             let mut batch = Batch::new();
             for (info, reason) in &plan.excluded {
-                let mut entry = Entry::new(unix_now());
+                let mut entry = QueueEntry::new(unix_now());
                 entry.reason = Some(reason.clone());
                 batch.insert(info.path.clone(), entry);
             }
@@ -529,7 +529,7 @@ impl<'a> BatchPusher<'a> {
         let cache = self.cache;
         let mut failed = Vec::new();
         for Planned { path, verdict } in plan.paths() {
-            let Verdict::HeldBack { needed, cause } = verdict else {
+            let SendVerdict::HeldBack { needed, cause } = verdict else {
                 continue;
             };
             let path = &path.info.path;

@@ -19,7 +19,7 @@ pub use self::api::{
 use self::config::Config;
 pub use self::push::{Push, Pushed};
 use crate::http::Request;
-use crate::netns::Place;
+use crate::netns::Netns;
 use crate::node::TestNode;
 use crate::sys::temp_dir;
 
@@ -34,7 +34,7 @@ mod push;
 #[derive(Debug)]
 pub struct Attic {
     home: TempDir,
-    place: Place,
+    place: Netns,
 }
 
 impl Attic {

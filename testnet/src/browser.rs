@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::http::Request;
-use crate::netns::Place;
+use crate::netns::Netns;
 use crate::program::{Daemon, soon};
 use crate::sys::temp_dir;
 use crate::tools;
@@ -17,7 +17,7 @@ use crate::tools;
 /// One tab. Chromium ends when this is dropped.
 pub struct Browser {
     _driver: Daemon,
-    place: Place,
+    place: Netns,
     address: SocketAddr,
     session: String,
     _home: TempDir,
@@ -25,7 +25,7 @@ pub struct Browser {
 
 impl Browser {
     /// Starts Chromium on a host of a test network, from which it reaches nothing else.
-    pub fn start(place: &Place) -> Browser {
+    pub fn start(place: &Netns) -> Browser {
         let home = temp_dir();
         let log = home.path().join("log");
         let mut command = place.command(tools::chromedriver());

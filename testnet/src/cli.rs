@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::netns::Place;
+use crate::netns::Netns;
 use crate::program::{self, Outcome, Running};
 use crate::sys::temp_dir;
 
@@ -17,13 +17,13 @@ pub struct Cli {
     data_dir: PathBuf,
     config: PathBuf,
     home: TempDir,
-    place: Place,
+    place: Netns,
     env: Vec<(String, String)>,
 }
 
 impl Cli {
     /// A user with an empty home, of the node with this data directory and configuration file.
-    pub(crate) fn new(data_dir: &Path, config: &Path, place: &Place, env: &[(&str, &str)]) -> Cli {
+    pub(crate) fn new(data_dir: &Path, config: &Path, place: &Netns, env: &[(&str, &str)]) -> Cli {
         let own = |&(name, value): &(&str, &str)| (name.to_owned(), value.to_owned());
         Cli {
             program: program::attic_node(),

@@ -10,7 +10,7 @@ use rustix::process::geteuid;
 
 pub use self::network::{Family, Network};
 pub use self::sites::{Nat, Site, Sites};
-use crate::netns::{Namespace, Place};
+use crate::netns::{Namespace, Netns};
 use crate::nix::NixClient;
 use crate::node::TestNode;
 use crate::program::{self, Outcome, soon, until};
@@ -142,7 +142,7 @@ impl Cluster {
                     // The machine's interfaces do not belong to this node.
                     ("ATTIC_NODE_MESH_MDNS", "false"),
                 ];
-                TestNode::on_host(Place::machine(), &self.config, &[&env, self.env].concat())
+                TestNode::on_host(Netns::machine(), &self.config, &[&env, self.env].concat())
             }
         };
         self.nodes.push(node);

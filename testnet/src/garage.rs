@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::http::Request;
-use crate::netns::Place;
+use crate::netns::Netns;
 use crate::program::{self, Daemon};
 use crate::s3::S3Access;
 use crate::seed::Seed;
@@ -22,7 +22,7 @@ pub struct Garage {
     process: Option<Daemon>,
     program: PathBuf,
     dir: TempDir,
-    place: Place,
+    place: Netns,
     access: S3Access,
 }
 
@@ -31,12 +31,12 @@ impl Garage {
     #[track_caller]
     pub fn start() -> Garage {
         let [a, b, c] = free_loopback(200, &[S3_PORT, RPC_PORT, ADMIN_PORT]);
-        Garage::start_on(Place::machine(), [a, b, c, 200].into())
+        Garage::start_on(Netns::machine(), [a, b, c, 200].into())
     }
 
     /// As [`start`](Garage::start), on a host and at an address of it that has no Garage yet.
     #[track_caller]
-    pub fn start_on(place: Place, address: IpAddr) -> Garage {
+    pub fn start_on(place: Netns, address: IpAddr) -> Garage {
         let program = tools::garage();
         let dir = temp_dir();
         let mut random = Seed::for_test("garage");

@@ -9,7 +9,7 @@ use attic_node_core::api::sharing::SharingStatus;
 
 use crate::certificate::Certificate;
 use crate::cluster::{Network, ONE_COPY};
-use crate::netns::Place;
+use crate::netns::Netns;
 use crate::nginx::Nginx;
 use crate::nix::{KeyPair, NixClient};
 use crate::node::TestNode;
@@ -81,7 +81,7 @@ impl Link {
     }
 
     /// The place for running the near host's programs.
-    pub fn near(&self) -> Place {
+    pub fn near(&self) -> Netns {
         self.network.place(NEAR)
     }
 

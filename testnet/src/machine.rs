@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::cluster::Network;
-use crate::netns::Place;
+use crate::netns::Netns;
 use crate::program::{self, Outcome, soon, user_cache};
 use crate::sys::temp_dir;
 
@@ -16,7 +16,7 @@ use crate::sys::temp_dir;
 pub struct Machine {
     dir: TempDir,
     name: String,
-    place: Place,
+    place: Netns,
     container: Option<Child>,
     /// Without a control group of its own, one machine's systemd stops the services of another.
     cgroups: Vec<PathBuf>,

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::http::Request;
-use crate::netns::Place;
+use crate::netns::Netns;
 use crate::program::Daemon;
 use crate::s3::S3Access;
 use crate::sys::temp_dir;
@@ -21,12 +21,12 @@ impl Moto {
     /// Starts moto on a free port and waits until it is ready.
     #[track_caller]
     pub fn start() -> Moto {
-        Moto::start_on(&Place::machine(), Ipv4Addr::LOCALHOST.into())
+        Moto::start_on(&Netns::machine(), Ipv4Addr::LOCALHOST.into())
     }
 
     /// As [`start`](Moto::start), on a host and at an address of it.
     #[track_caller]
-    pub fn start_on(place: &Place, address: IpAddr) -> Moto {
+    pub fn start_on(place: &Netns, address: IpAddr) -> Moto {
         let mut command = place.command(tools::moto());
         command.args(["-H", &address.to_string(), "-p", "0"]);
         let dir = temp_dir();

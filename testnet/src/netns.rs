@@ -96,17 +96,17 @@ impl Drop for Namespace {
 
 /// The network a program runs in: the machine's or a namespace. Clones share the namespace.
 #[derive(Clone, Debug, Default)]
-pub struct Place(Option<Arc<Namespace>>);
+pub struct Netns(Option<Arc<Namespace>>);
 
-impl Place {
+impl Netns {
     /// The machine's own network.
-    pub fn machine() -> Place {
-        Place(None)
+    pub fn machine() -> Netns {
+        Netns(None)
     }
 
     /// In this namespace.
-    pub fn inside(namespace: &Arc<Namespace>) -> Place {
-        Place(Some(Arc::clone(namespace)))
+    pub fn inside(namespace: &Arc<Namespace>) -> Netns {
+        Netns(Some(Arc::clone(namespace)))
     }
 
     /// The namespace, if any.

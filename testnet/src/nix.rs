@@ -6,7 +6,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::netns::Place;
+use crate::netns::Netns;
 use crate::node::TestNode;
 use crate::program::{self, Outcome};
 use crate::sys::{read_trimmed, require_root, temp_dir, write_private};
@@ -17,7 +17,7 @@ pub struct NixClient {
     dir: TempDir,
     root: Option<PathBuf>,
     settings: Vec<(String, String)>,
-    place: Place,
+    place: Netns,
 }
 
 impl NixClient {
@@ -43,7 +43,7 @@ impl NixClient {
     }
 
     /// The same Nix on another host.
-    pub fn at(mut self, place: Place) -> NixClient {
+    pub fn at(mut self, place: Netns) -> NixClient {
         self.place = place;
         self
     }
@@ -77,7 +77,7 @@ impl NixClient {
             dir,
             root,
             settings,
-            place: Place::machine(),
+            place: Netns::machine(),
         }
     }
 

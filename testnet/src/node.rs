@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::cli::Cli;
 use crate::http::{Connection, Request, Response};
-use crate::netns::Place;
+use crate::netns::Netns;
 use crate::program::{self, Daemon, Outcome, soon};
 use crate::proxy::FaultProxy;
 use crate::served::{self, Served};
@@ -33,7 +33,7 @@ pub struct TestNode {
     process: Option<Daemon>,
     address: SocketAddr,
     cli: Cli,
-    place: Place,
+    place: Netns,
 }
 
 impl TestNode {
@@ -46,7 +46,7 @@ impl TestNode {
     /// A node with this configuration file, ready.
     #[track_caller]
     pub fn with_config(config: &str) -> TestNode {
-        TestNode::new(None, config, Place::machine(), &[])
+        TestNode::new(None, config, Netns::machine(), &[])
     }
 
     /// A ready node that has made a cluster of its own.
@@ -60,20 +60,20 @@ impl TestNode {
     /// A node on a host of its own, with more in its environment, ready. In a namespace it listens
     /// on the port that the program chooses by itself.
     #[track_caller]
-    pub fn on_host(place: Place, config: &str, env: &[(&str, &str)]) -> TestNode {
+    pub fn on_host(place: Netns, config: &str, env: &[(&str, &str)]) -> TestNode {
         TestNode::new(None, config, place, env)
     }
 
     /// A ready node using `data_dir`.
     #[track_caller]
     pub fn at(data_dir: &Path, config: &str) -> TestNode {
-        TestNode::new(Some(data_dir), config, Place::machine(), &[])
+        TestNode::new(Some(data_dir), config, Netns::machine(), &[])
     }
 
     /// A ready node whose process and commands are those of another build.
     #[track_caller]
     pub fn of_program(program: &Path) -> TestNode {
-        let mut node = TestNode::stopped(None, Place::machine(), &[]);
+        let mut node = TestNode::stopped(None, Netns::machine(), &[]);
         node.cli.use_program(program);
         node.configure("");
         node.start_again();
@@ -81,14 +81,14 @@ impl TestNode {
     }
 
     #[track_caller]
-    fn new(data_dir: Option<&Path>, config: &str, place: Place, env: &[(&str, &str)]) -> TestNode {
+    fn new(data_dir: Option<&Path>, config: &str, place: Netns, env: &[(&str, &str)]) -> TestNode {
         let mut node = TestNode::stopped(data_dir, place, env);
         node.configure(config);
         node.start_again();
         node
     }
 
-    fn stopped(data_dir: Option<&Path>, place: Place, env: &[(&str, &str)]) -> TestNode {
+    fn stopped(data_dir: Option<&Path>, place: Netns, env: &[(&str, &str)]) -> TestNode {
         let dir = temp_dir();
         let data_dir = data_dir.map_or_else(|| dir.path().join("data"), Path::to_owned);
         TestNode {
@@ -175,7 +175,7 @@ impl TestNode {
     }
 
     /// The host it runs on.
-    pub fn place(&self) -> &Place {
+    pub fn place(&self) -> &Netns {
         &self.place
     }
 

@@ -21,7 +21,7 @@ use crate::format::chain;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::roots::add_root;
 use crate::nix::{LocalStore, build_time};
-use crate::queue::backlog::{Batch, Entry};
+use crate::queue::backlog::{Batch, QueueEntry};
 use crate::queue::claims::ExecClaims;
 use crate::queue::{Queue, QueueError};
 use crate::ui::{Ui, unix_now};
@@ -194,12 +194,12 @@ fn built() -> Result<Batch, HookError> {
     }
     let derivation = derivation.and_then(|path| store_path(&path));
     let logs = BuildLogs::at(LocalStore::assumed().log_dir);
-    let entry = Entry {
+    let entry = QueueEntry {
         build_seconds: derivation
             .as_ref()
             .and_then(|path| build_time::seconds_of(path, &logs)),
         derivation,
-        ..Entry::new(unix_now())
+        ..QueueEntry::new(unix_now())
     };
     Ok(paths
         .into_iter()

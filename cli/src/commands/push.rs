@@ -15,7 +15,7 @@ use crate::client::{Client, Endpoint};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
-use crate::push::plan::{Planned, Tally, Verdict};
+use crate::push::plan::{Planned, SendVerdict, Tally};
 use crate::push::private::PrivatePaths;
 use crate::push::uses::Builds;
 use crate::push::{Event, Plan, PlanOptions};
@@ -92,7 +92,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     }
     let mut awaited: Vec<StorePath> = planned
         .iter()
-        .filter(|planned| !matches!(planned.verdict, Verdict::Upstream { .. }))
+        .filter(|planned| !matches!(planned.verdict, SendVerdict::Upstream { .. }))
         .map(|planned| planned.path.info.path.clone())
         .collect();
     let observer = observer(ui, args.json, true);
@@ -258,19 +258,21 @@ fn explain(
     Ok(())
 }
 
-fn describe(verdict: &Verdict, cache: &CacheName) -> (&'static str, String) {
+fn describe(verdict: &SendVerdict, cache: &CacheName) -> (&'static str, String) {
     let exceeds = |len, limit| ("fail", format!("larger than the {} {limit}", bytes(len)));
     match verdict {
-        Verdict::Send { unproven } => {
+        SendVerdict::Send { unproven } => {
             let doubt = |key| format!("; its signature by {key} does not verify");
             let doubt = suffix(unproven.as_ref().map(doubt));
             ("push", format!("not in cache {cache}{doubt}"))
         }
-        Verdict::Cached => ("skip", format!("already in cache {cache}")),
-        Verdict::Upstream { key } => ("skip", format!("in upstream, signed by {key}")),
-        Verdict::TooLarge { nar_size_max } => exceeds(*nar_size_max, "that the node takes"),
-        Verdict::NoRoom { room, .. } => exceeds(*room, "that fit below the size cap of the node"),
-        Verdict::HeldBack { needed, cause } => ("fail", format!("{needed} {}", cause.words())),
+        SendVerdict::Cached => ("skip", format!("already in cache {cache}")),
+        SendVerdict::Upstream { key } => ("skip", format!("in upstream, signed by {key}")),
+        SendVerdict::TooLarge { nar_size_max } => exceeds(*nar_size_max, "that the node takes"),
+        SendVerdict::NoRoom { room, .. } => {
+            exceeds(*room, "that fit below the size cap of the node")
+        }
+        SendVerdict::HeldBack { needed, cause } => ("fail", format!("{needed} {}", cause.words())),
     }
 }
 

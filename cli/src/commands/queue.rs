@@ -16,7 +16,7 @@ use crate::format::{chain, count, date, span};
 use crate::machine::service;
 use crate::machine::unit::push_filter;
 use crate::queue::Queue;
-use crate::queue::backlog::Entry;
+use crate::queue::backlog::QueueEntry;
 use crate::sending::{BatchPusher, observer};
 use crate::signals::{Signals, interruptible};
 use crate::ui::{Ui, unix_now};
@@ -191,7 +191,7 @@ fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
     let mut entries: Vec<_> = backlog.entries().iter().collect();
     entries.sort_by_key(|(_, entry)| entry.since);
     if json {
-        let object = |(path, entry): (&StorePath, &Entry)| {
+        let object = |(path, entry): (&StorePath, &QueueEntry)| {
             json!({
                 "path": path, "derivation": entry.derivation, "queued_at": entry.since,
                 "failures": entry.failures, "next_at": entry.due, "reason": entry.reason,
@@ -203,7 +203,7 @@ fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
         ui.note("🤷 Nothing is queued.");
         return Ok(());
     }
-    let row = |(path, entry): (&StorePath, &Entry)| {
+    let row = |(path, entry): (&StorePath, &QueueEntry)| {
         let reason = ui.advice(entry.reason.as_deref().unwrap_or_default());
         let failures = entry.failures.to_string();
         [date(entry.since), failures, path.to_string(), reason]

@@ -48,8 +48,8 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     if let Err(error @ RunError::Failed(_)) = Settings::of_user() {
         return Err(CliError::NixSettings(error));
     }
-    let place = Place::find(args, &substituter)?;
-    let changes = if matches!(place, Place::AddTo(Scope::System(_))) {
+    let place = LinesTarget::find(args, &substituter)?;
+    let changes = if matches!(place, LinesTarget::AddTo(Scope::System(_))) {
         Changes::as_root(ui, args.dry_run)?
     } else {
         Changes {
@@ -70,14 +70,14 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     {
         // Root has given Nix a token already.
         Err(CliError::NoTokenForNix { .. })
-            if matches!(place, Place::IsIn(_))
+            if matches!(place, LinesTarget::IsIn(_))
                 && !args.dry_run
                 && doctor::prove(&client, &cache).await.is_ok() => {}
         added => added?,
     }
     let path = match place {
-        Place::AddTo(scope) => scope.conf_file().map(Path::to_owned),
-        Place::IsIn(path) => Some(path),
+        LinesTarget::AddTo(scope) => scope.conf_file().map(Path::to_owned),
+        LinesTarget::IsIn(path) => Some(path),
     };
     let Some(path) = path else {
         let remedy = if client.is_of_machine() && service::is_from_module() {
@@ -113,26 +113,26 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
 }
 
 /// Where the lines of a cache go.
-enum Place {
+enum LinesTarget {
     AddTo(Scope),
     /// The system has them in this file. A user's copy would stay after a rotation, and make the
     /// daemon warn of an untrusted user.
     IsIn(PathBuf),
 }
 
-impl Place {
-    fn find(args: &UseArgs, substituter: &Substituter) -> Result<Place> {
+impl LinesTarget {
+    fn find(args: &UseArgs, substituter: &Substituter) -> Result<LinesTarget> {
         Ok(match SystemConf::find() {
             SystemConf::Managed if is_set_for_all(substituter) => {
-                Place::IsIn(system_conf_dir().join("nix.conf"))
+                LinesTarget::IsIn(system_conf_dir().join("nix.conf"))
             }
-            SystemConf::Managed if args.system => Place::AddTo(Scope::Generated),
-            SystemConf::File(file) if args.system => Place::AddTo(Scope::System(file)),
+            SystemConf::Managed if args.system => LinesTarget::AddTo(Scope::Generated),
+            SystemConf::File(file) if args.system => LinesTarget::AddTo(Scope::System(file)),
             SystemConf::File(file) if !file.read().add(&args.cache, substituter) => {
-                Place::IsIn(file.path().to_owned())
+                LinesTarget::IsIn(file.path().to_owned())
             }
             SystemConf::Managed | SystemConf::File(_) => {
-                Place::AddTo(Scope::User(user_nix_conf()?))
+                LinesTarget::AddTo(Scope::User(user_nix_conf()?))
             }
         })
     }
@@ -142,16 +142,16 @@ impl Place {
 async fn add(
     changes: Changes<'_>,
     client: &Client,
-    place: &Place,
+    place: &LinesTarget,
     cache: &CacheView,
     substituter: &Substituter,
     as_root: Option<&str>,
 ) -> Result<()> {
     let scope = match place {
-        Place::AddTo(Scope::Generated) if !geteuid().is_root() => return Ok(()),
-        Place::AddTo(scope) => scope.clone(),
-        Place::IsIn(_) if cache.public => return Ok(()),
-        Place::IsIn(_) => Scope::Generated,
+        LinesTarget::AddTo(Scope::Generated) if !geteuid().is_root() => return Ok(()),
+        LinesTarget::AddTo(scope) => scope.clone(),
+        LinesTarget::IsIn(_) if cache.public => return Ok(()),
+        LinesTarget::IsIn(_) => Scope::Generated,
     };
     let machine = Machine::lock(changes, scope.clone())?;
     let mut wanted = machine.setup();

@@ -16,7 +16,7 @@ use crate::commands::watch_store::heartbeat::{Heartbeat, WatcherStatus};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
-use crate::queue::backlog::{Backlog, Batch, Entry};
+use crate::queue::backlog::{Backlog, Batch, QueueEntry};
 use crate::sending::{BatchPusher, Outcome, observer};
 use crate::signals::Signals;
 use crate::ui::{Ui, unix_now};
@@ -216,7 +216,7 @@ impl NewPaths {
                 self.miss(Some(unix_now));
                 break;
             }
-            self.backlog.add(path, Entry::new(unix_now));
+            self.backlog.add(path, QueueEntry::new(unix_now));
             let burst = self.burst.get_or_insert(Burst {
                 first: now,
                 last: now,
@@ -228,7 +228,7 @@ impl NewPaths {
         Ok(())
     }
 
-    fn unpushed(&self) -> impl Iterator<Item = (&StorePath, &Entry)> {
+    fn unpushed(&self) -> impl Iterator<Item = (&StorePath, &QueueEntry)> {
         let waiting = self.backlog.entries();
         let given_up = self.given_up.entries();
         [waiting, &self.in_flight, given_up].into_iter().flatten()
@@ -274,7 +274,7 @@ impl NewPaths {
             self.rescan = Some(rescan);
             let now = unix_now();
             for path in paths {
-                self.backlog.add(path, Entry::new(now));
+                self.backlog.add(path, QueueEntry::new(now));
             }
         }
         Ok(())

@@ -7,7 +7,7 @@ use std::{fs, mem};
 use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Notice};
-use attic_node_core::api::path_filter::{Place, UpstreamKeys};
+use attic_node_core::api::path_filter::{Availability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
 use attic_store::{PathInfo, StoreDir, StorePath};
@@ -298,16 +298,16 @@ impl<'a> Search<'a> {
             .unwrap_or_default();
         let mut placed = Vec::new();
         for LocalPath { info, .. } in &closure.paths {
-            let mut place = Place::Nowhere;
+            let mut place = Availability::Nowhere;
             if upstream.signer(info, &closure.store_dir).is_some() {
-                place = Place::Upstream;
+                place = Availability::Upstream;
             } else if let Some(cache) = cache
                 // Only the place of a match decides about other paths.
                 && filter.find_match(info).is_some()
             {
                 let diagnosis = self.viewer.diagnosis(&cache.name, info.path.hash()).await?;
                 if diagnosis.served.is_some_and(|served| served.is_in_cache) {
-                    place = Place::Cluster;
+                    place = Availability::Cluster;
                 }
             }
             placed.push((info, place));

@@ -8,16 +8,16 @@ use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::frame::FrameEncoder;
 use attic_store::hash::ChunkId;
 
-use super::plan::{Planned, Verdict};
+use super::plan::{Planned, SendVerdict};
 use crate::nix::LocalPath;
 
 /// Changes `NoRoom` to `Send` for paths that fit once compressed. Blocks while reading them.
 pub(super) fn reconsider(paths: &mut [Planned], params: ChunkerParams) {
     for planned in paths {
-        if let Verdict::NoRoom { room, .. } = planned.verdict
+        if let SendVerdict::NoRoom { room, .. } = planned.verdict
             && fits(&planned.path, room, params)
         {
-            planned.verdict = Verdict::Send { unproven: None };
+            planned.verdict = SendVerdict::Send { unproven: None };
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::PushSession;
-use attic_node_core::api::path_filter::{Place, UpstreamKeys};
+use attic_node_core::api::path_filter::{Availability, UpstreamKeys};
 use attic_store::narinfo::PathInfo;
 use attic_store::signature::Signature;
 use attic_store::store_path::{StorePath, StorePathHash};
@@ -16,12 +16,12 @@ mod tests;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Planned {
     pub(crate) path: LocalPath,
-    pub(crate) verdict: Verdict,
+    pub(crate) verdict: SendVerdict,
 }
 
 /// Whether to send a path, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum SendVerdict {
     /// The cache lacks the path.
     Send {
         /// An upstream key named by a signature that does not verify. The path is therefore not
@@ -53,13 +53,13 @@ pub(crate) enum HoldCause {
 
 impl Planned {
     /// The path as a filter sees it. `in_cluster` has the paths that other members keep.
-    pub(super) fn placed(&self, in_cluster: &BTreeSet<StorePathHash>) -> (&PathInfo, Place) {
+    pub(super) fn placed(&self, in_cluster: &BTreeSet<StorePathHash>) -> (&PathInfo, Availability) {
         let info = &self.path.info;
         let place = match self.verdict {
-            Verdict::Cached => Place::Node,
-            Verdict::Upstream { .. } => Place::Upstream,
-            _ if in_cluster.contains(info.path.hash()) => Place::Cluster,
-            _ => Place::Nowhere,
+            SendVerdict::Cached => Availability::Node,
+            SendVerdict::Upstream { .. } => Availability::Upstream,
+            _ if in_cluster.contains(info.path.hash()) => Availability::Cluster,
+            _ => Availability::Nowhere,
         };
         (info, place)
     }
@@ -82,7 +82,7 @@ pub(crate) fn decide(
 
     let verdict = |info: &PathInfo| {
         if !missing.contains(info.path.hash()) {
-            return Verdict::Cached;
+            return SendVerdict::Cached;
         }
         let verified = upstream.verify(&info.fingerprint(&closure.store_dir), &info.signatures);
         let unproven = info
@@ -92,13 +92,13 @@ pub(crate) fn decide(
             .find(|name| verified.is_none() && is_upstream(name))
             .map(str::to_owned);
         match upstream_keys.signer(info, &closure.store_dir) {
-            Some(key) if filters => Verdict::Upstream { key: key.into() },
-            _ if info.nar_size > nar_size_max => Verdict::TooLarge { nar_size_max },
-            _ if info.nar_size > room => Verdict::NoRoom {
+            Some(key) if filters => SendVerdict::Upstream { key: key.into() },
+            _ if info.nar_size > nar_size_max => SendVerdict::TooLarge { nar_size_max },
+            _ if info.nar_size > room => SendVerdict::NoRoom {
                 room,
                 because: session.full_because.clone(),
             },
-            _ => Verdict::Send { unproven },
+            _ => SendVerdict::Send { unproven },
         }
     };
     let plan = |mut path: LocalPath| {
@@ -127,11 +127,11 @@ impl Tally {
         let mut tally = Tally::default();
         for planned in plan {
             *match planned.verdict {
-                Verdict::Send { .. } => &mut tally.send,
-                Verdict::Cached => &mut tally.cached,
-                Verdict::Upstream { .. } => &mut tally.upstream,
-                Verdict::TooLarge { .. } | Verdict::NoRoom { .. } => &mut tally.too_large,
-                Verdict::HeldBack { .. } => continue,
+                SendVerdict::Send { .. } => &mut tally.send,
+                SendVerdict::Cached => &mut tally.cached,
+                SendVerdict::Upstream { .. } => &mut tally.upstream,
+                SendVerdict::TooLarge { .. } | SendVerdict::NoRoom { .. } => &mut tally.too_large,
+                SendVerdict::HeldBack { .. } => continue,
             } += 1;
         }
         tally

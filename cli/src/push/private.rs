@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use attic_node_core::api::{PrivateQuery, PrivateReply};
-use attic_node_core::sys::push_queue::Entry;
+use attic_node_core::sys::push_queue::QueueEntry;
 use attic_store::{CacheName, PathInfo, StorePath, StorePathHash};
 
 use crate::client::{Client, ClientError};
-use crate::push::plan::{HoldCause, Planned, Verdict};
+use crate::push::plan::{HoldCause, Planned, SendVerdict};
 
 /// What a push to a public cache does with the paths of private caches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,13 +42,13 @@ impl HoldCause {
     }
 
     /// Whether a queued path has this cause itself, and not through a reference.
-    pub(crate) fn is_about_itself(self, entry: &Entry) -> bool {
+    pub(crate) fn is_about_itself(self, entry: &QueueEntry) -> bool {
         let reason = entry.reason.as_deref().unwrap_or_default();
         reason.starts_with(&format!("it {}", self.words()))
     }
 
     /// Why a queued path was held back at its last attempt, if it was.
-    pub(crate) fn of(entry: &Entry) -> Option<HoldCause> {
+    pub(crate) fn of(entry: &QueueEntry) -> Option<HoldCause> {
         let reason = entry.reason.as_ref()?;
         [
             HoldCause::Private,
@@ -143,12 +143,12 @@ pub(super) fn hold_back(plan: &mut [Planned], held: &BTreeSet<StorePath>, cause:
     }
     while let Some((at, needed)) = todo.pop() {
         let planned = &mut plan[at];
-        if matches!(planned.verdict, Verdict::Send { .. }) {
+        if matches!(planned.verdict, SendVerdict::Send { .. }) {
             let next = referrers
                 .remove(&planned.path.info.path)
                 .unwrap_or_default();
             todo.extend(next.into_iter().map(|at| (at, needed.clone())));
-            planned.verdict = Verdict::HeldBack { needed, cause };
+            planned.verdict = SendVerdict::HeldBack { needed, cause };
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Tells a new build of a quarantined path from the contents that were quarantined. Does no I/O.
 
-use attic_node_core::sys::push_queue::Entry;
+use attic_node_core::sys::push_queue::QueueEntry;
 
 use crate::nix::LocalPath;
 use crate::push::plan::HoldCause;
@@ -8,7 +8,7 @@ use crate::push::plan::HoldCause;
 /// Whether Nix has built a path since its quarantine. `entry` is the path in the queue, if it is there.
 pub(crate) fn is_built_since(
     path: &LocalPath,
-    entry: Option<&Entry>,
+    entry: Option<&QueueEntry>,
     quarantined_at: Option<u64>,
 ) -> bool {
     // The output of a remote builder is not ultimate. One that it has fetched has a signature.
@@ -46,15 +46,15 @@ mod tests {
         let mut fetched = stored(false, 11);
         let key = SecretKey::generate("main-1", [1; 32]).unwrap();
         fetched.info.add_signature(key.sign(b"fingerprint"));
-        let built = Entry {
+        let built = QueueEntry {
             derivation: Some(fixtures::path(2)),
-            ..Entry::new(0)
+            ..QueueEntry::new(0)
         };
-        let held = Entry {
+        let held = QueueEntry {
             reason: Some("it is quarantined".to_owned()),
             ..built.clone()
         };
-        let watched = Entry::new(0);
+        let watched = QueueEntry::new(0);
         let rows = [
             (stored(true, 11), None, Some(10), true),
             (stored(true, 11), Some(&held), Some(10), true),

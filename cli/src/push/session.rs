@@ -205,12 +205,12 @@ async fn send_plan(client: &Client, mut plan: PushPlan) -> Result<PushSession, C
 /// The chunks of one session that have been sent, are being sent, or may have been.
 #[derive(Debug, Default)]
 pub(super) struct SentChunks {
-    chunks: Mutex<HashMap<ChunkId, State>>,
+    chunks: Mutex<HashMap<ChunkId, ChunkState>>,
     changed: Notify,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum ChunkState {
     InFlight,
     /// The node has it from this session.
     Received,
@@ -252,10 +252,10 @@ impl SentChunks {
             sent_chunks: Arc::clone(self),
         };
         let decide = |id: &ChunkId| match chunks.get(id) {
-            Some(State::InFlight | State::Received) => ChunkAction::AlreadySent,
+            Some(ChunkState::InFlight | ChunkState::Received) => ChunkAction::AlreadySent,
             None if !wanted.contains(id) => ChunkAction::Prove,
-            None | Some(State::Unsure) => {
-                chunks.insert(*id, State::InFlight);
+            None | Some(ChunkState::Unsure) => {
+                chunks.insert(*id, ChunkState::InFlight);
                 claims.ids.push(*id);
                 ChunkAction::Send
             }
@@ -269,9 +269,9 @@ impl SentChunks {
     pub(super) fn mark_missing<'a>(&self, ids: impl Iterator<Item = &'a ChunkId>) {
         let mut chunks = self.lock();
         for id in ids {
-            let state = chunks.entry(*id).or_insert(State::Unsure);
-            if *state == State::Received {
-                *state = State::Unsure;
+            let state = chunks.entry(*id).or_insert(ChunkState::Unsure);
+            if *state == ChunkState::Received {
+                *state = ChunkState::Unsure;
             }
         }
     }
@@ -305,10 +305,10 @@ impl SentChunks {
     fn outstanding(&self, ids: &HashSet<ChunkId>) -> (bool, bool) {
         let chunks = self.lock();
         let any = |state| ids.iter().any(|id| chunks.get(id) == Some(&state));
-        (any(State::InFlight), any(State::Unsure))
+        (any(ChunkState::InFlight), any(ChunkState::Unsure))
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<ChunkId, State>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<ChunkId, ChunkState>> {
         self.chunks.lock().expect("no panic under this lock")
     }
 }
@@ -323,10 +323,10 @@ pub(super) struct ChunkClaims {
 impl ChunkClaims {
     /// Marks all claimed chunks as received by the node.
     pub(super) fn received(mut self) {
-        self.settle(State::Received);
+        self.settle(ChunkState::Received);
     }
 
-    fn settle(&mut self, state: State) {
+    fn settle(&mut self, state: ChunkState) {
         if self.ids.is_empty() {
             return;
         }
@@ -338,7 +338,7 @@ impl ChunkClaims {
 
 impl Drop for ChunkClaims {
     fn drop(&mut self) {
-        self.settle(State::Unsure);
+        self.settle(ChunkState::Unsure);
     }
 }
 

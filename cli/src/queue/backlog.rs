@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(crate) use attic_node_core::sys::push_queue::Entry;
+pub(crate) use attic_node_core::sys::push_queue::QueueEntry;
 use attic_store::Backoff;
 use attic_store::store_path::StorePath;
 
@@ -17,7 +17,7 @@ pub(crate) struct Backlog {
 }
 
 /// Paths that are pushed together, each once.
-pub(crate) type Batch = BTreeMap<StorePath, Entry>;
+pub(crate) type Batch = BTreeMap<StorePath, QueueEntry>;
 
 impl Backlog {
     pub(crate) fn len(&self) -> usize {
@@ -30,7 +30,7 @@ impl Backlog {
 
     /// Adds a path. An existing entry is left unchanged, unless it has failed and the path is now
     /// built, or built again.
-    pub(crate) fn add(&mut self, path: StorePath, entry: Entry) {
+    pub(crate) fn add(&mut self, path: StorePath, entry: QueueEntry) {
         let is_new = self.entries.get(&path).is_none_or(|old| {
             old.failures > 0
                 && entry.derivation.is_some()
@@ -45,7 +45,7 @@ impl Backlog {
     ///
     /// The batch must then be [settled](Backlog::settle) or [put back](Backlog::put_back).
     pub(crate) fn take(&mut self, now: u64, len_max: usize) -> Batch {
-        let due = |(path, entry): (&StorePath, &Entry)| {
+        let due = |(path, entry): (&StorePath, &QueueEntry)| {
             let due = due_at(entry, now);
             (due <= now).then(|| (due, path.clone()))
         };
@@ -86,7 +86,7 @@ impl Backlog {
     ) -> Vec<(StorePath, String)> {
         let mut dropped = Vec::new();
         for (path, reason) in failed {
-            let mut entry = batch.remove(&path).unwrap_or_else(|| Entry::new(now));
+            let mut entry = batch.remove(&path).unwrap_or_else(|| QueueEntry::new(now));
             if now.saturating_sub(entry.since) > KEPT_MAX {
                 dropped.push((path, reason));
                 continue;
@@ -122,7 +122,7 @@ impl Backlog {
 }
 
 /// A due time beyond the maximum delay came from a wrong clock and is treated as `now`.
-fn due_at(entry: &Entry, now: u64) -> u64 {
+fn due_at(entry: &QueueEntry, now: u64) -> u64 {
     if entry.due > now + BACKOFF.max.as_secs() {
         now
     } else {
@@ -156,7 +156,7 @@ mod tests {
     fn failed_paths_back_off_and_pushed_paths_are_removed() {
         let mut backlog = Backlog::default();
         for number in [1, 2, 2, 1] {
-            backlog.add(path(number), Entry::new(100));
+            backlog.add(path(number), QueueEntry::new(100));
         }
         let mut now = 100;
         let mut pauses = Vec::new();
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn path_is_dropped_after_failing_for_a_week() {
         let mut backlog = Backlog::default();
-        backlog.add(path(1), Entry::new(0));
+        backlog.add(path(1), QueueEntry::new(0));
         let mut now = 0;
         let dropped = loop {
             let batch = backlog.take(now, 1);
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn wrong_clock_does_not_block_pushes() {
         let mut backlog = Backlog::default();
-        let batch = Batch::from([(path(1), Entry::new(u64::MAX / 2))]);
+        let batch = Batch::from([(path(1), QueueEntry::new(u64::MAX / 2))]);
         backlog.settle(batch, failed(&[1]), u64::MAX / 2);
         assert_eq!(backlog.next_due(1000), Some(1000));
         assert_eq!(backlog.take(1000, 1).len(), 1);
@@ -210,7 +210,7 @@ mod tests {
     fn earliest_due_paths_go_first() {
         let mut backlog = Backlog::default();
         for number in 0..100 {
-            let mut entry = Entry::new(0);
+            let mut entry = QueueEntry::new(0);
             entry.due = 100 - number;
             backlog.add(path(number), entry);
         }

@@ -8,9 +8,9 @@ use crate::push::Amounts;
 
 /// The amounts of the last [`SPAN`], by their time since the start.
 #[derive(Debug, Default)]
-pub(super) struct Pace(VecDeque<(Duration, Amounts)>);
+pub(super) struct RecentRate(VecDeque<(Duration, Amounts)>);
 
-impl Pace {
+impl RecentRate {
     /// `41% of 7.63 MiB, 3.13 MiB sent, 466.20 KiB/s, 10 s left`
     pub(super) fn advance(&mut self, now: Duration, amounts: Amounts) -> String {
         let Amounts {
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn rate_and_time_left_are_those_of_the_link() {
-        let mut pace = Pace::default();
+        let mut pace = RecentRate::default();
         let mut check = |second, [done, sent, queued]: [u64; 3], wanted: &str| {
             let amounts = Amounts {
                 total: 1000,

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::format::{bytes, count};
 use crate::push::{Amounts, Event, Observer};
-use crate::ui::pace::Pace;
+use crate::ui::pace::RecentRate;
 use crate::ui::screen::{shorten, width};
 use crate::ui::{Ui, Waiting};
 
@@ -27,7 +27,7 @@ pub(crate) struct Bars {
 #[derive(Debug, Default)]
 struct Shown {
     /// The upload under way.
-    bar: Option<(ProgressBar, Pace)>,
+    bar: Option<(ProgressBar, RecentRate)>,
     paths: u64,
     nar_bytes: u64,
     sent_bytes: u64,
@@ -50,7 +50,7 @@ impl Bars {
         let mut shown = self.shown();
         let (bar, pace) = shown.bar.get_or_insert_with(|| {
             let bar = ProgressBar::new(amounts.total).with_style(style());
-            (self.ui.bars.add(bar), Pace::default())
+            (self.ui.bars.add(bar), RecentRate::default())
         });
         let mut line = pace.advance(bar.elapsed(), amounts);
         if let Some(path) = path {

@@ -29,7 +29,7 @@ use crate::format::{chain, count, span};
 use crate::nix::built::Built;
 use crate::nix::{Extent, LocalStore};
 use crate::path_filter::FilterArgs;
-use crate::queue::backlog::{Batch, Entry};
+use crate::queue::backlog::{Batch, QueueEntry};
 use crate::queue::{Queue, QueueError};
 use crate::sending::BatchPusher;
 use crate::signals::interruptible;
@@ -140,9 +140,9 @@ impl Run {
             let seen = self.seen.read()?;
             built.retain(|path, _| !seen.entries().contains_key(path));
         }
-        let entry = |derivation| Entry {
+        let entry = |derivation| QueueEntry {
             derivation,
-            ..Entry::new(unix_now())
+            ..QueueEntry::new(unix_now())
         };
         Ok(built
             .into_iter()

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::queue::backlog::{Backlog, Batch, Entry};
+use crate::queue::backlog::{Backlog, Batch, QueueEntry};
 use crate::queue::{LockedQueue, Queue};
 use crate::sending::{BatchPusher, Outcome};
 use crate::ui::{Ui, unix_now};
@@ -167,7 +167,7 @@ fn remaining(
         let is_retried = patience.waits && entry.since >= patience.retries_since;
         entry.failures >= if is_retried { FAILURES_MAX } else { 1 }
     });
-    let reason = |entry: &Entry| entry.reason.clone().unwrap_or_default();
+    let reason = |entry: &QueueEntry| entry.reason.clone().unwrap_or_default();
     let failed = failed
         .into_iter()
         .map(|(path, entry)| (path.clone(), reason(entry)));

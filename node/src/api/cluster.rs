@@ -37,7 +37,7 @@ use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
-use crate::api::health::Verdict;
+use crate::api::health::HealthVerdict;
 use crate::api::text;
 
 pub use attic_p2p::ids::{ClusterId, NodeId};
@@ -579,7 +579,7 @@ pub struct PeerView {
     pub certificate_expires: u64,
     /// Its own word on its health. Only with `peers?verdicts=true` on an administrator, and if it has answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub verdict: Option<Verdict>,
+    pub verdict: Option<HealthVerdict>,
 }
 
 impl PeerView {

@@ -74,7 +74,7 @@ impl Savings {
 /// A member's own report to an administrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Verdict {
+pub struct HealthVerdict {
     /// Its errors and warnings, without their details. Empty if it is healthy.
     pub problems: Vec<Problem>,
     /// The work that it has saved.

@@ -37,7 +37,7 @@ pub struct Exclusion {
 
 /// Where the readers of a cache can get a path before it is pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Availability {
     /// They cannot.
     Nowhere,
     /// The node has it in the cache.
@@ -73,17 +73,17 @@ impl PathFilter {
     /// large compiler from cache.nixos.org would exclude most builds.
     pub fn left_out<'a>(
         &self,
-        closure: impl IntoIterator<Item = (&'a PathInfo, Place)>,
+        closure: impl IntoIterator<Item = (&'a PathInfo, Availability)>,
     ) -> BTreeMap<StorePath, Exclusion> {
         let mut excluded = BTreeMap::new();
-        let mut referrers = BTreeMap::<&StorePath, Vec<(&StorePath, Place)>>::new();
+        let mut referrers = BTreeMap::<&StorePath, Vec<(&StorePath, Availability)>>::new();
         let mut todo = Vec::new();
         for (info, place) in closure {
             // An upstream has the references of its paths, which the cache need not have.
-            if place == Place::Upstream {
+            if place == Availability::Upstream {
                 continue;
             }
-            if place != Place::Node
+            if place != Availability::Node
                 && let Some(cause) = self.find_match(info)
             {
                 let own = Exclusion {
@@ -91,7 +91,7 @@ impl PathFilter {
                     cause: cause.clone(),
                 };
                 excluded.insert(info.path.clone(), own);
-                if place == Place::Nowhere {
+                if place == Availability::Nowhere {
                     let needs = Some(info.path.clone());
                     todo.push((&info.path, Exclusion { needs, cause }));
                     continue;
@@ -106,7 +106,7 @@ impl PathFilter {
         }
         while let Some((needed, exclusion)) = todo.pop() {
             for (path, place) in referrers.remove(needed).unwrap_or_default() {
-                if place != Place::Node {
+                if place != Availability::Node {
                     excluded.insert(path.clone(), exclusion.clone());
                 }
                 todo.push((path, exclusion.clone()));

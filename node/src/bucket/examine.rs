@@ -15,7 +15,7 @@ use crate::bucket::{SharedBucket, keys};
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
-use crate::sys::worker::Pace;
+use crate::sys::worker::CpuShare;
 
 /// The outcome of a verification round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl SharedBucket {
             if Instant::now() > until && !self.unreported().is_empty() {
                 break;
             }
-            sleep(Pace::Awaited.rest(began.elapsed())).await;
+            sleep(CpuShare::Awaited.rest(began.elapsed())).await;
         }
         examined
     }

@@ -17,11 +17,11 @@ pub(crate) struct Losses {
     dir: PathBuf,
     /// The server and the name of the configured bucket.
     address: String,
-    state: Mutex<State>,
+    state: Mutex<LossState>,
 }
 
 #[derive(Default)]
-struct State {
+struct LossState {
     /// Where this node has last seen the cluster's objects.
     known_address: Option<String>,
     /// Signs of a loss since the start.
@@ -51,11 +51,11 @@ impl Losses {
         Losses {
             dir: dir.to_owned(),
             address,
-            state: Mutex::new(State {
+            state: Mutex::new(LossState {
                 known_address,
                 signs: u64::from(is_open),
                 is_open,
-                ..State::default()
+                ..LossState::default()
             }),
         }
     }

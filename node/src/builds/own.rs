@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::api::builds::{BuildView, NixCommand, main_output};
-use crate::api::path_filter::{PathFilter, Place, UpstreamKeys};
+use crate::api::path_filter::{Availability, PathFilter, UpstreamKeys};
 use crate::api::sharing::ShareState;
 use crate::caches::Cache;
 use crate::cluster::network::context::ClusterContext;
@@ -271,17 +271,17 @@ impl OwnBuilds {
         passes
     }
 
-    fn place(&self, own: &OwnBuild, upstream: &UpstreamKeys, info: &PathInfo) -> Place {
+    fn place(&self, own: &OwnBuild, upstream: &UpstreamKeys, info: &PathInfo) -> Availability {
         let settings = &own.cache.settings;
         let is_in_cluster = |id| self.context.view.is_kept_elsewhere(id, info.path.hash());
         if self.is_cached(own, &info.path) {
-            Place::Node
+            Availability::Node
         } else if upstream.signer(info, &settings.store_dir).is_some() {
-            Place::Upstream
+            Availability::Upstream
         } else if settings.shared_as.is_some_and(is_in_cluster) {
-            Place::Cluster
+            Availability::Cluster
         } else {
-            Place::Nowhere
+            Availability::Nowhere
         }
     }
 

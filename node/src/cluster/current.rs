@@ -9,9 +9,9 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 
 /// Holds a part of the cluster while the node is in one.
-pub(crate) struct Current<T>(watch::Sender<State<T>>);
+pub(crate) struct Current<T>(watch::Sender<ClusterPhase<T>>);
 
-enum State<T> {
+enum ClusterPhase<T> {
     /// The node serves already, but has not found out yet whether it is in a cluster. Requests wait
     /// for that until the given time.
     Starting(Instant),
@@ -20,15 +20,15 @@ enum State<T> {
 
 impl<T> Default for Current<T> {
     fn default() -> Current<T> {
-        Current(watch::Sender::new(State::Started(None)))
+        Current(watch::Sender::new(ClusterPhase::Started(None)))
     }
 }
 
 impl<T: Clone> Current<T> {
     pub(crate) fn get(&self) -> Option<T> {
         match &*self.0.borrow() {
-            State::Starting(_) => None,
-            State::Started(part) => part.clone(),
+            ClusterPhase::Starting(_) => None,
+            ClusterPhase::Started(part) => part.clone(),
         }
     }
 
@@ -36,7 +36,7 @@ impl<T: Clone> Current<T> {
     pub(crate) async fn started(&self) -> Option<T> {
         if let Some(deadline) = self.starting_until() {
             let mut state = self.0.subscribe();
-            let started = state.wait_for(|state| matches!(state, State::Started(_)));
+            let started = state.wait_for(|state| matches!(state, ClusterPhase::Started(_)));
             let _ = timeout_at(deadline, started).await;
         }
         self.get()
@@ -48,22 +48,22 @@ impl<T: Clone> Current<T> {
 
     fn starting_until(&self) -> Option<Instant> {
         match *self.0.borrow() {
-            State::Starting(deadline) => Some(deadline),
-            State::Started(_) => None,
+            ClusterPhase::Starting(deadline) => Some(deadline),
+            ClusterPhase::Started(_) => None,
         }
     }
 
     /// Makes `started` wait. Called once, before `set`.
     pub(crate) fn set_starting(&self) {
         let deadline = Instant::now() + START_WAIT_MAX;
-        self.0.send_replace(State::Starting(deadline));
+        self.0.send_replace(ClusterPhase::Starting(deadline));
     }
 
     /// Returns the previous part.
     pub(crate) fn set(&self, part: Option<T>) -> Option<T> {
-        match self.0.send_replace(State::Started(part)) {
-            State::Starting(_) => None,
-            State::Started(before) => before,
+        match self.0.send_replace(ClusterPhase::Started(part)) {
+            ClusterPhase::Starting(_) => None,
+            ClusterPhase::Started(before) => before,
         }
     }
 }

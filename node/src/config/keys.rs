@@ -22,7 +22,7 @@ use crate::config::value::{self, UnixSocket};
 /// Declares a struct for each section, and all keys in the order in which they are shown.
 ///
 /// A key is `field: Type = default => check;`. Its name is the field's with `-` for `_`, its comment
-/// is the text that users see, and `check` is a method of `Entry`. The field after `derives` is not
+/// is the text that users see, and `check` is a method of `ConfigEntry`. The field after `derives` is not
 /// a key: it is filled in from other keys afterwards.
 macro_rules! sections {
     ($(struct $name:ident in $section:literal {$(

@@ -79,7 +79,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn entry(&self, section: &str, field: &str, default: Preset) -> Entry<'_> {
+    pub(super) fn entry(&self, section: &str, field: &str, default: Preset) -> ConfigEntry<'_> {
         let name = full_name(section, &field.replace('_', "-"));
         let text = match (self.set.get(&name), default) {
             (Some((Setting::Text(text), _)), _) => Some(text.clone()),
@@ -88,7 +88,7 @@ impl Table {
             (None, Preset::Text(text) | Preset::ListOf(text)) => Some(text.to_owned()),
             (None, Preset::EmptyList | Preset::Unset(_)) => None,
         };
-        Entry {
+        ConfigEntry {
             table: self,
             name,
             text,
@@ -117,7 +117,7 @@ impl Table {
 }
 
 /// One key of a table.
-pub(super) struct Entry<'a> {
+pub(super) struct ConfigEntry<'a> {
     table: &'a Table,
     name: String,
     /// As set, or the default.
@@ -127,7 +127,7 @@ pub(super) struct Entry<'a> {
 type Checked<T> = Result<T, ConfigError>;
 type Parser<T> = fn(&str) -> Parsed<T>;
 
-impl Entry<'_> {
+impl ConfigEntry<'_> {
     fn check<T>(&self, text: &str, parse: &dyn Fn(&str) -> Parsed<T>) -> Checked<T> {
         parse(text).map_err(|wanted| self.table.bad_value(&self.name, text, &wanted))
     }

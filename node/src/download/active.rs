@@ -15,7 +15,7 @@ use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::spec::{DownloadSpec, Holdback, NarEncoding, Purpose};
 use crate::download::spool::Spool;
-use crate::download::state::State;
+use crate::download::state::DownloadState;
 
 pub(crate) struct Download {
     pub(crate) spec: DownloadSpec,
@@ -27,7 +27,7 @@ pub(crate) struct Download {
     spool: Arc<Spool>,
     window: Option<PassThroughWindow>,
     chunk_map: OnceLock<Arc<ChunkMap>>,
-    pub(super) state: watch::Sender<State>,
+    pub(super) state: watch::Sender<DownloadState>,
 }
 
 /// The memory of a pass-through: one permit for each byte.
@@ -45,7 +45,7 @@ impl PassThroughWindow {
 }
 
 /// Signals each change of a download.
-pub(crate) struct Changes(watch::Receiver<State>);
+pub(crate) struct Changes(watch::Receiver<DownloadState>);
 
 impl Changes {
     /// Cancel safe.
@@ -180,13 +180,14 @@ impl Download {
 
     /// Tells the transfer of a peer that may have chunks, as it downloads the same NAR.
     pub(crate) fn add_requester(&self, node: NodeId) {
-        self.state.send_if_modified(|State { requesters, .. }| {
-            let is_new = requesters.len() < REQUESTERS_MAX && !requesters.contains(&node);
-            if is_new {
-                requesters.push(node);
-            }
-            is_new
-        });
+        self.state
+            .send_if_modified(|DownloadState { requesters, .. }| {
+                let is_new = requesters.len() < REQUESTERS_MAX && !requesters.contains(&node);
+                if is_new {
+                    requesters.push(node);
+                }
+                is_new
+            });
     }
 
     pub(crate) fn has_client(&self) -> bool {
@@ -219,13 +220,13 @@ impl Download {
             storage: Arc::clone(storage),
             spool: storage.spool_for(&spec),
             chunk_map: OnceLock::new(),
-            state: watch::Sender::new(State::new(spec.holdback, window.is_some())),
+            state: watch::Sender::new(DownloadState::new(spec.holdback, window.is_some())),
             window,
             spec,
         }
     }
 
-    pub(super) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut DownloadState) -> T) -> T {
         let result = self.update_silently(|state| {
             let result = change(state);
             state.release();
@@ -235,7 +236,7 @@ impl Download {
         result
     }
 
-    pub(super) fn update_silently<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn update_silently<T>(&self, change: impl FnOnce(&mut DownloadState) -> T) -> T {
         let mut result = None;
         self.state.send_if_modified(|state| {
             result = Some(change(state));
@@ -245,7 +246,7 @@ impl Download {
     }
 
     /// Waits until `result` gives one. Cancel safe.
-    pub(super) async fn until<T>(&self, mut result: impl FnMut(&State) -> Option<T>) -> T {
+    pub(super) async fn until<T>(&self, mut result: impl FnMut(&DownloadState) -> Option<T>) -> T {
         let mut changes = self.changes();
         loop {
             if let Some(result) = result(&changes.0.borrow_and_update()) {

@@ -23,7 +23,7 @@ use crate::metrics::Origin;
 pub(crate) struct Block {
     pub(crate) origin: Origin,
     pub(super) plain_len: u32,
-    place: Place,
+    place: BlockPlace,
     /// The encoding of the bytes at `place`.
     encoding: NarEncoding,
     /// The plain bytes, while there is memory for them. Saves reading and decoding them again.
@@ -31,7 +31,7 @@ pub(crate) struct Block {
 }
 
 #[derive(Clone)]
-enum Place {
+enum BlockPlace {
     Store(ManifestEntry),
     Spool(Extent),
     Memory(Bytes),
@@ -43,14 +43,14 @@ impl Block {
         Block {
             origin: Origin::Local,
             plain_len: entry.raw_len,
-            place: Place::Store(*entry),
+            place: BlockPlace::Store(*entry),
             encoding: NarEncoding::Frames,
             cached: None,
         }
     }
 
     pub(super) fn is_stored(&self) -> bool {
-        matches!(self.place, Place::Store(_))
+        matches!(self.place, BlockPlace::Store(_))
     }
 
     pub(super) fn uncache(&mut self) {
@@ -60,7 +60,7 @@ impl Block {
     /// The bytes, if they can be had without blocking.
     pub(super) fn in_memory(&self, encoding: NarEncoding) -> Option<Bytes> {
         match (&self.place, encoding) {
-            (Place::Memory(bytes), _) if encoding == self.encoding => Some(bytes.clone()),
+            (BlockPlace::Memory(bytes), _) if encoding == self.encoding => Some(bytes.clone()),
             (_, NarEncoding::Plain) => self.cached.clone(),
             (_, NarEncoding::Frames) => None,
         }
@@ -122,24 +122,24 @@ impl BlockStorage {
         received: Received<'_>,
     ) -> Result<Block, DownloadError> {
         let extent = spool.write(received.frame.unwrap_or(&received.plain))?;
-        Ok(self.block(received, Place::Spool(extent)))
+        Ok(self.block(received, BlockPlace::Spool(extent)))
     }
 
     pub(super) fn in_memory(&self, received: Received<'_>) -> Block {
         match received.frame {
             // A copy, as the frame may share a larger buffer.
-            Some(frame) => self.block(received, Place::Memory(Bytes::copy_from_slice(frame))),
+            Some(frame) => self.block(received, BlockPlace::Memory(Bytes::copy_from_slice(frame))),
             None => Block {
                 origin: received.origin,
                 plain_len: received.plain.len() as u32,
-                place: Place::Memory(received.plain.into()),
+                place: BlockPlace::Memory(received.plain.into()),
                 encoding: NarEncoding::Plain,
                 cached: None,
             },
         }
     }
 
-    fn block(&self, received: Received<'_>, place: Place) -> Block {
+    fn block(&self, received: Received<'_>, place: BlockPlace) -> Block {
         let plain_len = received.plain.len() as u32;
         let plain = received.plain;
         let permit = Arc::clone(&self.cache).try_acquire_many_owned(plain_len);
@@ -165,9 +165,9 @@ impl BlockStorage {
             return Ok(bytes);
         }
         let bytes = match &block.place {
-            Place::Memory(bytes) => bytes.clone(),
-            Place::Spool(extent) => extent.read()?,
-            Place::Store(entry) => {
+            BlockPlace::Memory(bytes) => bytes.clone(),
+            BlockPlace::Spool(extent) => extent.read()?,
+            BlockPlace::Store(entry) => {
                 let frame = self
                     .store
                     .frame(&entry.id)?

@@ -15,7 +15,7 @@ use crate::download::block::Block;
 use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
 use crate::download::spec::{Holdback, NarEncoding, Purpose};
-use crate::download::state::State;
+use crate::download::state::DownloadState;
 use crate::metrics::Origin;
 use crate::sys::task::blocking;
 
@@ -85,7 +85,10 @@ impl Reader {
     }
 
     /// The blocks that may be read now, each with its range.
-    fn readable<'a>(&self, state: &'a State) -> impl Iterator<Item = (Range<u64>, &'a Block)> {
+    fn readable<'a>(
+        &self,
+        state: &'a DownloadState,
+    ) -> impl Iterator<Item = (Range<u64>, &'a Block)> {
         let end = match (&state.verified, state.holdback) {
             (Some(Ok(())), _) => self.len,
             (None, Holdback::NarEnd | Holdback::RangeEnd) if state.is_available => {
@@ -122,7 +125,7 @@ impl Reader {
 
     /// Waits for readable blocks. Returns none if the download has just restarted.
     async fn take(&self) -> Result<Vec<(Range<u64>, Block)>, DownloadError> {
-        let has_blocks = |state: &State| match &state.verified {
+        let has_blocks = |state: &DownloadState| match &state.verified {
             Some(Err(error)) => Some(Err(error.clone())),
             _ => self.readable(state).next().map(|_| Ok(())),
         };

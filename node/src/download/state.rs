@@ -11,7 +11,7 @@ use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::spec::{Holdback, NarEncoding, Purpose};
 
-pub(super) struct State {
+pub(super) struct DownloadState {
     slots: Vec<Slot>,
     /// The segments whose chunks have all arrived, once the manifest is known.
     pub(super) segments: Option<SegmentSet>,
@@ -59,9 +59,9 @@ impl Slot {
     }
 }
 
-impl State {
-    pub(super) fn new(holdback: Holdback, is_pass_through: bool) -> State {
-        State {
+impl DownloadState {
+    pub(super) fn new(holdback: Holdback, is_pass_through: bool) -> DownloadState {
+        DownloadState {
             slots: Vec::new(),
             segments: None,
             is_pass_through,

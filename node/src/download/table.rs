@@ -12,7 +12,7 @@ use crate::metrics::Origin;
 #[derive(Default)]
 pub(super) struct Table {
     /// The downloads in the spool, until they are published, have failed or are abandoned.
-    entries: HashMap<Key, Entry>,
+    entries: HashMap<Key, DownloadEntry>,
     spooled_bytes: u64,
     /// The number of downloads that have left the spool.
     pub(super) ended: u64,
@@ -21,7 +21,7 @@ pub(super) struct Table {
     stats: HashMap<Origin, Stats>,
 }
 
-struct Entry {
+struct DownloadEntry {
     download: Arc<Download>,
     /// The paths to publish. Several may have the same NAR.
     paths: VecDeque<Arc<dyn RemoteNar>>,
@@ -57,7 +57,7 @@ impl Table {
         &self,
         is_wanted: impl Fn(&DownloadSpec) -> bool,
     ) -> Vec<Arc<Download>> {
-        let has_wanted = |entry: &&Entry| {
+        let has_wanted = |entry: &&DownloadEntry| {
             is_wanted(&entry.download.spec) || entry.paths.iter().any(|nar| is_wanted(&nar.spec()))
         };
         let verified = self
@@ -100,14 +100,14 @@ impl Table {
             self.spooled_bytes = self.spooled_bytes.wrapping_add(download.spec.stored_len());
             let download = Arc::clone(download);
             let paths = VecDeque::new();
-            self.entries.insert(key, Entry { download, paths });
+            self.entries.insert(key, DownloadEntry { download, paths });
         }
         Ok(())
     }
 
     pub(super) fn add_path(&mut self, nar: Arc<dyn RemoteNar>) {
         let spec = nar.spec();
-        if let Some(Entry { paths, .. }) = self.entries.get_mut(&spec.key)
+        if let Some(DownloadEntry { paths, .. }) = self.entries.get_mut(&spec.key)
             && paths.len() < PATHS_MAX
             && paths.iter().all(|nar| nar.spec().keep_as != spec.keep_as)
         {
@@ -155,7 +155,7 @@ impl Table {
     }
 
     /// `None` also if a later download has the same key.
-    fn entry(&mut self, download: &Arc<Download>) -> Option<&mut Entry> {
+    fn entry(&mut self, download: &Arc<Download>) -> Option<&mut DownloadEntry> {
         let entry = self.entries.get_mut(&download.spec.key);
         entry.filter(|entry| Arc::ptr_eq(&entry.download, download))
     }

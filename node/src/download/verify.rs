@@ -14,7 +14,7 @@ use crate::download::block::Block;
 use crate::download::error::DownloadError;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadSpec, NarEncoding};
-use crate::download::state::State;
+use crate::download::state::DownloadState;
 use crate::sys::task::blocking;
 
 /// The check that a downloaded NAR has passed.
@@ -143,7 +143,7 @@ fn plain_len(blocks: &[Block]) -> u64 {
 }
 
 /// The next blocks to check, once there are any. `Some(None)` if the NAR cannot be hashed.
-fn unchecked(state: &State) -> Option<Option<Vec<Block>>> {
+fn unchecked(state: &DownloadState) -> Option<Option<Vec<Block>>> {
     if state.is_partial {
         return Some(None);
     }

@@ -24,7 +24,7 @@ pub(crate) struct Backlog {
     pub(crate) queue: WorkQueue<PathKey>,
     /// Notified when an administrator has made the bucket the cluster's.
     pub(crate) adopted: Notify,
-    state: Mutex<State>,
+    state: Mutex<BacklogState>,
     /// Set when the node is shutting down.
     ends: AtomicBool,
     /// Counts the requests to write the journal ahead of its interval.
@@ -157,7 +157,7 @@ impl Backlog {
 }
 
 #[derive(Default)]
-struct State {
+struct BacklogState {
     /// The times of the last batches, each with `written` before it.
     batches: VecDeque<(Instant, u64)>,
     progress: Progress,

@@ -18,7 +18,7 @@ use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::durable::logs::{JournalLogs, NewsRoute};
 use crate::durable::write_behind::WriteBehind;
-use crate::sys::worker::{Pace, Worker};
+use crate::sys::worker::{CpuShare, Worker};
 
 /// A bucket that cannot be read shows as an outage, and is no failure of this job.
 pub(super) struct Indexer {
@@ -163,7 +163,7 @@ impl Indexer {
             }
         };
         self.writer.blocking(count).await;
-        self.count_at = Instant::now() + Pace::Unhurried.rest(begun.elapsed());
+        self.count_at = Instant::now() + CpuShare::Unhurried.rest(begun.elapsed());
     }
 }
 

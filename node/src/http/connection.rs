@@ -43,7 +43,7 @@ pub(crate) struct Timeouts {
 
 /// The state of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ConnectionState {
     /// A request is in flight.
     Busy,
     /// Idle since this time (comparable between connections of one server).
@@ -82,24 +82,26 @@ impl Activity {
     }
 
     /// The connection's state at `now`.
-    pub(crate) fn verdict(&self, now: Instant, timeouts: &Timeouts) -> Verdict {
+    pub(crate) fn verdict(&self, now: Instant, timeouts: &Timeouts) -> ConnectionState {
         let now = mark(self.start, now);
         let expired = |since: u64, limit: Duration| {
             since != 0 && u128::from(now.saturating_sub(since)) > limit.as_millis()
         };
         let blocked = self.blocked_since.load(Ordering::Relaxed);
         if expired(blocked, timeouts.send) {
-            return Verdict::Close("client takes no more bytes");
+            return ConnectionState::Close("client takes no more bytes");
         }
         if blocked != 0 || self.requests.load(Ordering::Relaxed) > 0 {
-            return Verdict::Busy;
+            return ConnectionState::Busy;
         }
         let moved = self.moved_at.load(Ordering::Relaxed);
         match self.head_since.load(Ordering::Relaxed) {
-            0 if expired(moved, timeouts.idle) => Verdict::Close("idle"),
-            0 => Verdict::Idle(moved),
-            head if expired(head, timeouts.head) => Verdict::Close("request head takes too long"),
-            head => Verdict::Head(head),
+            0 if expired(moved, timeouts.idle) => ConnectionState::Close("idle"),
+            0 => ConnectionState::Idle(moved),
+            head if expired(head, timeouts.head) => {
+                ConnectionState::Close("request head takes too long")
+            }
+            head => ConnectionState::Head(head),
         }
     }
 
@@ -235,10 +237,10 @@ mod tests {
         idle: Duration::from_secs(90),
         send: Duration::from_secs(600),
     };
-    const SLOW_HEAD: Verdict = Verdict::Close("request head takes too long");
+    const SLOW_HEAD: ConnectionState = ConnectionState::Close("request head takes too long");
 
     /// The connection's state `seconds` after its server started.
-    fn verdict(activity: &Activity, seconds: u64) -> Verdict {
+    fn verdict(activity: &Activity, seconds: u64) -> ConnectionState {
         activity.verdict(activity.start + Duration::from_secs(seconds), &TIMEOUTS)
     }
 
@@ -249,7 +251,7 @@ mod tests {
     #[test]
     fn a_client_that_sends_no_head_is_closed() {
         let activity = connection();
-        assert!(matches!(verdict(&activity, 9), Verdict::Head(_)));
+        assert!(matches!(verdict(&activity, 9), ConnectionState::Head(_)));
         assert_eq!(verdict(&activity, 12), SLOW_HEAD);
     }
 
@@ -257,10 +259,10 @@ mod tests {
     fn slow_bytes_do_not_extend_the_time_for_a_head() {
         let activity = connection();
         drop(activity.begin());
-        assert!(matches!(verdict(&activity, 1), Verdict::Idle(_)));
+        assert!(matches!(verdict(&activity, 1), ConnectionState::Idle(_)));
         activity.read_some();
         activity.read_some();
-        assert!(matches!(verdict(&activity, 9), Verdict::Head(_)));
+        assert!(matches!(verdict(&activity, 9), ConnectionState::Head(_)));
         assert_eq!(verdict(&activity, 12), SLOW_HEAD);
     }
 
@@ -268,17 +270,17 @@ mod tests {
     fn a_request_may_take_long_but_a_client_that_stops_reading_may_not() {
         let activity = connection();
         let busy = activity.begin();
-        assert_eq!(verdict(&activity, 100_000), Verdict::Busy);
+        assert_eq!(verdict(&activity, 100_000), ConnectionState::Busy);
         activity.blocked();
-        assert_eq!(verdict(&activity, 599), Verdict::Busy);
+        assert_eq!(verdict(&activity, 599), ConnectionState::Busy);
         assert_eq!(
             verdict(&activity, 602),
-            Verdict::Close("client takes no more bytes")
+            ConnectionState::Close("client takes no more bytes")
         );
         activity.wrote_some();
-        assert_eq!(verdict(&activity, 100_000), Verdict::Busy);
+        assert_eq!(verdict(&activity, 100_000), ConnectionState::Busy);
         drop(busy);
-        assert!(matches!(verdict(&activity, 89), Verdict::Idle(_)));
-        assert_eq!(verdict(&activity, 92), Verdict::Close("idle"));
+        assert!(matches!(verdict(&activity, 89), ConnectionState::Idle(_)));
+        assert_eq!(verdict(&activity, 92), ConnectionState::Close("idle"));
     }
 }

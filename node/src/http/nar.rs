@@ -113,7 +113,7 @@ impl NarRequest<'_> {
         }
     }
 
-    async fn find_stored(&self) -> Result<Option<Entry>, StoreError> {
+    async fn find_stored(&self) -> Result<Option<ServedFile>, StoreError> {
         let cache = Arc::clone(self.cache);
         let file = self.file;
         let reads = self.head.method != Method::HEAD;
@@ -162,7 +162,7 @@ impl NarRequest<'_> {
     /// downloaded for this client.
     async fn serve(
         &self,
-        entry: &Entry,
+        entry: &ServedFile,
         encoding: NarEncoding,
         origin: Origin,
     ) -> Option<Response<Body>> {
@@ -270,7 +270,7 @@ impl NarRequest<'_> {
     }
 
     /// The response without its body, and the part of the file that belongs in the body, if any.
-    fn begin(&self, entry: &Entry) -> (Response<Body>, Option<Range<u64>>) {
+    fn begin(&self, entry: &ServedFile) -> (Response<Body>, Option<Range<u64>>) {
         let head = self.head;
         let etag = entry.etag.as_bytes();
         let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
@@ -301,7 +301,7 @@ impl NarRequest<'_> {
     }
 
     /// `Accept-Ranges` is on every response, partial ones too: Nix resumes only if the last had it.
-    fn headers(&self, entry: &Entry, len: u64) -> Response<Body> {
+    fn headers(&self, entry: &ServedFile, len: u64) -> Response<Body> {
         let freshness = if self.cache.settings.public {
             "public, max-age=31536000, immutable"
         } else {
@@ -320,7 +320,7 @@ impl NarRequest<'_> {
 }
 
 /// A resolved NAR file name.
-struct Entry {
+struct ServedFile {
     nar_hash: NarHash,
     content: Content,
     /// Bytes of the file.
@@ -346,7 +346,7 @@ fn find(
     cache: &Cache,
     file: &NarFile,
     reads: bool,
-) -> Result<Option<Entry>, StoreError> {
+) -> Result<Option<ServedFile>, StoreError> {
     let nar_hash = NarHash::from_bytes(file.hash);
     // Storage is shared by all caches, so knowing a hash must not grant access.
     if let Some(row) = store.nar(&nar_hash)?
@@ -369,7 +369,7 @@ fn find(
     let Some(row) = store.nar(&upload.nar_hash)? else {
         return Ok(None);
     };
-    let recompressed = |compression| Entry {
+    let recompressed = |compression| ServedFile {
         nar_hash: upload.nar_hash,
         content: Content::Recompressed(compression),
         len: upload.body_len,
@@ -386,8 +386,8 @@ fn find(
     }))
 }
 
-fn frames_entry(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> Entry {
-    Entry {
+fn frames_entry(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> ServedFile {
+    ServedFile {
         nar_hash,
         content: Content::Served(NarEncoding::Frames),
         len,
@@ -395,8 +395,8 @@ fn frames_entry(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> Entry {
     }
 }
 
-fn plain_entry(nar_hash: NarHash, len: u64) -> Entry {
-    Entry {
+fn plain_entry(nar_hash: NarHash, len: u64) -> ServedFile {
+    ServedFile {
         nar_hash,
         content: Content::Served(NarEncoding::Plain),
         len,

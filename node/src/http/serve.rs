@@ -17,7 +17,7 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::http::client::{Client, ClientAddress};
-use crate::http::connection::{Activity, Timeouts, Verdict, Watched};
+use crate::http::connection::{Activity, ConnectionState, Timeouts, Watched};
 use crate::http::{ConnectionService, Endpoint};
 use crate::local::Local;
 use crate::sys::log::chain;
@@ -149,7 +149,7 @@ impl Connections {
     fn sweep(&mut self) {
         let now = Instant::now();
         for (activity, handle) in self.table.values() {
-            if let Verdict::Close(reason) = activity.verdict(now, &self.timeouts) {
+            if let ConnectionState::Close(reason) = activity.verdict(now, &self.timeouts) {
                 tracing::debug!(reason, "connection closed");
                 handle.abort();
             }
@@ -162,10 +162,10 @@ impl Connections {
         let now = Instant::now();
         let waiting = self.table.iter().filter_map(|(id, (activity, _))| {
             match activity.verdict(now, &self.timeouts) {
-                Verdict::Close(_) => Some((0, 0, *id)),
-                Verdict::Idle(since) => Some((1, since, *id)),
-                Verdict::Head(since) => Some((2, since, *id)),
-                Verdict::Busy => None,
+                ConnectionState::Close(_) => Some((0, 0, *id)),
+                ConnectionState::Idle(since) => Some((1, since, *id)),
+                ConnectionState::Head(since) => Some((2, since, *id)),
+                ConnectionState::Busy => None,
             }
         });
         let longest = waiting.min_by_key(|(rank, since, _)| (*rank, *since));

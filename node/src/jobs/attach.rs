@@ -21,7 +21,7 @@ use crate::local::Local;
 use crate::local::attachments::{LOGS, REALISATIONS, realised_path};
 use crate::local::rows::each_row;
 use crate::sys::task::blocking;
-use crate::sys::worker::{Pace, Worker};
+use crate::sys::worker::{CpuShare, Worker};
 
 pub(crate) struct Attacher {
     pub(crate) jobs: Arc<Jobs>,
@@ -38,7 +38,7 @@ impl Worker for Attacher {
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let begun = Instant::now();
         attach_uploads(&self.jobs).await?;
-        self.rested_at = Instant::now() + REST_MIN.max(Pace::Unhurried.rest(begun.elapsed()));
+        self.rested_at = Instant::now() + REST_MIN.max(CpuShare::Unhurried.rest(begun.elapsed()));
         Ok(Duration::from_secs(60 * 60))
     }
 

@@ -15,10 +15,10 @@ use crate::nix_store::{NixStore, SEARCHED_LEN_MAX};
 pub(crate) struct Base {
     pub(crate) name: BaseName,
     pub(crate) size: u64,
-    place: Place,
+    place: BasePlace,
 }
 
-enum Place {
+enum BasePlace {
     /// The reader keeps the NAR from being collected.
     Store(NarReader),
     NixStore(Arc<Checked>),
@@ -43,7 +43,7 @@ impl Base {
             .ok()
             .flatten()
             .ok_or(NoBase::Unusable)?;
-        Ok(Base::new(info, Place::Store(reader)))
+        Ok(Base::new(info, BasePlace::Store(reader)))
     }
 
     pub(crate) fn in_nix_store(nix_store: &NixStore, info: &PathInfo) -> Result<Base, NoBase> {
@@ -51,13 +51,13 @@ impl Base {
             return Err(NoBase::Unusable);
         }
         match nix_store.check(info, Check::Hash) {
-            Outcome::Good(checked) => Ok(Base::new(info, Place::NixStore(checked))),
+            Outcome::Good(checked) => Ok(Base::new(info, BasePlace::NixStore(checked))),
             Outcome::Later => Err(NoBase::Later),
             Outcome::Unusable => Err(NoBase::Unusable),
         }
     }
 
-    fn new(info: &PathInfo, place: Place) -> Base {
+    fn new(info: &PathInfo, place: BasePlace) -> Base {
         Base {
             name: BaseName {
                 path: *info.path.hash(),
@@ -72,8 +72,8 @@ impl Base {
     pub(crate) fn read(&self, region: Region) -> Option<Vec<u8>> {
         let range = region.within(self.size)?;
         match &self.place {
-            Place::NixStore(checked) => checked.read(range),
-            Place::Store(reader) => {
+            BasePlace::NixStore(checked) => checked.read(range),
+            BasePlace::Store(reader) => {
                 let mut bytes = Vec::with_capacity(region.len as usize);
                 let mut blocks = reader.plain(range);
                 while let Some(block) = blocks.next_block().ok()? {
@@ -87,10 +87,10 @@ impl Base {
     /// The region of this base for each chunk of a newer version.
     pub(crate) fn regions(&self, chunks: &[ManifestEntry]) -> Vec<Region> {
         match &self.place {
-            Place::NixStore(checked) => {
+            BasePlace::NixStore(checked) => {
                 chunk_regions(chunks, self.size, |id| checked.offset_of(id))
             }
-            Place::Store(reader) => {
+            BasePlace::Store(reader) => {
                 let offsets = single_offsets(reader.manifest().chunks());
                 chunk_regions(chunks, self.size, |id| *offsets.get(id)?)
             }

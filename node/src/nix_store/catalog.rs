@@ -12,7 +12,7 @@ use rusqlite::Connection;
 
 use crate::nix_store::daemon::Daemon;
 use crate::nix_store::database;
-use crate::nix_store::entry::{Details, Entry};
+use crate::nix_store::entry::{CatalogEntry, Details};
 use crate::nix_store::session::Session;
 use crate::sys::log::chain;
 use crate::sys::sqlite;
@@ -25,7 +25,7 @@ pub(super) struct Catalog {
     reading: Mutex<()>,
     session: Mutex<Session>,
     /// The daemon's earlier answers that are final, since it takes a request for each path.
-    final_entries: Mutex<HashMap<String, Entry>>,
+    final_entries: Mutex<HashMap<String, CatalogEntry>>,
 }
 
 /// Differs after paths were added or deleted. After they were signed, too, if
@@ -96,7 +96,7 @@ impl Catalog {
     }
 
     /// Visits every path at least once. Look-ups go on meanwhile.
-    pub(super) fn each(&self, visit: &mut dyn FnMut(&Entry) -> Visited) -> io::Result<()> {
+    pub(super) fn each(&self, visit: &mut dyn FnMut(&CatalogEntry) -> Visited) -> io::Result<()> {
         let mut after = 0;
         loop {
             match self.read(|database| database::page(database, after)) {
@@ -112,7 +112,7 @@ impl Catalog {
         }
     }
 
-    fn each_from_daemon(&self, visit: &mut dyn FnMut(&Entry) -> Visited) -> io::Result<()> {
+    fn each_from_daemon(&self, visit: &mut dyn FnMut(&CatalogEntry) -> Visited) -> io::Result<()> {
         // The daemon repeats its answers for as long as a connection lasts.
         self.session.lock().close();
         let mut final_entries = self.final_entries.lock();

@@ -33,11 +33,11 @@ pub(crate) enum Check {
 pub(crate) struct Checked {
     pub(crate) info: PathInfo,
     archive: Archive,
-    chunks: OnceLock<HashMap<ChunkId, Place>>,
+    chunks: OnceLock<HashMap<ChunkId, ChunkSpan>>,
 }
 
 /// Where a chunk first occurs in the NAR.
-struct Place {
+struct ChunkSpan {
     range: Range<u64>,
     is_repeated: bool,
 }
@@ -85,7 +85,7 @@ impl Checked {
     }
 
     /// The first call cuts the whole NAR into chunks.
-    fn place(&self, id: &ChunkId) -> Option<&Place> {
+    fn place(&self, id: &ChunkId) -> Option<&ChunkSpan> {
         self.chunks.get_or_init(|| self.cut()).get(id)
     }
 
@@ -94,8 +94,8 @@ impl Checked {
         1024 + self.archive.weight() + (self.info.nar_size >> 10) as usize
     }
 
-    fn cut(&self) -> HashMap<ChunkId, Place> {
-        let mut places = HashMap::<ChunkId, Place>::new();
+    fn cut(&self) -> HashMap<ChunkId, ChunkSpan> {
+        let mut places = HashMap::<ChunkId, ChunkSpan>::new();
         let mut at = 0;
         let mut note = |chunk: &[u8]| {
             let start = at;
@@ -103,7 +103,7 @@ impl Checked {
             places
                 .entry(ChunkId::of(chunk))
                 .and_modify(|place| place.is_repeated = true)
-                .or_insert(Place {
+                .or_insert(ChunkSpan {
                     range: start..at,
                     is_repeated: false,
                 });
@@ -128,20 +128,20 @@ pub(crate) enum Outcome {
 
 #[derive(Default)]
 pub(super) struct Checks {
-    state: Mutex<State>,
+    state: Mutex<ChecksState>,
     check_ended: Condvar,
 }
 
-struct State {
+struct ChecksState {
     running: Vec<StorePathHash>,
     good: Recent<StorePathHash, Arc<Checked>>,
     /// A repair replaces the path, which changes its stamp.
     damaged: BTreeMap<StorePath, Stamp>,
 }
 
-impl Default for State {
-    fn default() -> State {
-        State {
+impl Default for ChecksState {
+    fn default() -> ChecksState {
+        ChecksState {
             running: Vec::new(),
             good: Recent::new(GOOD),
             damaged: BTreeMap::new(),
@@ -149,7 +149,7 @@ impl Default for State {
     }
 }
 
-impl State {
+impl ChecksState {
     /// Also makes it the last to be forgotten.
     fn keep(&mut self, checked: Arc<Checked>) -> Outcome {
         // A huge path must stay while it is read, whatever it weighs.
@@ -166,7 +166,7 @@ impl Checks {
         let hash = *info.path.hash();
         let mut state = self.state.lock();
         // The pieces of a NAR are asked for together, and most checks end sooner than a second request.
-        let is_running = |state: &mut State| state.running.contains(&hash);
+        let is_running = |state: &mut ChecksState| state.running.contains(&hash);
         self.check_ended
             .wait_while_for(&mut state, is_running, WAIT_MAX);
         if let Some(checked) = state.good.find(&hash, Instant::now()).cloned()

@@ -11,7 +11,7 @@ use std::time::Duration;
 use attic_store::StorePathHash;
 use attic_store::nix_wire::{WireMessage, WireReader};
 
-use crate::nix_store::entry::{Details, Entry};
+use crate::nix_store::entry::{CatalogEntry, Details};
 
 /// A connection. It must not be used after an error.
 pub(super) struct Daemon<S = UnixStream>(WireReader<BufReader<S>>);
@@ -82,7 +82,7 @@ impl<S: Read + Write> Daemon<S> {
         let references = self.0.texts()?;
         let _registered_at = self.0.number()?;
         let nar_size = self.0.number()?;
-        let entry = Entry {
+        let entry = CatalogEntry {
             path,
             built_here: self.0.number()? != 0,
             signatures: self.0.texts()?.join(" "),

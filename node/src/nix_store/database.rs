@@ -3,10 +3,10 @@
 use attic_store::StorePathHash;
 use rusqlite::{Connection, OptionalExtension, Result, Row};
 
-use crate::nix_store::entry::{Details, Entry};
+use crate::nix_store::entry::{CatalogEntry, Details};
 
 /// Some thousand paths with their row ids, in order. Derivations are never offered, and are left out.
-pub(super) fn page(database: &Connection, after: i64) -> Result<Vec<(i64, Entry)>> {
+pub(super) fn page(database: &Connection, after: i64) -> Result<Vec<(i64, CatalogEntry)>> {
     let query = format!(
         "SELECT {ENTRY} FROM ValidPaths WHERE id > ? AND substr(path, -4) <> '.drv' ORDER BY id LIMIT 4096"
     );
@@ -45,8 +45,8 @@ pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Ve
     Ok(found)
 }
 
-fn entry(row: &Row) -> Result<(i64, Entry)> {
-    let entry = Entry {
+fn entry(row: &Row) -> Result<(i64, CatalogEntry)> {
+    let entry = CatalogEntry {
         path: row.get(1)?,
         built_here: row.get(2)?,
         signatures: row.get(3)?,

@@ -4,7 +4,7 @@ use attic_store::{PathInfo, StoreDir, StorePath};
 
 /// The fields that decide whether a path is offered.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Entry {
+pub(super) struct CatalogEntry {
     pub(super) path: String,
     /// Nix's `ultimate`.
     pub(super) built_here: bool,
@@ -13,7 +13,7 @@ pub(super) struct Entry {
     pub(super) content_address: String,
 }
 
-impl Entry {
+impl CatalogEntry {
     /// The names of the keys that have signed the path.
     pub(super) fn signer_names(&self) -> Vec<&str> {
         self.signatures
@@ -29,7 +29,7 @@ impl Entry {
 
 /// All fields of a narinfo.
 pub(super) struct Details {
-    pub(super) entry: Entry,
+    pub(super) entry: CatalogEntry,
     pub(super) nar_hash: String,
     pub(super) nar_size: u64,
     pub(super) deriver: String,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use crate::caches::Caches;
 use crate::nix_store::NixStore;
 use crate::nix_store::scan::{Scan, ScanInputs, Seen};
-use crate::sys::worker::Pace;
+use crate::sys::worker::CpuShare;
 
 impl NixStore {
     /// Whether the store is shared, or there is a hook to run.
@@ -66,6 +66,6 @@ impl NixStore {
             });
         }
         // A huge store that keeps changing takes at most a tenth of a processor.
-        scan.paused_until = Some(Instant::now() + Pace::Awaited.rest(started.elapsed()));
+        scan.paused_until = Some(Instant::now() + CpuShare::Awaited.rest(started.elapsed()));
     }
 }

@@ -12,7 +12,7 @@ use crate::api::diagnosis::StoreOffer;
 use crate::caches::audience::Audience;
 use crate::caches::{Cache, samples};
 use crate::config::NixStoreConfig;
-use crate::nix_store::entry::{Entry, store_path};
+use crate::nix_store::entry::{CatalogEntry, store_path};
 
 /// The members that may fetch a path and know of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ impl Rules {
     /// checking those of a whole store would take minutes.
     pub(super) fn apply(
         &self,
-        entry: &Entry,
+        entry: &CatalogEntry,
         audience_of: impl FnOnce(&StorePathHash, &[&str]) -> Audience,
     ) -> Option<(StorePath, BTreeSet<Scope>)> {
         let signers = entry.signer_names();
@@ -112,7 +112,7 @@ impl Rules {
     }
 
     /// Why [`Rules::apply`] does not offer a path that is not private.
-    pub(super) fn reason(&self, entry: &Entry) -> StoreOffer {
+    pub(super) fn reason(&self, entry: &CatalogEntry) -> StoreOffer {
         let name = store_path(&entry.path)
             .map(|path| path.name().to_owned())
             .unwrap_or_default();
@@ -131,7 +131,7 @@ impl Rules {
     }
 
     /// A download, also of a private repository, is "built here" too, and has a content address.
-    pub(super) fn is_local_build(&self, entry: &Entry) -> bool {
+    pub(super) fn is_local_build(&self, entry: &CatalogEntry) -> bool {
         entry.built_here && (entry.content_address.is_empty() || self.config.share_sources)
     }
 }

@@ -25,7 +25,7 @@ use crate::nix_store::checked::{Check, Checked, Outcome};
 use crate::nix_store::filter::{PathSet, Summary};
 use crate::nix_store::rules::Scope;
 use crate::provider::deltas::DeltaEncoder;
-use crate::provider::nix_store::compression::{Pace, compress};
+use crate::provider::nix_store::compression::{LevelTuner, compress};
 use crate::provider::nix_store::narinfos::{Grant, Narinfos, PathsRequest};
 use crate::sys::clock::until_next_second;
 use crate::sys::recent::{Recent, recent};
@@ -79,7 +79,7 @@ pub(crate) struct NixStoreProvider {
     context: ClusterContext,
     exchange: Exchange,
     narinfos: Arc<Narinfos>,
-    paces: Mutex<Recent<NodeId, Pace>>,
+    paces: Mutex<Recent<NodeId, LevelTuner>>,
     deltas: Arc<DeltaEncoder>,
 }
 
@@ -322,11 +322,11 @@ impl NixStoreProvider {
     fn compressed(&self, piece: Piece, asked_at: Instant) -> StoreReply {
         let is_slow = self.exchange.is_slow(&piece.member);
         let first = if is_slow {
-            Pace::for_slow_link(asked_at)
+            LevelTuner::for_slow_link(asked_at)
         } else {
-            Pace::new(asked_at)
+            LevelTuner::new(asked_at)
         };
-        let pace_now = |paces: &Recent<NodeId, Pace>| {
+        let pace_now = |paces: &Recent<NodeId, LevelTuner>| {
             let known = paces.find(&piece.member, Instant::now());
             known.copied().unwrap_or(first)
         };

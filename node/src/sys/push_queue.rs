@@ -16,12 +16,12 @@ pub struct Record {
     pub path: StorePath,
     /// Its history in the queue.
     #[serde(flatten)]
-    pub entry: Entry,
+    pub entry: QueueEntry,
 }
 
 /// The history of a queued path. Times are Unix seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct QueueEntry {
     /// Time the path was added.
     pub since: u64,
     /// The derivation that was built, when that is known.
@@ -41,12 +41,12 @@ pub struct Entry {
     pub reason: Option<String>,
 }
 
-impl Entry {
+impl QueueEntry {
     /// An entry added at `since` and due immediately.
-    pub fn new(since: u64) -> Entry {
-        Entry {
+    pub fn new(since: u64) -> QueueEntry {
+        QueueEntry {
             since,
-            ..Entry::default()
+            ..QueueEntry::default()
         }
     }
 }
@@ -118,7 +118,7 @@ impl QueueHealth {
     }
 }
 
-fn stall(dir: &Path, entries: &BTreeMap<StorePath, Entry>, now: u64) -> Option<QueueStall> {
+fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Option<QueueStall> {
     // A time in the future came from a wrong clock, and must not hide a stall.
     let age = |time: u64| now.abs_diff(time);
     for (path, entry) in entries {

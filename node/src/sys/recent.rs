@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// A map whose entries expire. When full, it evicts the oldest.
 pub(crate) struct Recent<K, V> {
-    entries: HashMap<K, Entry<V>>,
+    entries: HashMap<K, RecentEntry<V>>,
     /// Keys in insertion order, including removed and renewed ones.
     queue: VecDeque<(K, u64)>,
     bounds: Bounds,
@@ -32,7 +32,7 @@ pub(crate) struct Bounds {
     pub(crate) weight_max: usize,
 }
 
-struct Entry<V> {
+struct RecentEntry<V> {
     value: V,
     weight: usize,
     at: Instant,
@@ -72,7 +72,7 @@ impl<K: Clone + Eq + Hash, V> Recent<K, V> {
         self.next += 1;
         self.weight += weight;
         self.queue.push_back((key.clone(), number));
-        let entry = Entry {
+        let entry = RecentEntry {
             value,
             weight,
             at: now,

@@ -3,7 +3,7 @@
 //! Implement [`Worker`], and pass it to [`Workers::spawn`], or to `ClusterTasks::start` if it needs a
 //! cluster. A worker runs one step at a time, and returns the time until the next. A step that fails or
 //! panics is logged, shown by `status`, and repeated after a pause. Keep pending work in a
-//! [`WorkQueue`](super::work_queue::WorkQueue), and rest after long work by a [`Pace`].
+//! [`WorkQueue`](super::work_queue::WorkQueue), and rest after long work by a [`CpuShare`].
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -44,13 +44,13 @@ pub(crate) const UNTIL_WOKEN: Duration = Duration::MAX;
 
 /// The share of a processor that a job may take, which it keeps to by resting after its work.
 #[derive(Clone, Copy)]
-pub(crate) enum Pace {
+pub(crate) enum CpuShare {
     /// Somebody may be waiting for the result.
     Awaited = 10,
     Unhurried = 20,
 }
 
-impl Pace {
+impl CpuShare {
     /// The rest after work that `took` this long.
     pub(crate) fn rest(self, took: Duration) -> Duration {
         took * (self as u32 - 1)

@@ -25,7 +25,7 @@ use attic_p2p::record::{Del, DelReason, Record};
 use crate::batch::in_parallel;
 use crate::collection::bucket::{Bucket, Request};
 use crate::collection::content::{Chunk, Nar, NarIndex};
-use crate::collection::member::{Member, State};
+use crate::collection::member::{KeeperState, Member};
 use crate::collection::oracle::Oracle;
 use crate::credentials::{Credentials, EPOCH};
 use crate::event_queue::EventQueue;
@@ -290,7 +290,7 @@ impl World {
                 self.events.after(pause, WorldEvent::Fault);
             }
             WorldEvent::Write { who, incarnation } | WorldEvent::Collect { who, incarnation }
-                if self.members[who].state != State::Up
+                if self.members[who].state != KeeperState::Up
                     || self.members[who].incarnation != incarnation => {}
             WorldEvent::Write { who, .. } => self.continue_writing(who),
             WorldEvent::Collect { who, .. } => self.continue_collecting(who),
@@ -303,7 +303,7 @@ impl World {
     /// A random member pushes a new path, pushes a path again, or removes a path.
     fn act(&mut self) {
         let who = self.random.below(self.members.len() as u64) as usize;
-        if self.members[who].state != State::Up {
+        if self.members[who].state != KeeperState::Up {
             return;
         }
         if self.members[who].is_liar {
@@ -405,7 +405,7 @@ impl World {
 
     /// Replicates the logs of `from` to `to`, if they are connected.
     fn exchange(&mut self, from: Index, to: Index) {
-        let are_up = [from, to].map(|who| self.members[who].state) == [State::Up; 2];
+        let are_up = [from, to].map(|who| self.members[who].state) == [KeeperState::Up; 2];
         let is_partitioned = self.partition.contains(&from) != self.partition.contains(&to);
         let is_withheld = self.members[from].withholds && !self.is_quiet && to != 0;
         if from == to || !are_up || is_partitioned || is_withheld {
@@ -433,20 +433,20 @@ impl World {
             let span = self.between(Duration::from_secs(10), Duration::from_secs(300));
             self.events.after(span, WorldEvent::Heal);
         }
-        if setting.sleeps && self.members[who].state == State::Up {
-            self.members[who].state = State::Asleep;
+        if setting.sleeps && self.members[who].state == KeeperState::Up {
+            self.members[who].state = KeeperState::Asleep;
             let span = self.between(Duration::from_secs(20), 3 * setting.grace + SLEEP_LEAST);
             self.events.after(span, WorldEvent::Back { who });
         }
-        if setting.crashes > 0.0 && self.members[who].state == State::Up {
+        if setting.crashes > 0.0 && self.members[who].state == KeeperState::Up {
             self.crash(who);
         }
         if setting.deaths && who != 0 && self.random.chance(0.05) {
-            self.members[who].state = State::Dead;
+            self.members[who].state = KeeperState::Dead;
         }
         let is_keeper = self.members[who].keeper.is_some();
         if setting.losses && is_keeper && who != 0 && self.random.chance(0.2) {
-            self.members[who].state = State::Dead;
+            self.members[who].state = KeeperState::Dead;
             self.restore();
         }
     }
@@ -471,7 +471,7 @@ impl World {
     fn crash(&mut self, who: Index) {
         self.counts.crashes += 1;
         let member = &mut self.members[who];
-        member.state = State::Down;
+        member.state = KeeperState::Down;
         member.incarnation += 1;
         if let Some(keeper) = &mut member.keeper {
             keeper.forget();
@@ -482,8 +482,8 @@ impl World {
 
     fn come_back(&mut self, who: Index) {
         let member = &mut self.members[who];
-        if matches!(member.state, State::Asleep | State::Down) {
-            member.state = State::Up;
+        if matches!(member.state, KeeperState::Asleep | KeeperState::Down) {
+            member.state = KeeperState::Up;
             member.incarnation += u64::from(member.keeper.is_some());
             self.start(who);
         }

@@ -30,7 +30,7 @@ use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
 use crate::copies::history::History;
-use crate::copies::member::{Member, State};
+use crate::copies::member::{Member, MemberState};
 use crate::copies::path::{Build, Path};
 use crate::credentials::{Credentials, EPOCH};
 use crate::logs::Flaw;
@@ -312,7 +312,7 @@ impl World {
 
     fn running(&self) -> Vec<usize> {
         (0..MEMBERS)
-            .filter(|at| self.members[*at].state == State::Running)
+            .filter(|at| self.members[*at].state == MemberState::Running)
             .collect()
     }
 

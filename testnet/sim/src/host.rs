@@ -31,7 +31,7 @@ use crate::scenario::network::Line;
 use crate::scenario::{Behaviour, Cluster};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum HostState {
     Running,
     /// Suspended: connections stay open but unread, and the program's clocks stop.
     Asleep,
@@ -45,7 +45,7 @@ pub(crate) struct Host {
     pub(crate) certificate: Signed<Certificate>,
     pub(crate) gate: HostGate,
     pub(crate) behaviour: Behaviour,
-    pub(crate) state: State,
+    pub(crate) state: HostState,
     /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
     pub(crate) incarnation: u64,
     pub(crate) clock: Clock,
@@ -175,7 +175,7 @@ impl Host {
             gate: HostGate::new(&identity, &credentials.genesis, &certificate),
             certificate,
             behaviour,
-            state: State::Down,
+            state: HostState::Down,
             incarnation: 0,
             clock: Clock::default(),
             replica: None,
@@ -236,7 +236,7 @@ impl Host {
         let replica = replica.expect("a simulated log can be read");
         self.gate.take_revocations(replica.directory());
         self.replica = Some(replica);
-        self.state = State::Running;
+        self.state = HostState::Running;
         self.incarnation += 1;
         self.was_starting = true;
     }
@@ -246,7 +246,7 @@ impl Host {
         if let Some(replica) = self.replica.take() {
             self.disk = Some(replica.into_log());
         }
-        self.state = State::Down;
+        self.state = HostState::Down;
         self.links.clear();
         self.dialing = None;
         self.liveness = Liveness::default();
@@ -299,7 +299,7 @@ impl Host {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.state == State::Running
+        self.state == HostState::Running
     }
 
     pub(crate) fn disk_is_full(&self) -> bool {

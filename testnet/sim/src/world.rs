@@ -13,7 +13,7 @@ use crate::content::{Content, Ledger, NarIndex};
 use crate::credentials::Credentials;
 use crate::event_queue::{EventQueue, Note, Trace};
 use crate::flow::{Flow, FlowId, Packet};
-use crate::host::{Host, State};
+use crate::host::{Host, HostState};
 use crate::index::Index;
 use crate::link::Links;
 use crate::measurements::Measurements;
@@ -269,7 +269,7 @@ impl World {
         if self.hosts[to].links.get(&from) != Some(&session) {
             return self.note(Note::Lost, [from as u64, to as u64, session]);
         }
-        if self.hosts[to].state == State::Asleep {
+        if self.hosts[to].state == HostState::Asleep {
             self.hosts[to].inbox.push(envelope);
             return self.hosts[to].inbox.truncate(INBOX_MAX);
         }

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::netns::{Namespace, Place};
+use crate::netns::{Namespace, Netns};
 use crate::program;
 use crate::seed::Seed;
 
@@ -89,7 +89,7 @@ fn deliver(line: Receiver<Frame>, mut tap: &File, mut is_lost: impl FnMut() -> b
 #[track_caller]
 fn open_tap(namespace: &Arc<Namespace>, name: &str) -> File {
     let open = || File::options().read(true).write(true).open("/dev/net/tun");
-    let tap = Place::inside(namespace)
+    let tap = Netns::inside(namespace)
         .enter(open)
         .expect("open /dev/net/tun");
     let shared = tap.try_clone().expect("duplicate a descriptor");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::delay::DelayLine;
-use crate::netns::{Namespace, Place, remove_leftovers};
+use crate::netns::{Namespace, Netns, remove_leftovers};
 
 /// A switch and its hosts: a namespace each, joined to nothing else. Needs root.
 ///
@@ -47,7 +47,7 @@ impl Network {
         let host = Arc::new(Namespace::new(&format!("n{number}")));
         if has_ipv6() {
             // Otherwise every plug-in takes a second in which link-local addresses do not work.
-            Place::inside(&host).sysctl("net/ipv6/conf/default/accept_dad", "0");
+            Netns::inside(&host).sysctl("net/ipv6/conf/default/accept_dad", "0");
         }
         host.plug_into("eth0", &self.switch, &port(number), COMMON);
         for address in self.addresses(number) {
@@ -64,8 +64,8 @@ impl Network {
     }
 
     /// The place for running a host's programs.
-    pub fn place(&self, host: usize) -> Place {
-        Place::inside(&self.hosts[host])
+    pub fn place(&self, host: usize) -> Netns {
+        Netns::inside(&self.hosts[host])
     }
 
     /// Takes the addresses of one family away from a host.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tempfile::NamedTempFile;
 
 use super::delay::DelayLine;
-use crate::netns::{Namespace, Place, remove_leftovers};
+use crate::netns::{Namespace, Netns, remove_leftovers};
 use crate::program;
 
 /// A small internet, joined to nothing else. Needs root and `nft`.
@@ -60,7 +60,7 @@ impl Sites {
         remove_leftovers();
         let switch = Arc::new(Namespace::new("internet"));
         switch.add_bridge(INTERNET);
-        Place::inside(&switch).sysctl("net/ipv4/ip_forward", "0");
+        Netns::inside(&switch).sysctl("net/ipv4/ip_forward", "0");
         let gateway = Site::Public.gateway();
         switch.ip(&format!("addr add {gateway}/24 dev {INTERNET}"));
         Sites {
@@ -76,7 +76,7 @@ impl Sites {
         let number = u8::try_from(self.routers.len()).expect("few sites");
         let site = Site::Behind(number);
         let router = Arc::new(Namespace::new(&format!("r{number}")));
-        Place::inside(&router).sysctl("net/ipv4/ip_forward", "1");
+        Netns::inside(&router).sysctl("net/ipv4/ip_forward", "1");
         add_rules(&router, &nat.rules());
 
         let [near, far, uplink, wan, lan] =
@@ -101,11 +101,11 @@ impl Sites {
 
     /// Adds a host, and returns the place for running its programs.
     #[track_caller]
-    pub(super) fn add_host(&mut self, site: Site) -> Place {
+    pub(super) fn add_host(&mut self, site: Site) -> Netns {
         let number = self.hosts.len();
         let namespace = Arc::new(Namespace::new(&format!("s{number}")));
         namespace.plug_into("eth0", &self.switch, &port(number), &site.bridge());
-        let place = Place::inside(&namespace);
+        let place = Netns::inside(&namespace);
         self.hosts.push(Host { namespace, site });
         self.move_host(number, site);
         place
@@ -197,7 +197,7 @@ fn set_address(namespace: &Namespace, interface: &str, address: Ipv4Addr) {
 fn add_rules(router: &Arc<Namespace>, rules: &str) {
     let mut file = NamedTempFile::new().expect("make a file");
     file.write_all(rules.as_bytes()).expect("write rules");
-    let mut nft = Place::inside(router).command("nft");
+    let mut nft = Netns::inside(router).command("nft");
     program::run(nft.arg("-f").arg(file.path())).succeeds();
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use serde_json::json;
 use testnet::garage::Garage;
 use testnet::http::serve_http;
-use testnet::netns::Place;
+use testnet::netns::Netns;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, soon};
@@ -25,7 +25,7 @@ fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
     let url = format!("http://{server}/key");
 
     let config = without_key(access);
-    let mut node = TestNode::on_host(Place::machine(), &config, &[(ENDPOINT, &url)]);
+    let mut node = TestNode::on_host(Netns::machine(), &config, &[(ENDPOINT, &url)]);
     node.run_ok(&["cluster", "init"]);
     soon("the first key to be refused", || {
         node.status().bucket?.failing_since
@@ -56,7 +56,7 @@ fn a_new_key_in_a_profile_or_in_files_is_used_once_the_old_is_refused_with_garag
     let config = without_key(garage.access());
     let variable = ("AWS_SHARED_CREDENTIALS_FILE", profile.to_str().unwrap());
     let nodes = [
-        TestNode::on_host(Place::machine(), &config, &[variable]),
+        TestNode::on_host(Netns::machine(), &config, &[variable]),
         TestNode::with_config(&format!(
             "{config}access-key-id-file = {id:?}\nsecret-access-key-file = {secret:?}"
         )),

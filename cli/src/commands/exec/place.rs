@@ -18,25 +18,25 @@ use crate::nix_conf::syntax::is_value;
 use crate::queue::Queue;
 use crate::unattended::run::state_home;
 
-pub(super) struct Place {
+pub(super) struct ExecDir {
     pub(super) dir: PathBuf,
     lock: File,
 }
 
-impl Place {
-    pub(super) fn for_socket(store: &LocalStore) -> Result<Place> {
-        Place::below(&private_dir(store, |dir| {
+impl ExecDir {
+    pub(super) fn for_socket(store: &LocalStore) -> Result<ExecDir> {
+        ExecDir::below(&private_dir(store, |dir| {
             dir.as_os_str().len() <= SOCKET_DIR_LEN_MAX
         })?)
     }
 
-    pub(super) fn for_hook(store: &LocalStore) -> Result<Place> {
-        Place::below(&private_dir(store, |dir| {
+    pub(super) fn for_hook(store: &LocalStore) -> Result<ExecDir> {
+        ExecDir::below(&private_dir(store, |dir| {
             dir.to_str().is_some_and(is_value) && allows_programs(dir)
         })?)
     }
 
-    fn below(private: &Path) -> Result<Place> {
+    fn below(private: &Path) -> Result<ExecDir> {
         let all = private.join("exec");
         let make = || {
             DirBuilder::new().recursive(true).mode(0o700).create(&all)?;
@@ -47,7 +47,7 @@ impl Place {
             let dir = builder.tempdir_in(&all)?.keep();
             let lock = File::open(&dir)?;
             let _ = lock.try_lock();
-            Ok(Place { dir, lock })
+            Ok(ExecDir { dir, lock })
         };
         make().map_err(CliError::file("create a directory in", &all))
     }

@@ -16,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
-use super::place::Place;
+use super::place::ExecDir;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::format::chain;
@@ -25,14 +25,14 @@ use crate::machine::hook::{self, RunHook};
 use crate::nix::daemon_proxy::{self, EndedBuild, Reports};
 use crate::nix::effect::Settings;
 use crate::nix::{Extent, LocalStore};
-use crate::queue::backlog::{Batch, Entry};
+use crate::queue::backlog::{Batch, QueueEntry};
 use crate::queue::claims::ExecClaims;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::Run;
 
 pub(super) struct Watcher {
-    place: Place,
+    place: ExecDir,
     way: Way,
 }
 
@@ -65,7 +65,7 @@ impl Watcher {
         let named = settings.get("store").unwrap_or("auto");
         let mut config = env::var("NIX_CONFIG").unwrap_or_default();
         let watcher = if let Some(daemon) = daemon_of(named, store) {
-            let place = Place::for_socket(store)?;
+            let place = ExecDir::for_socket(store)?;
             let socket = place.dir.join(SOCKET);
             let listener =
                 UnixListener::bind(&socket).map_err(CliError::file("create", &socket))?;
@@ -82,7 +82,7 @@ impl Watcher {
             let way = queuer.serve(listener, daemon);
             Watcher { place, way }
         } else {
-            let place = Place::for_hook(store)?;
+            let place = ExecDir::for_hook(store)?;
             let hook = RunHook {
                 program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
                 queue: run.queue.dir().to_owned(),
@@ -227,7 +227,7 @@ impl Queuer {
         let all: BTreeSet<StorePath> = outputs.iter().flatten().cloned().collect();
         let valid = self.store.query(&all, Extent::Paths)?.paths.into_iter();
         let batch: Batch = valid
-            .map(|path| (path.info.path, Entry::new(unix_now())))
+            .map(|path| (path.info.path, QueueEntry::new(unix_now())))
             .collect();
         for claims in &self.claims {
             for path in batch.keys() {

@@ -4,7 +4,7 @@ use attic_node_core::api::PushSession;
 use attic_store::signature::SecretKey;
 use attic_store::store_path::StoreDir;
 
-use super::{Planned, Tally, Verdict, decide};
+use super::{Planned, SendVerdict, Tally, decide};
 use crate::fixtures;
 use crate::nix::{Closure, LocalPath};
 
@@ -55,12 +55,12 @@ fn plan(paths: &[LocalPath], session: &PushSession, ignore_upstream: bool) -> Ve
     decide(closure, session, ignore_upstream)
 }
 
-fn verdicts(paths: &[LocalPath], session: &PushSession, ignore_upstream: bool) -> Vec<Verdict> {
+fn verdicts(paths: &[LocalPath], session: &PushSession, ignore_upstream: bool) -> Vec<SendVerdict> {
     let plan = plan(paths, session, ignore_upstream);
     plan.into_iter().map(|planned| planned.verdict).collect()
 }
 
-const SEND: Verdict = Verdict::Send { unproven: None };
+const SEND: SendVerdict = SendVerdict::Send { unproven: None };
 
 /// A signature counts when the key made it, not when it bears the key's name.
 #[test]
@@ -77,10 +77,10 @@ fn only_a_signature_that_verifies_is_upstream() {
         path(5),
     ];
     let name = || "cache.nixos.org-1".to_owned();
-    let unproven = || Verdict::Send {
+    let unproven = || SendVerdict::Send {
         unproven: Some(name()),
     };
-    let upstream = Verdict::Upstream { key: name() };
+    let upstream = SendVerdict::Upstream { key: name() };
     let wanted = [upstream, unproven(), unproven(), SEND, SEND];
     assert_eq!(verdicts(&paths, &session, false), wanted);
     let wanted = [SEND, unproven(), unproven(), SEND, SEND];
@@ -98,7 +98,7 @@ fn upstream_key_names_match_without_a_public_key() {
     let mut session = session(&[1, 2], &[]);
     session.upstream_key_names = vec![key.clone()];
     let paths = [signed(1, &named, None), path(2)];
-    let upstream = Verdict::Upstream { key };
+    let upstream = SendVerdict::Upstream { key };
     assert_eq!(verdicts(&paths, &session, false), [upstream, SEND]);
     assert_eq!(verdicts(&paths, &session, true), [SEND, SEND]);
 }
@@ -133,7 +133,10 @@ fn every_path_gets_a_verdict_and_is_counted() {
         too_large: 1,
     };
     assert_eq!(Tally::of(&plan), wanted);
-    assert_eq!(plan[3].verdict, Verdict::TooLarge { nar_size_max: 1100 });
+    assert_eq!(
+        plan[3].verdict,
+        SendVerdict::TooLarge { nar_size_max: 1100 }
+    );
 }
 
 #[test]
@@ -142,12 +145,12 @@ fn a_nar_that_does_not_fit_below_the_size_cap_is_not_sent() {
     session.room = Some(1050);
     let wanted = [
         SEND,
-        Verdict::NoRoom {
+        SendVerdict::NoRoom {
             room: 1050,
             because: None,
         },
-        Verdict::TooLarge { nar_size_max: 1100 },
-        Verdict::Cached,
+        SendVerdict::TooLarge { nar_size_max: 1100 },
+        SendVerdict::Cached,
     ];
     let paths = [50, 51, 101, 99].map(path);
     assert_eq!(verdicts(&paths, &session, false), wanted);

@@ -26,10 +26,10 @@ use crate::sys::worker::Worker;
 /// Detects other machines that run with this node's identity.
 pub(crate) struct Clones {
     files: ClusterFiles,
-    state: Mutex<State>,
+    state: Mutex<CloneState>,
 }
 
-struct State {
+struct CloneState {
     starts: Starts,
     /// The latest proof, until the clone is gone.
     proven_at: Option<Instant>,
@@ -40,7 +40,7 @@ struct State {
 
 impl Clones {
     pub(crate) fn new(identity: &Identity, files: ClusterFiles) -> Clones {
-        let state = Mutex::new(State {
+        let state = Mutex::new(CloneState {
             starts: Starts::new(identity.clone(), u64::from_le_bytes(random())),
             proven_at: None,
             was_proven: false,

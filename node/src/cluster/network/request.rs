@@ -11,7 +11,7 @@ use attic_p2p::request_queue::Slot;
 use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 
-use crate::api::health::Verdict;
+use crate::api::health::HealthVerdict;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{
@@ -135,7 +135,7 @@ request! {
 /// The response is `None` if it is malformed.
 pub(crate) struct ReadVerdict;
 request! {
-    ReadVerdict => Option<Verdict>, PROMPT;
+    ReadVerdict => Option<HealthVerdict>, PROMPT;
     send ReadVerdict => Query::Verdict;
     receive Reply::Verdict(json) => serde_json::from_str(&json).ok();
 }

@@ -43,13 +43,13 @@ pub(crate) struct Outbox {
 /// The contents of an outbox.
 #[derive(Default)]
 pub(crate) struct Entries {
-    paths: BTreeMap<PathKey, Entry>,
+    paths: BTreeMap<PathKey, OutboxEntry>,
     /// Caches whose paths are all pending, or all after the given one.
     caches: BTreeMap<CacheId, Option<StorePathHash>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Entry {
+struct OutboxEntry {
     /// The end of the log when the path was added.
     end: u64,
     cause: Cause,
@@ -57,7 +57,7 @@ struct Entry {
     seen: u64,
 }
 
-impl Entry {
+impl OutboxEntry {
     fn line(self, (cache, hash): PathKey) -> String {
         match self.cause {
             Cause::Pushed if self.seen > 0 => {
@@ -107,7 +107,7 @@ impl Outbox {
         let change = |hash: &StorePathHash| {
             let old = self.read().paths.get(&(cache, *hash)).copied();
             let seen = quarantines.get(hash).copied().unwrap_or(0);
-            let new = old.map_or(Entry { end, cause, seen }, |old| Entry {
+            let new = old.map_or(OutboxEntry { end, cause, seen }, |old| OutboxEntry {
                 end: old.end.max(end),
                 cause: old.cause.max(cause),
                 seen: old.seen.max(seen),
@@ -274,7 +274,7 @@ impl Entries {
             _ => Cause::Pushed,
         };
         match sign {
-            "+" => self.paths.insert(key, Entry { end, cause, seen }),
+            "+" => self.paths.insert(key, OutboxEntry { end, cause, seen }),
             _ => self.paths.remove(&key),
         };
         Some(())

@@ -39,11 +39,11 @@ pub(crate) struct Finder {
     /// Time limit per lookup.
     pub(crate) deadline: Duration,
 
-    pub(crate) state: Arc<Mutex<State>>,
+    pub(crate) state: Arc<Mutex<FinderState>>,
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct FinderState {
     /// Lookups in flight. Each closes its channel when it is over.
     queries: BTreeMap<PathKey, watch::Receiver<Option<Arc<PathRecord>>>>,
     /// The queries that are not sent yet.
@@ -357,7 +357,7 @@ struct PathQuery {
 #[derive(Clone)]
 struct QuerySender {
     context: ClusterContext,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FinderState>>,
     late_after: Duration,
 }
 
@@ -465,7 +465,7 @@ fn with_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQu
     batch
 }
 
-impl State {
+impl FinderState {
     /// The oldest unsent queries of one cache. `None` ends the sending.
     fn next_batch(&mut self) -> Option<(CacheId, Vec<PathQuery>)> {
         self.is_sending = !self.unsent.is_empty();

@@ -20,7 +20,7 @@ use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::handover::hand_over_batch;
 use crate::jobs::copies::promiser::Promiser;
-use crate::sys::worker::{Pace, UNTIL_WOKEN, Worker};
+use crate::sys::worker::{CpuShare, UNTIL_WOKEN, Worker};
 
 pub(super) struct PathFollower {
     planner: Arc<Planner>,
@@ -70,7 +70,7 @@ impl Worker for PathFollower {
             if failures.values().any(|count| *count > 0) {
                 let batches = 1 + queue.paths.len() / HASHES_MAX;
                 let round = begun.elapsed() * batches as u32;
-                self.rest = Pace::Awaited.rest(round).min(SOON.max);
+                self.rest = CpuShare::Awaited.rest(round).min(SOON.max);
             }
             for (hash, backoff) in self.carry_out(id, remaining).await {
                 let pause = backoff

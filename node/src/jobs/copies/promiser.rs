@@ -34,10 +34,10 @@ pub(crate) struct Promiser {
     pub(crate) promises: Arc<Promises>,
     paths: Arc<ClusterPaths>,
     tasks: ClusterTasks,
-    state: Mutex<State>,
+    state: Mutex<PromiserState>,
 }
 
-struct State {
+struct PromiserState {
     /// The paths that are being fetched or checked.
     working: BTreeSet<(CacheId, Build)>,
     /// Refused for a while, so that the next member is asked.
@@ -75,7 +75,7 @@ impl Drop for Work {
 
 impl Promiser {
     pub(crate) fn new(owners: &Owners, paths: Arc<ClusterPaths>, tasks: ClusterTasks) -> Promiser {
-        let state = State {
+        let state = PromiserState {
             working: BTreeSet::new(),
             failed: recent(FAILED_FOR, REMEMBERED_MAX),
             checked: recent(CHECKED_FOR, REMEMBERED_MAX),

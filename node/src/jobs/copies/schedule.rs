@@ -10,7 +10,7 @@ use attic_store::Backoff;
 use tokio::time::Instant;
 
 use crate::jobs::copies::repair::Outcome;
-use crate::sys::worker::Pace;
+use crate::sys::worker::CpuShare;
 
 pub(super) struct Schedule {
     /// When the last sweep of the store ended, and how long it took.
@@ -47,7 +47,7 @@ impl Schedule {
         let rest = if depth == Depth::Records {
             took
         } else {
-            Pace::Unhurried.rest(took)
+            CpuShare::Unhurried.rest(took)
         };
         ended_at.elapsed() >= rest
     }
@@ -82,7 +82,7 @@ impl Schedule {
 
     pub(super) fn after_count(&mut self, took: Duration) {
         let now = Instant::now();
-        self.rested_at = self.rested_at.max(now + Pace::Unhurried.rest(took));
+        self.rested_at = self.rested_at.max(now + CpuShare::Unhurried.rest(took));
         self.progress_at = now + SETTLE.max(took * 200);
         self.count_at = now + COUNT_EVERY.max(took * 1000);
     }
@@ -114,7 +114,7 @@ impl Schedule {
             self.failures = self.failures.saturating_add(1);
             self.rested_at = self
                 .rested_at
-                .max(Instant::now() + Pace::Awaited.rest(outcome.took));
+                .max(Instant::now() + CpuShare::Awaited.rest(outcome.took));
         }
     }
 }
@@ -157,7 +157,7 @@ mod tests {
         advance(took).await;
         assert!(schedule.has_rested_for(Depth::Records));
         assert!(!schedule.has_rested_for(Depth::Store));
-        advance(Pace::Unhurried.rest(took)).await;
+        advance(CpuShare::Unhurried.rest(took)).await;
         assert!(schedule.has_rested_for(Depth::Store));
     }
 }

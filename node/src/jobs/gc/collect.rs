@@ -24,7 +24,7 @@ use crate::jobs::gc::retention::{
 use crate::jobs::state::Jobs;
 use crate::local::Local;
 use crate::sys::task::blocking;
-use crate::sys::worker::{Pace, Worker};
+use crate::sys::worker::{CpuShare, Worker};
 
 /// Expires paths, then collects garbage. Also returns the paths that expired, or would.
 ///
@@ -171,7 +171,7 @@ impl Worker for Collector {
             let mut pause = self.jobs.local.config.gc.interval;
             // A cap was lowered, and paths become evictable only as members and the bucket answer.
             if bytes_above(&self.jobs.local.store, 100) > 0 {
-                let rest = Pace::Unhurried.rest(begun.elapsed());
+                let rest = CpuShare::Unhurried.rest(begun.elapsed());
                 pause = pause.min(ABOVE_CAP.pause(self.runs_above_cap).max(rest));
                 self.runs_above_cap = self.runs_above_cap.saturating_add(1);
             } else {

@@ -20,11 +20,11 @@ use crate::sys::log::chain;
 #[derive(Clone)]
 pub(super) struct OpenNar {
     pub(super) holding: LocalCopy,
-    place: Place,
+    place: NarPlace,
 }
 
 #[derive(Clone)]
-enum Place {
+enum NarPlace {
     Store(Arc<NarReader>),
     Download(Arc<Download>),
 }
@@ -48,7 +48,7 @@ pub(super) fn plain_chunk(frame: &[u8]) -> Option<Bytes> {
 
 /// Opens a stored NAR if it is complete and its manifest matches the object.
 pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) -> Option<OpenNar> {
-    if let Some(known) = known.filter(|known| matches!(known.place, Place::Store(_))) {
+    if let Some(known) = known.filter(|known| matches!(known.place, NarPlace::Store(_))) {
         return Some(known);
     }
     let reader = store.open_nar(&object.nar).unwrap_or_else(|error| {
@@ -60,7 +60,7 @@ pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) ->
         have: Have::Complete,
         manifest: reader.manifest().encode().into(),
     };
-    let place = Place::Store(Arc::new(reader));
+    let place = NarPlace::Store(Arc::new(reader));
     (ManifestId::of(&holding.manifest) == object.manifest).then_some(OpenNar { holding, place })
 }
 
@@ -73,7 +73,7 @@ impl OpenNar {
             manifest: map.encoded.clone(),
             have: download.have(),
         };
-        let place = Place::Download(download);
+        let place = NarPlace::Download(download);
         Some(OpenNar { holding, place })
     }
 
@@ -81,8 +81,8 @@ impl OpenNar {
     fn chunks_from(&self, first: u32) -> Range<u32> {
         let layout = &self.holding.layout;
         let limit = match self.place {
-            Place::Store(_) => layout.offset(first) + BLOCK_LEN as u64,
-            Place::Download(_) => return first..first + 1,
+            NarPlace::Store(_) => layout.offset(first) + BLOCK_LEN as u64,
+            NarPlace::Download(_) => return first..first + 1,
         };
         let end = (first + 1..layout.chunks()).find(|chunk| layout.offset(chunk + 1) > limit);
         first..end.unwrap_or(layout.chunks())
@@ -91,8 +91,8 @@ impl OpenNar {
     /// Reads a run. A read error is logged and truncates the run.
     pub(super) fn read(&self, mut run: Run) -> Run {
         let read = |run: &mut Run| match &self.place {
-            Place::Store(reader) => Ok(run.read(reader, &self.holding.layout)?),
-            Place::Download(download) => download
+            NarPlace::Store(reader) => Ok(run.read(reader, &self.holding.layout)?),
+            NarPlace::Download(download) => download
                 .frame(run.chunks.start)
                 .map(|frame| run.frames.extend(frame)),
         };

@@ -12,7 +12,7 @@ use zstd::bulk::Compressor;
 /// for a processor. Under a high load the link waits for them, and under a low one the processor
 /// waits for the link.
 #[derive(Clone, Copy)]
-pub(super) struct Pace {
+pub(super) struct LevelTuner {
     /// An index into [`LEVELS`].
     step: usize,
     /// The sample that is being taken.
@@ -22,18 +22,18 @@ pub(super) struct Pace {
     prepared_at: Instant,
 }
 
-impl Pace {
-    pub(super) fn new(now: Instant) -> Pace {
-        Pace::at_step(0, now)
+impl LevelTuner {
+    pub(super) fn new(now: Instant) -> LevelTuner {
+        LevelTuner::at_step(0, now)
     }
 
     /// On a slow link the pieces may be too far apart to make a sample.
-    pub(super) fn for_slow_link(now: Instant) -> Pace {
-        Pace::at_step(LEVELS.len() - 1, now)
+    pub(super) fn for_slow_link(now: Instant) -> LevelTuner {
+        LevelTuner::at_step(LEVELS.len() - 1, now)
     }
 
-    fn at_step(step: usize, now: Instant) -> Pace {
-        Pace {
+    fn at_step(step: usize, now: Instant) -> LevelTuner {
+        LevelTuner {
             step,
             since: now,
             busy: Duration::ZERO,
@@ -49,7 +49,7 @@ impl Pace {
     /// A piece is ready to be sent.
     pub(super) fn prepared(&mut self, asked_at: Instant, now: Instant) {
         if asked_at.saturating_duration_since(self.prepared_at) > PAUSE_MIN {
-            *self = Pace::at_step(self.step, asked_at);
+            *self = LevelTuner::at_step(self.step, asked_at);
         }
         // Requests come in bursts, and the time in which they overlap counts once.
         self.busy += now.saturating_duration_since(asked_at.max(self.prepared_at));
@@ -58,7 +58,7 @@ impl Pace {
         let elapsed = now.saturating_duration_since(self.since);
         if self.pieces >= SAMPLE_PIECES && elapsed >= SAMPLE_TIME {
             let load = self.busy.as_secs_f64() / elapsed.as_secs_f64();
-            *self = Pace::at_step(self.step_for(load), now);
+            *self = LevelTuner::at_step(self.step_for(load), now);
         }
     }
 
@@ -100,7 +100,7 @@ mod tests {
 
     /// The level after 200 pieces. Each takes the link `link_ms`, and at level 1 the
     /// processor `work_ms`.
-    fn level_after(pace: &mut Pace, now: &mut Instant, link_ms: f64, work_ms: f64) -> i32 {
+    fn level_after(pace: &mut LevelTuner, now: &mut Instant, link_ms: f64, work_ms: f64) -> i32 {
         for _ in 0..200 {
             let work = Duration::from_secs_f64(work_ms * LEVELS[pace.step].1 / 1e3);
             pace.prepared(*now, *now + work);
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn a_slow_link_gets_a_high_level_and_a_fast_one_a_low_level() {
         let mut now = Instant::now();
-        let mut pace = Pace::new(now);
+        let mut pace = LevelTuner::new(now);
         assert_eq!(level_after(&mut pace, &mut now, 70.0, 2.6), 6);
         assert_eq!(level_after(&mut pace, &mut now, 10.0, 2.6), 3);
         assert_eq!(level_after(&mut pace, &mut now, 1.0, 2.6), 1);
@@ -121,14 +121,14 @@ mod tests {
     #[test]
     fn a_busy_owner_does_not_compress_harder() {
         let mut now = Instant::now();
-        let mut pace = Pace::new(now);
+        let mut pace = LevelTuner::new(now);
         assert_eq!(level_after(&mut pace, &mut now, 1.5, 60.0), 1);
     }
 
     #[test]
     fn bursts_with_time_between_them_do_not_lower_the_level() {
         let mut now = Instant::now();
-        let mut pace = Pace::at_step(1, now);
+        let mut pace = LevelTuner::at_step(1, now);
         for _ in 0..20 {
             for place in 1..=16 {
                 pace.prepared(now, now + Duration::from_millis(3) * place);
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn a_pause_does_not_count_as_a_slow_link() {
         let mut now = Instant::now();
-        let mut pace = Pace::at_step(0, now);
+        let mut pace = LevelTuner::at_step(0, now);
         for _ in 0..50 {
             pace.prepared(now, now + Duration::from_millis(2));
             now += Duration::from_secs(60);

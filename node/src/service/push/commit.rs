@@ -33,11 +33,11 @@ pub(crate) struct Committer {
 pub(crate) struct Checked {
     path: StorePathHash,
     nar_size: u64,
-    verdict: Verdict,
+    verdict: CheckedPath,
 }
 
 /// A valid NAR, or the outcome to report for a path that is not published.
-type Verdict = Result<Committed, CommitOutcome>;
+type CheckedPath = Result<Committed, CommitOutcome>;
 
 impl Committer {
     /// Assembles every path, then publishes the valid ones in one commit. A path that does not fit
@@ -159,7 +159,7 @@ impl Committer {
     }
 
     /// **Errors**: store errors other than lack of space.
-    fn check(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<Verdict, Failure> {
+    fn check(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<CheckedPath, Failure> {
         let session = &self.session;
         let hash = path.info.path.hash();
         let nar = &path.info.nar_hash;
@@ -193,7 +193,7 @@ impl Committer {
     }
 
     /// Assembles one path's NAR and verifies its hash and possession proof.
-    fn assemble(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<Verdict, Failure> {
+    fn assemble(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<CheckedPath, Failure> {
         let session = &self.session;
         let store = &self.services.local.store;
         let mut possession = Possession::new(&session.challenge);
@@ -230,6 +230,6 @@ impl Committer {
     }
 }
 
-fn rejected(message: String) -> Verdict {
+fn rejected(message: String) -> CheckedPath {
     Err(CommitOutcome::Rejected { message })
 }

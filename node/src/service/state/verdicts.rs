@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::NodeId;
 use parking_lot::Mutex;
 
-use crate::api::health::Verdict;
+use crate::api::health::HealthVerdict;
 
 #[derive(Default)]
-pub(crate) struct Verdicts(Mutex<BTreeMap<NodeId, Entry>>);
+pub(crate) struct Verdicts(Mutex<BTreeMap<NodeId, VerdictEntry>>);
 
 #[derive(Default)]
-struct Entry {
+struct VerdictEntry {
     is_awaited: bool,
     /// With the time of its arrival.
-    latest: Option<(Instant, Verdict)>,
+    latest: Option<(Instant, HealthVerdict)>,
 }
 
 impl Verdicts {
@@ -25,11 +25,11 @@ impl Verdicts {
         !std::mem::replace(&mut entries.entry(node).or_default().is_awaited, true)
     }
 
-    pub(crate) fn end_asking(&self, node: NodeId, verdict: Option<Verdict>) {
+    pub(crate) fn end_asking(&self, node: NodeId, verdict: Option<HealthVerdict>) {
         let mut entries = self.0.lock();
         match verdict {
             Some(verdict) => {
-                let entry = Entry {
+                let entry = VerdictEntry {
                     is_awaited: false,
                     latest: Some((Instant::now(), verdict)),
                 };
@@ -40,13 +40,13 @@ impl Verdicts {
         entries.retain(|_, entry| entry.is_awaited || entry.recent().is_some());
     }
 
-    pub(crate) fn of(&self, node: &NodeId) -> Option<Verdict> {
+    pub(crate) fn of(&self, node: &NodeId) -> Option<HealthVerdict> {
         self.0.lock().get(node)?.recent().cloned()
     }
 }
 
-impl Entry {
-    fn recent(&self) -> Option<&Verdict> {
+impl VerdictEntry {
+    fn recent(&self) -> Option<&HealthVerdict> {
         let (at, verdict) = self.latest.as_ref()?;
         (at.elapsed() < AGE_MAX).then_some(verdict)
     }

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::api::cluster::{PeerState, PeerView};
-use crate::api::health::Verdict;
+use crate::api::health::HealthVerdict;
 use crate::api::insight::Severity;
 use crate::cluster::network::query::Reply;
 use crate::cluster::network::request::ReadVerdict;
@@ -70,13 +70,13 @@ pub(crate) async fn answer(
     Some(Reply::Verdict(json))
 }
 
-async fn own(services: &Arc<Services>) -> Verdict {
+async fn own(services: &Arc<Services>) -> HealthVerdict {
     // The details may name paths of local caches, which no other member may read.
     let status = overview::for_guest(overview::node(services, Freshness::Known).await);
     let mut problems = status.problems;
     problems.retain(|problem| problem.severity != Severity::Notice);
     problems.truncate(PROBLEMS_MAX);
-    Verdict {
+    HealthVerdict {
         problems,
         savings: status.savings.unwrap_or_default(),
     }

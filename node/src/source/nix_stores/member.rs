@@ -23,11 +23,11 @@ pub(super) struct MemberStore {
     pub(super) lookups: Arc<Lookups>,
     /// A [`MemberStore::refresh`] has ended, with or without success.
     pub(super) refreshed: Notify,
-    state: Mutex<State>,
+    state: Mutex<MemberStoreState>,
 }
 
 #[derive(Default)]
-struct State {
+struct MemberStoreState {
     sets: Vec<(Scope, PathSet)>,
     refreshed_at: Option<Instant>,
     is_refreshing: bool,

@@ -33,7 +33,7 @@ pub(super) struct Lookups {
     pub(super) upstreams: Vec<Upstream>,
     settings: PullThroughConfig,
     nar_size_max: u64,
-    state: Mutex<State>,
+    state: Mutex<LookupState>,
     /// One permit per lookup.
     permits: Arc<Semaphore>,
     /// Ends stalled work at shutdown.
@@ -45,7 +45,7 @@ pub(super) struct Lookups {
 /// A path of a cache: [`Cache::serial`] and hash part.
 type Key = (u32, StorePathHash);
 
-struct State {
+struct LookupState {
     /// Lookups in flight.
     lookups: BTreeMap<Key, RunningLookup>,
     /// Cached hits.
@@ -93,7 +93,7 @@ impl Lookups {
         Lookups {
             upstreams: upstreams.collect(),
             nar_size_max: config.store.nar_size_max,
-            state: Mutex::new(State::new(config.pull_through.negative_ttl)),
+            state: Mutex::new(LookupState::new(config.pull_through.negative_ttl)),
             permits: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             closing: CancellationToken::new(),
             stop: CancellationToken::new(),
@@ -401,19 +401,19 @@ impl Lookups {
         state.nars.forget(&(cache.serial, info.nar_hash));
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LookupState> {
         self.state.lock()
     }
 }
 
-impl State {
-    fn new(negative_ttl: Duration) -> State {
+impl LookupState {
+    fn new(negative_ttl: Duration) -> LookupState {
         let bounds = |ttl, len_max| Bounds {
             ttl,
             len_max,
             weight_max: KNOWN_BYTES,
         };
-        State {
+        LookupState {
             lookups: BTreeMap::new(),
             known: Recent::new(bounds(KNOWN_FOR, KNOWN_MAX)),
             nars: Recent::new(bounds(NARS_KNOWN_FOR, KNOWN_MAX)),

@@ -8,7 +8,7 @@ use attic_store::PackId;
 
 use crate::collection::World;
 use crate::collection::content::{Chunk, NarIndex};
-use crate::collection::member::{Member, State, live_records, load};
+use crate::collection::member::{KeeperState, Member, live_records, load};
 use crate::collection::oracle::Violation;
 
 impl World {
@@ -23,7 +23,7 @@ impl World {
         let (gone, left): (Vec<_>, Vec<_>) = self
             .members
             .iter()
-            .partition(|member| member.state == State::Dead);
+            .partition(|member| member.state == KeeperState::Dead);
         for &Member { node, .. } in gone {
             let seqs = left.iter().map(|other| other.directory.seq(node));
             let forgotten = self.oracle.log.forget_after(node, seqs.max().unwrap_or(0));
@@ -78,7 +78,7 @@ impl World {
             self.oracle.violations.push(Violation::Leaked(packs));
         }
         let available: BTreeSet<NarIndex> = { self.members.iter() }
-            .filter(|member| member.state != State::Dead)
+            .filter(|member| member.state != KeeperState::Dead)
             .flat_map(|member| member.holds.iter().copied())
             .collect();
         for (dot, is_durable) in live {

@@ -23,7 +23,7 @@ use crate::collection::steps::{Collecting, Writing};
 use crate::credentials::Credentials;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum KeeperState {
     Up,
     /// Suspended, with its pending work intact.
     Asleep,
@@ -37,7 +37,7 @@ pub(super) struct Member {
     pub(super) identity: Identity,
     pub(super) node: NodeId,
     pub(super) certificate: Signed<Certificate>,
-    pub(super) state: State,
+    pub(super) state: KeeperState,
     /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
     pub(super) incarnation: u64,
     pub(super) skew_seconds: i64,
@@ -132,7 +132,7 @@ impl Member {
             node: identity.node_id(),
             certificate: credentials.certificate_as(&identity, scopes, role),
             identity,
-            state: State::Up,
+            state: KeeperState::Up,
             incarnation: 0,
             skew_seconds: 0,
             is_liar,

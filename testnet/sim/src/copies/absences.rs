@@ -4,7 +4,7 @@ use attic_p2p::copies::{Depth, Knowledge};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{Left, Record};
 
-use crate::copies::member::State;
+use crate::copies::member::MemberState;
 use crate::copies::path::Path;
 use crate::copies::{Checked, MEMBERS, OWNER, World};
 
@@ -14,14 +14,14 @@ impl World {
         let member = &self.members[at];
         let may_leave = member.duties.is_none() && self.running().len() > 3;
         match member.state {
-            State::Running if may_leave && self.random.chance(0.5) => {
+            MemberState::Running if may_leave && self.random.chance(0.5) => {
                 self.tell(format!("{at} begins to leave"));
                 self.begin_leaving(at);
             }
-            State::Running => self.stop(at, State::Off),
-            State::Off => self.start(at),
-            State::Left => self.rejoin(at, peer),
-            State::Lost => self.replace(at),
+            MemberState::Running => self.stop(at, MemberState::Off),
+            MemberState::Off => self.start(at),
+            MemberState::Left => self.rejoin(at, peer),
+            MemberState::Lost => self.replace(at),
         }
     }
 
@@ -29,7 +29,7 @@ impl World {
     pub(super) fn evening(&mut self) {
         for at in self.running() {
             if at != OWNER && self.random.chance(0.6) {
-                self.stop(at, State::Off);
+                self.stop(at, MemberState::Off);
             }
         }
     }
@@ -47,7 +47,7 @@ impl World {
             return Ok(());
         }
         self.tell(format!("{at} loses power"));
-        self.stop(at, State::Off);
+        self.stop(at, MemberState::Off);
         self.members[at]
             .logs
             .lose_power(&self.credentials, &mut self.random);
@@ -81,11 +81,11 @@ impl World {
             self.fetch_logs(at, OWNER);
             self.members[at].append(vec![Record::Left(Left { at: self.now })]);
             self.fetch_logs(OWNER, at);
-            self.stop(at, State::Left);
+            self.stop(at, MemberState::Left);
         }
     }
 
-    fn stop(&mut self, at: usize, state: State) {
+    fn stop(&mut self, at: usize, state: MemberState) {
         self.tell(format!("{at} is {state:?}"));
         self.errands.retain(|errand| errand.at != at);
         let member = &mut self.members[at];
@@ -104,7 +104,7 @@ impl World {
 
     pub(super) fn start(&mut self, at: usize) {
         self.tell(format!("{at} starts"));
-        self.members[at].state = State::Running;
+        self.members[at].state = MemberState::Running;
         self.sweep_store(at, Depth::Store);
     }
 
@@ -122,7 +122,7 @@ impl World {
         holder.scopes = scopes;
         logs.renew(holder, &self.credentials);
         self.fetch_logs(at, from);
-        self.members[at].state = State::Running;
+        self.members[at].state = MemberState::Running;
         self.reconcile(at);
     }
 
@@ -146,7 +146,7 @@ impl World {
     /// Loses a member, or damages all that it stores.
     pub(super) fn fail(&mut self) -> Checked {
         let at = self.choose_other_than_owner();
-        if self.members[at].state != State::Running {
+        if self.members[at].state != MemberState::Running {
             return Ok(());
         }
         // Nothing makes an older member check a path before it confirms it.
@@ -168,7 +168,7 @@ impl World {
         self.push(at, path);
         self.repair(at);
         self.finish_work()?;
-        self.stop(at, State::Lost);
+        self.stop(at, MemberState::Lost);
         self.members[at].rows.clear();
         // Only a writer can give the cluster the record again.
         if !self

@@ -2,7 +2,7 @@
 
 use attic_p2p::record::Record;
 
-use crate::copies::member::State;
+use crate::copies::member::MemberState;
 use crate::copies::path::Build;
 use crate::copies::{Mutant, OWNER, World};
 
@@ -50,7 +50,7 @@ impl World {
         self.bucket.remove(&build);
         // Members may have evicted the build while the bucket had it.
         let mut members = self.members.iter();
-        if !members.any(|member| member.state != State::Left && member.keeps_build(build)) {
+        if !members.any(|member| member.state != MemberState::Left && member.keeps_build(build)) {
             self.history.alive.remove(&build.path);
         }
     }

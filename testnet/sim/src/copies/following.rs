@@ -6,7 +6,7 @@ use attic_p2p::copies::{Depth, Knowledge, Trigger};
 use attic_p2p::directory::{Change, Standing};
 use attic_p2p::record::{Del, PathOrigin, Record};
 
-use crate::copies::member::{IN_MEMORY, Member, State};
+use crate::copies::member::{IN_MEMORY, Member, MemberState};
 use crate::copies::path::Path;
 use crate::copies::{Mutant, OWNER, World};
 
@@ -117,14 +117,14 @@ impl World {
         for path in self.paths.clone() {
             self.members[at].note_change(path);
         }
-        if self.members[at].state != State::Left {
+        if self.members[at].state != MemberState::Left {
             self.sweep_store(at, Depth::Records);
         }
     }
 
     fn path_changed(&mut self, at: usize, path: Path) {
         self.members[at].note_change(path);
-        if self.members[at].state != State::Left {
+        if self.members[at].state != MemberState::Left {
             self.follow(at, path, Trigger::Change);
         }
     }
@@ -144,7 +144,7 @@ impl Member {
         self.expected.remove(&path);
         if !self.is_older {
             self.follow_removal(path);
-        } else if self.state != State::Left {
+        } else if self.state != MemberState::Left {
             self.delete_unannounced(path);
         }
     }

@@ -12,7 +12,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::record::Record;
 
-use crate::copies::member::State;
+use crate::copies::member::MemberState;
 use crate::copies::path::{Build, Path};
 use crate::copies::{Errand, LEN, Mutant, REPLICAS, World};
 
@@ -260,8 +260,8 @@ impl World {
     fn connected(&self, at: usize) -> Vec<NodeId> {
         let mut connected = Vec::new();
         for (other, member) in self.members.iter().enumerate() {
-            let is_believed = self.is(Mutant::NeverLapses) && member.state == State::Off;
-            if other != at && (member.state == State::Running || is_believed) {
+            let is_believed = self.is(Mutant::NeverLapses) && member.state == MemberState::Off;
+            if other != at && (member.state == MemberState::Running || is_believed) {
                 connected.push(member.logs.id);
             }
         }

@@ -17,7 +17,7 @@ use crate::logs::Logs;
 
 pub(super) struct Member {
     pub(super) logs: Logs,
-    pub(super) state: State,
+    pub(super) state: MemberState,
     pub(super) is_older: bool,
     pub(super) cap: Option<u64>,
     pub(super) policy: CopyPolicy,
@@ -41,7 +41,7 @@ pub(super) struct Member {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum MemberState {
     Running,
     Off,
     /// It has left the cluster, and kept its store.
@@ -72,7 +72,7 @@ impl Member {
     pub(super) fn new(credentials: &Credentials, number: usize, now: UnixTime) -> Member {
         Member {
             logs: Logs::new(credentials, number, Scopes::all(), now),
-            state: State::Running,
+            state: MemberState::Running,
             is_older: false,
             cap: None,
             policy: CopyPolicy::Some,

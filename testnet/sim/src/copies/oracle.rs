@@ -6,7 +6,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::CopyPolicy;
 
 use crate::copies::history::has_seen;
-use crate::copies::member::{Member, State};
+use crate::copies::member::{Member, MemberState};
 use crate::copies::path::{Build, Path};
 use crate::copies::{Checked, Invariant, OWNER, REPLICAS, World};
 
@@ -16,7 +16,7 @@ impl World {
         self.deletions.clone()?;
         for path in &self.history.alive {
             let mut members = self.members.iter();
-            if !members.any(|member| member.state != State::Left && member.has_whole(*path))
+            if !members.any(|member| member.state != MemberState::Left && member.has_whole(*path))
                 && !self.bucket.iter().any(|build| build.path == *path)
             {
                 return Err((Invariant::NothingIsLost, format!("no member stores {path}")));
@@ -36,7 +36,10 @@ impl World {
         for at in self.running() {
             self.check_removals(at)?;
         }
-        let is_anyone_absent = self.members.iter().any(|member| member.state == State::Off);
+        let is_anyone_absent = self
+            .members
+            .iter()
+            .any(|member| member.state == MemberState::Off);
         for &path in &self.paths {
             let is_due = self.history.alive.contains(&path) && !is_anyone_absent;
             match self.members[OWNER].winner(path) {
@@ -260,7 +263,7 @@ impl World {
     fn count_running(&self, counts: impl Fn(&Member) -> bool) -> usize {
         self.members
             .iter()
-            .filter(|member| member.state == State::Running && counts(member))
+            .filter(|member| member.state == MemberState::Running && counts(member))
             .count()
     }
 }

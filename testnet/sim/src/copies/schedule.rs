@@ -7,7 +7,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::DelReason;
 
 use crate::copies::keeping::RECONFIRM_AFTER;
-use crate::copies::member::State;
+use crate::copies::member::MemberState;
 use crate::copies::path::Path;
 use crate::copies::{CAP, Checked, Invariant, MEMBERS, OLDER, OWNER, World};
 
@@ -161,7 +161,7 @@ impl World {
     fn quiet_time(&mut self) -> Checked {
         for at in 0..MEMBERS {
             self.free_disk(at);
-            if self.members[at].state == State::Lost {
+            if self.members[at].state == MemberState::Lost {
                 self.replace(at);
             }
         }
@@ -170,7 +170,7 @@ impl World {
             self.settle()?;
         }
         for at in 0..MEMBERS {
-            if self.members[at].state == State::Off {
+            if self.members[at].state == MemberState::Off {
                 self.start(at);
             }
         }

@@ -7,7 +7,7 @@ use attic_p2p::dialer::BACKOFF_LOST_MAX;
 use attic_p2p::replica::Event;
 
 use crate::event_queue::Note;
-use crate::host::State;
+use crate::host::HostState;
 use crate::index::Index;
 use crate::mutant::Mutant;
 use crate::world::{World, WorldEvent};
@@ -53,7 +53,8 @@ impl World {
     /// Schedules a dial within `spread`, unless one is pending.
     pub(crate) fn schedule_dial(&mut self, one: Index, other: Index, spread: Duration) {
         let (one, other) = (one.min(other), one.max(other));
-        let alive = |at: Index| matches!(self.hosts[at].state, State::Running | State::Asleep);
+        let alive =
+            |at: Index| matches!(self.hosts[at].state, HostState::Running | HostState::Asleep);
         if !self.cluster.dialers
             && alive(one)
             && alive(other)

@@ -6,7 +6,7 @@ use attic_p2p::replica::Event;
 
 use crate::content::NarIndex;
 use crate::event_queue::Note;
-use crate::host::State;
+use crate::host::HostState;
 use crate::index::Index;
 use crate::measurements::Heal;
 use crate::mutant::Mutant;
@@ -180,7 +180,7 @@ impl World {
 
     /// Starts a host, with its clock as it is.
     pub(crate) fn start(&mut self, who: Index) {
-        if self.hosts[who].state != State::Down {
+        if self.hosts[who].state != HostState::Down {
             return;
         }
         if self.is(Mutant::StartsFromOldView) && self.hosts[who].incarnation > 0 {
@@ -205,7 +205,7 @@ impl World {
     }
 
     pub(crate) fn crash(&mut self, who: Index, power: bool) {
-        if self.hosts[who].state == State::Down {
+        if self.hosts[who].state == HostState::Down {
             return;
         }
         self.note(Note::Down, [who as u64, power.into(), 0]);
@@ -225,7 +225,7 @@ impl World {
         if !self.hosts[who].is_running() {
             return;
         }
-        self.hosts[who].state = State::Asleep;
+        self.hosts[who].state = HostState::Asleep;
         self.disconnect_peers(who, true);
         if let Some(slept) = span {
             self.act_at(self.now() + slept, Act::Wake { who, slept });
@@ -234,12 +234,12 @@ impl World {
 
     /// Resumes a host; all missed work is due immediately.
     fn wake_up(&mut self, who: Index, slept: Duration) {
-        if self.hosts[who].state != State::Asleep {
+        if self.hosts[who].state != HostState::Asleep {
             return;
         }
         let now = self.now();
         let host = &mut self.hosts[who];
-        host.state = State::Running;
+        host.state = HostState::Running;
         host.clock.slept += slept;
         host.gossip.round_planned = false;
         host.sweeping = false;

@@ -14,15 +14,15 @@ use crate::sys::env_number;
 
 /// Where the member has both versions.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum HeldIn {
     Cache,
     NixStore,
 }
 
 /// Each place with its name, and its goals at 20 Mbit/s for time and bytes.
-const GOALS: [(Place, &str, f64, f64); 2] = [
-    (Place::Cache, "cache", 0.30, 0.22),
-    (Place::NixStore, "/nix/store", 0.50, 0.40),
+const GOALS: [(HeldIn, &str, f64, f64); 2] = [
+    (HeldIn::Cache, "cache", 0.30, 0.22),
+    (HeldIn::NixStore, "/nix/store", 0.50, 0.40),
 ];
 
 /// The two versions, and the link between the machine that updates and the one that has both.
@@ -75,7 +75,7 @@ impl Update {
 
     /// Seconds and megabytes. The near machine has fetched the old version by the same route, and
     /// the bytes include the announcement of the new one.
-    fn fetch_from_member(&self, place: Place) -> [f64; 2] {
+    fn fetch_from_member(&self, place: HeldIn) -> [f64; 2] {
         let client = self.client();
         let far_store = NixClient::empty();
         let settings = |store: &NixClient| {
@@ -86,7 +86,7 @@ impl Update {
                 store.physical("/")
             )
         };
-        let shares = place == Place::NixStore;
+        let shares = place == HeldIn::NixStore;
         let member = self
             .link
             .member(&format!("{}share = {shares}\n", settings(&far_store)));
@@ -95,8 +95,8 @@ impl Update {
         let client = client.substituter(&receiver.url("main")).trusting(&keys);
         let publish = |closure: &Closure| {
             match place {
-                Place::Cache => drop(member.push(&[&closure.root]).succeeds()),
-                Place::NixStore => install_signed(&far_store, &closure.root, &self.new.key),
+                HeldIn::Cache => drop(member.push(&[&closure.root]).succeeds()),
+                HeldIn::NixStore => install_signed(&far_store, &closure.root, &self.new.key),
             }
             let is_offered = |path| receiver.send(Request::narinfo("main", path)).status == 200;
             until("the receiver to offer the closure", || {

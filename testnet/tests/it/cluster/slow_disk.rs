@@ -5,7 +5,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 use testnet::http::Request;
-use testnet::netns::Place;
+use testnet::netns::Netns;
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{run, until};
@@ -101,7 +101,7 @@ impl Pair {
             ("LD_PRELOAD", library.to_str().unwrap()),
             ("TOKIO_WORKER_THREADS", "1"),
         ];
-        let slow = TestNode::on_host(Place::machine(), &config, &env);
+        let slow = TestNode::on_host(Netns::machine(), &config, &env);
         let ticket = quick.run_ok(&["invite", "--write", "*"]).stdout;
         slow.run_ok(&["join", ticket.trim()]);
         until("the key of the cache", || {

@@ -8,7 +8,7 @@ use testnet::cluster::Network;
 use testnet::garage::Garage;
 use testnet::http::Request;
 use testnet::mount::Disk;
-use testnet::netns::Place;
+use testnet::netns::Netns;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, soon, until};
@@ -206,7 +206,7 @@ fn status_names_a_clock_that_differs() {
         ("FAKETIME", "+10m"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    let wrong = TestNode::on_host(Place::machine(), ISOLATED, &ahead);
+    let wrong = TestNode::on_host(Netns::machine(), ISOLATED, &ahead);
     let alone = wrong.user_with(&[]).run_ok(&["status"]);
     alone.prints("clock is 10 minutes ahead of this machine's");
     let right = TestNode::founding(ISOLATED);

@@ -22,7 +22,7 @@ use testnet::corpus::Closure;
 use testnet::garage::Garage;
 use testnet::http::Request;
 use testnet::moto::Moto;
-use testnet::netns::Place;
+use testnet::netns::Netns;
 use testnet::nix::{NixClient, random_path};
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome, large, soon, until};
@@ -60,7 +60,7 @@ impl Server {
 
     /// Starts a server on this host and address.
     #[track_caller]
-    fn start_on(place: &Place, address: IpAddr) -> Server {
+    fn start_on(place: &Netns, address: IpAddr) -> Server {
         if has_garage() {
             Server::Garage(Garage::start_on(place.clone(), address))
         } else {

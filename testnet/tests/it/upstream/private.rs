@@ -7,7 +7,7 @@ use attic_store::bucket::Bucket;
 use testnet::certificate::Certificate;
 use testnet::garage::Garage;
 use testnet::http::{Request, serve_http};
-use testnet::netns::Place;
+use testnet::netns::Netns;
 use testnet::nginx::Nginx;
 use testnet::nix::{KeyPair, NixClient, random_path};
 use testnet::node::TestNode;
@@ -59,7 +59,7 @@ fn a_password_passes_a_proxy_and_follows_its_file() {
         proxy.url()
     );
     let config = config(&nginx.url(), &upstream.key.public, &keys);
-    let node = TestNode::on_host(Place::machine(), &config, &certificate.trusting_env());
+    let node = TestNode::on_host(Netns::machine(), &config, &certificate.trusting_env());
     let ask = || {
         node.send_as_admin(Request::get(&format!("/team/{}.narinfo", hash_part(&path))))
             .status

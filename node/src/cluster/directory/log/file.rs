@@ -36,18 +36,18 @@ pub(super) struct LogFile {
     pub(super) ahead: Option<Bytes>,
     /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in
     /// a compacted log.
-    pub(super) entries: BTreeMap<u64, Entry>,
+    pub(super) entries: BTreeMap<u64, SegmentSpan>,
     pub(super) len: u64,
 }
 
 /// A segment's location in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct SegmentSpan {
     offset: u64,
     len: u32,
 }
 
-impl Entry {
+impl SegmentSpan {
     /// Length including the header.
     pub(super) fn whole_len(&self) -> u64 {
         HEAD_LEN as u64 + u64::from(self.len)
@@ -128,13 +128,13 @@ impl LogFile {
     }
 
     /// The entry at `offset`, if it is intact and in sequence.
-    fn whole_at(&self, offset: u64, end: u64) -> io::Result<Option<(u64, Entry, Bytes)>> {
+    fn whole_at(&self, offset: u64, end: u64) -> io::Result<Option<(u64, SegmentSpan, Bytes)>> {
         let Some(head) = self.head_at(offset, end)? else {
             return Ok(None);
         };
         let (len, seq, _) = split(&head);
         let offset = offset + HEAD_LEN as u64;
-        let entry = Entry { offset, len };
+        let entry = SegmentSpan { offset, len };
         let follows = len <= SEGMENT_LEN_MAX && entry.end() <= end && self.last() < seq;
         if !follows {
             return Ok(None);
@@ -247,7 +247,7 @@ impl LogFile {
             0
         };
         self.entries
-            .extend(seqs.map(|seq| (seq, Entry { offset, len })));
+            .extend(seqs.map(|seq| (seq, SegmentSpan { offset, len })));
         if let Some(seq) = alone
             && let Some(segment) = self.read(seq)?
         {
@@ -337,7 +337,7 @@ impl LogFile {
         if self.ahead.take_if(|ahead| **ahead == *segment).is_none() {
             self.write_at_end(seq, segment, check)?;
         }
-        let entry = Entry {
+        let entry = SegmentSpan {
             offset: self.len + HEAD_LEN as u64,
             len: segment.len() as u32,
         };
@@ -399,7 +399,7 @@ pub(super) fn entry_bytes(seq: u64, segment: &[u8], check: [u8; 8]) -> Vec<u8> {
 }
 
 /// Reads a segment, if it is intact.
-fn read_entry(file: &File, seq: u64, entry: Entry) -> io::Result<Option<Bytes>> {
+fn read_entry(file: &File, seq: u64, entry: SegmentSpan) -> io::Result<Option<Bytes>> {
     let mut bytes = vec![0; HEAD_LEN + entry.len as usize];
     match file.read_exact_at(&mut bytes, entry.offset - HEAD_LEN as u64) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::sys::worker::Pace;
+use crate::sys::worker::CpuShare;
 use attic_p2p::copies::Room;
 use attic_store::{Store, StoreError};
 use parking_lot::{Condvar, Mutex};
@@ -11,14 +11,14 @@ use tokio::sync::Notify;
 /// Its methods block.
 pub(crate) struct Space {
     store: Store,
-    state: Mutex<State>,
+    state: Mutex<SpaceState>,
     /// Wakes the job that hands paths over.
     pub(crate) needed: Notify,
     round_ended: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct SpaceState {
     bound: Option<Bound>,
     /// Bytes of the copies that are being fetched.
     reserved: u64,
@@ -186,12 +186,12 @@ struct Bound {
 impl Bound {
     fn is_fresh(&self, pack_bytes: u64) -> bool {
         let age = self.counted_at.elapsed();
-        age < Pace::Unhurried.rest(self.took)
+        age < CpuShare::Unhurried.rest(self.took)
             || (pack_bytes == self.pack_bytes && age < UNCHANGED_FOR)
     }
 }
 
-impl State {
+impl SpaceState {
     fn incoming(&self) -> u64 {
         match self.incoming {
             Some((len, until)) if Instant::now() < until => len,

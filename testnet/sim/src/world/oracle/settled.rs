@@ -8,7 +8,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::log::Log;
 
 use crate::content::NarIndex;
-use crate::host::{Host, State};
+use crate::host::{Host, HostState};
 use crate::index::Index;
 use crate::world::World;
 use crate::world::oracle::counts;
@@ -77,7 +77,7 @@ impl World {
         let host = &self.hosts[at];
         let wall = host.clock.wall(self.now());
         let sane = wall <= host.certificate.value().not_after.0;
-        host.state == State::Running && self.is_honest(at) && sane && !host.disk_is_full()
+        host.state == HostState::Running && self.is_honest(at) && sane && !host.disk_is_full()
     }
 
     /// The connected components of `hosts`.

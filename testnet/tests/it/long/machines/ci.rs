@@ -9,7 +9,7 @@ use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::json;
 use testnet::machine::Machine;
-use testnet::netns::Place;
+use testnet::netns::Netns;
 use testnet::nginx::Nginx;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
@@ -52,7 +52,7 @@ pub(super) fn run_action(
 }
 
 /// An identity provider on the node's loopback address, and the URL at which a job gets its token.
-fn provider(place: &Place, lab: &Lab, root: &Path, audience: &str) -> [Nginx; 2] {
+fn provider(place: &Netns, lab: &Lab, root: &Path, audience: &str) -> [Nginx; 2] {
     let directives = format!(
         "if ($http_authorization != 'Bearer of-the-job') {{ return 401; }} if ($arg_audience != {audience}) {{ return 400; }}"
     );

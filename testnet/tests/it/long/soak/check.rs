@@ -8,11 +8,11 @@ use testnet::http::Request;
 use testnet::program::{eventually, until};
 use testnet::sys::hash_part;
 
-use super::model::{CACHES, Entry, pick, sample};
+use super::model::{CACHES, SoakPath, pick, sample};
 use super::{STEADY, Soak};
 
 /// The present members that store each live path.
-type Holders = BTreeMap<Entry, Vec<usize>>;
+type Holders = BTreeMap<SoakPath, Vec<usize>>;
 
 impl Soak {
     /// A quiet period: waits until all members know every change, and every path has its copies.
@@ -112,7 +112,7 @@ impl Soak {
         holders
     }
 
-    fn is_durable(&self, entry: Entry) -> bool {
+    fn is_durable(&self, entry: SoakPath) -> bool {
         if !self.has_bucket {
             return false;
         }
@@ -180,7 +180,7 @@ impl Soak {
         });
     }
 
-    fn look_up(&self, member: usize, entry: Entry, keys: &[String]) -> Result<(), String> {
+    fn look_up(&self, member: usize, entry: SoakPath, keys: &[String]) -> Result<(), String> {
         let narinfo = self.cluster[member].narinfo(entry.cache, self.model.path(entry));
         if narinfo.status != 200 {
             return Err(format!("narinfo {} on member {member}", narinfo.status));
@@ -196,7 +196,7 @@ impl Soak {
     }
 
     /// Fails if the member does not deliver the path, and panics if it delivers wrong bytes.
-    pub(super) fn download(&self, member: usize, entry: Entry) -> Result<(), String> {
+    pub(super) fn download(&self, member: usize, entry: SoakPath) -> Result<(), String> {
         let node = &self.cluster[member];
         let narinfo = node.narinfo(entry.cache, self.model.path(entry));
         if narinfo.status != 200 {
@@ -225,12 +225,12 @@ impl Soak {
         Ok(())
     }
 
-    pub(super) fn assert_absent(&self, removals: &[Entry]) {
+    pub(super) fn assert_absent(&self, removals: &[SoakPath]) {
         let faults = self.served(removals);
         assert!(faults.is_empty(), "paths returned:\n{}", faults.join("\n"));
     }
 
-    fn served(&self, removals: &[Entry]) -> Vec<String> {
+    fn served(&self, removals: &[SoakPath]) -> Vec<String> {
         let mut faults = Vec::new();
         for entry in removals {
             for member in &self.present {

@@ -8,12 +8,12 @@ use testnet::upload::Upload;
 
 pub(super) struct Model {
     recipes: Vec<Recipe>,
-    fates: BTreeMap<Entry, Fate>,
+    fates: BTreeMap<SoakPath, Fate>,
 }
 
 /// A path in a cache. Older paths sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Entry {
+pub(super) struct SoakPath {
     pub(super) number: usize,
     pub(super) cache: &'static str,
 }
@@ -72,11 +72,11 @@ impl Model {
         self.recipes[number].other_build = Some(Seed::new(seed.bits()));
     }
 
-    pub(super) fn has_two_builds(&self, entry: Entry) -> bool {
+    pub(super) fn has_two_builds(&self, entry: SoakPath) -> bool {
         self.recipes[entry.number].other_build.is_some()
     }
 
-    pub(super) fn builds(&self, entry: Entry) -> Vec<Upload> {
+    pub(super) fn builds(&self, entry: SoakPath) -> Vec<Upload> {
         let recipe = &self.recipes[entry.number];
         let mut builds = Vec::new();
         for seed in [&recipe.seed].into_iter().chain(&recipe.other_build) {
@@ -88,19 +88,19 @@ impl Model {
         builds
     }
 
-    pub(super) fn path(&self, entry: Entry) -> &str {
+    pub(super) fn path(&self, entry: SoakPath) -> &str {
         &self.recipes[entry.number].path
     }
 
-    pub(super) fn note_push(&mut self, entry: Entry, story: String) {
+    pub(super) fn note_push(&mut self, entry: SoakPath, story: String) {
         self.change(entry, story).is_live = true;
     }
 
-    pub(super) fn note_removal(&mut self, entry: Entry, story: String) {
+    pub(super) fn note_removal(&mut self, entry: SoakPath, story: String) {
         self.change(entry, story).is_live = false;
     }
 
-    fn change(&mut self, entry: Entry, story: String) -> &mut Fate {
+    fn change(&mut self, entry: SoakPath, story: String) -> &mut Fate {
         let fate = self.fates.entry(entry).or_insert(Fate {
             is_live: false,
             is_settled: false,
@@ -120,25 +120,25 @@ impl Model {
         }
     }
 
-    pub(super) fn live(&self) -> Vec<Entry> {
+    pub(super) fn live(&self) -> Vec<SoakPath> {
         self.select(|fate| fate.is_live)
     }
 
     /// The paths that may be removed: a push wins over a removal that has not seen it.
-    pub(super) fn removable(&self) -> Vec<Entry> {
+    pub(super) fn removable(&self) -> Vec<SoakPath> {
         self.select(|fate| fate.is_live && fate.is_settled)
     }
 
-    pub(super) fn settled_removals(&self) -> Vec<Entry> {
+    pub(super) fn settled_removals(&self) -> Vec<SoakPath> {
         self.select(|fate| !fate.is_live && fate.is_settled)
     }
 
     /// The removals that some member may not know yet.
-    pub(super) fn recent_removals(&self) -> Vec<Entry> {
+    pub(super) fn recent_removals(&self) -> Vec<SoakPath> {
         self.select(|fate| !fate.is_live && !fate.is_settled)
     }
 
-    fn select(&self, is_wanted: impl Fn(&Fate) -> bool) -> Vec<Entry> {
+    fn select(&self, is_wanted: impl Fn(&Fate) -> bool) -> Vec<SoakPath> {
         self.fates
             .iter()
             .filter(|(_, fate)| is_wanted(fate))
@@ -146,7 +146,7 @@ impl Model {
             .collect()
     }
 
-    pub(super) fn describe(&self, entry: Entry) -> String {
+    pub(super) fn describe(&self, entry: SoakPath) -> String {
         let history = self.fates[&entry].history.join(", ");
         format!("{} in {} ({history})", self.path(entry), entry.cache)
     }

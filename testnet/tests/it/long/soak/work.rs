@@ -2,7 +2,7 @@
 
 use testnet::upload::Upload;
 
-use super::model::{CACHES, Entry, JOB_PATHS, pick, sample};
+use super::model::{CACHES, JOB_PATHS, SoakPath, pick, sample};
 use super::{STEADY, Soak};
 
 impl Soak {
@@ -43,12 +43,12 @@ impl Soak {
             if depth > 0 {
                 self.model.add_reference(number, number - 1);
             }
-            self.push(member, Entry { number, cache });
+            self.push(member, SoakPath { number, cache });
         }
     }
 
     fn push_two_builds(&mut self, member: usize) {
-        let entry = Entry {
+        let entry = SoakPath {
             number: self.model.invent(&mut self.seed, 4_000),
             cache: pick(&mut self.seed, &CACHES),
         };
@@ -95,7 +95,7 @@ impl Soak {
         staged.retain(|entry| entry.cache == "staging");
         let staged = sample(&mut self.seed, staged, 3);
         for entry in &staged {
-            let target = Entry {
+            let target = SoakPath {
                 number: entry.number,
                 cache: "main",
             };
@@ -116,7 +116,7 @@ impl Soak {
     fn fill_capped(&mut self, member: usize) {
         self.say(&format!("member {member} pushes large paths"));
         for _ in 0..5 {
-            let entry = Entry {
+            let entry = SoakPath {
                 number: self.model.invent(&mut self.seed, 1 << 20),
                 cache: "main",
             };
@@ -131,7 +131,7 @@ impl Soak {
         self.say(&format!("member {member} repeats the job"));
         for _ in 0..5 {
             for number in 0..JOB_PATHS {
-                let entry = Entry {
+                let entry = SoakPath {
                     number,
                     cache: "main",
                 };
@@ -149,18 +149,18 @@ impl Soak {
     }
 
     /// The outcome is open if another member removes a path at the same time.
-    fn push_unless_just_removed(&mut self, member: usize, entry: Entry) {
+    fn push_unless_just_removed(&mut self, member: usize, entry: SoakPath) {
         if !self.model.recent_removals().contains(&entry) {
             self.push(member, entry);
         }
     }
 
-    fn push(&mut self, member: usize, entry: Entry) -> bool {
+    fn push(&mut self, member: usize, entry: SoakPath) -> bool {
         self.push_build(member, entry, &self.model.builds(entry)[0])
     }
 
     /// Returns whether the member took it. It may have another build, or a cap and no room.
-    fn push_build(&mut self, member: usize, entry: Entry, build: &Upload) -> bool {
+    fn push_build(&mut self, member: usize, entry: SoakPath, build: &Upload) -> bool {
         for request in build.requests(entry.cache) {
             let response = self.cluster[member].send_as_admin(request);
             if response.status == 507 && member == self.capped {
@@ -177,7 +177,7 @@ impl Soak {
         true
     }
 
-    fn remove(&mut self, member: usize, verb: &str, entries: &[Entry]) {
+    fn remove(&mut self, member: usize, verb: &str, entries: &[SoakPath]) {
         for cache in CACHES {
             let paths: Vec<&str> = entries
                 .iter()

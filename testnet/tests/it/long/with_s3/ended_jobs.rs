@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::json;
-use testnet::netns::Place;
+use testnet::netns::Netns;
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
@@ -22,7 +22,7 @@ fn a_rebuild_has_only_the_live_paths_of_a_forgotten_job() {
         ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    let [mut keeper, job] = [(); 2].map(|()| TestNode::on_host(Place::machine(), ISOLATED, &env));
+    let [mut keeper, job] = [(); 2].map(|()| TestNode::on_host(Netns::machine(), ISOLATED, &env));
     let ticket = keeper.run_ok(&["invite", "--write", "*", "--open"]).stdout;
     let request = json!({ "ticket": ticket.trim(), "temporary": true }).to_string();
     assert_eq!(job.api("cluster/join", Some(&request)).status, 200);
