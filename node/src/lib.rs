@@ -1,6 +1,39 @@
 //! The attic-node service: HTTP, configuration and background work on top of the local store.
 //!
-//! Words to know:
+//! # Who owns what
+//!
+//! | type | in | owns |
+//! |---|---|---|
+//! | [`Node`](node::Node) | `node.rs` | the data directory's lock, the listeners, the workers, and `Services` |
+//! | `Services` | `service.rs` | what requests use: `Local`, `Jobs`, `Resolver`, tokens, push sessions, and the `Cluster`, if any |
+//! | `Local` | `local.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
+//! | `Jobs` | `jobs/state.rs` | what the background jobs of every node share, such as the history of collections |
+//! | `Resolver` | `resolve.rs` | the downloads and the upstreams |
+//! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `Owners`, `ClusterContext` |
+//! | `Owners` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
+//! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `Local` |
+//!
+//! # A fetch
+//!
+//! 1. `http/serve.rs` accepts the connection, and `http.rs` routes the request and checks the right to read.
+//! 2. `http/narinfo.rs`, then `http/nar.rs`, answer from the store if the path is there.
+//! 3. Otherwise `resolve.rs` asks the sources in `source/`: `peers.rs`, `bucket.rs`, `nix_stores.rs`, `upstream.rs`.
+//! 4. `download.rs` starts or joins the download. On another member, `provider.rs` sends the bytes.
+//! 5. `download/verify.rs` checks them, while `download/reader.rs` passes them to Nix.
+//! 6. `download/store_queue.rs` stores the NAR, and `download/publish.rs` publishes its path.
+//!
+//! # A push
+//!
+//! 1. `http/push.rs` takes the requests.
+//! 2. `service/push/plan.rs` finds the missing paths, and stores their chunks.
+//! 3. `service/push/commit.rs` assembles and verifies the NARs.
+//! 4. `caches/publish.rs` signs and publishes the paths. Without the key, `service/push/signing.rs` asks a member.
+//! 5. `cluster/paths/announce.rs` tells the cluster.
+//! 6. `jobs/copies.rs` has other members keep copies, and `durable.rs` writes to the bucket.
+//!
+//! `nix copy` passes `http/upload.rs` and `service/push/upload.rs` instead of the first three.
+//!
+//! # Words to know
 //!
 //! - a **node** is one process with one data directory ([`sys::data_dir`]), started by [`node::Node`] from
 //!   a checked [`config::Config`];
@@ -12,6 +45,8 @@
 //!   prove possession of chunks it did not upload ([`api`]);
 //! - an **upstream** is an external binary cache queried for missing paths;
 //! - the **admin token**, created at the first start, authorizes every operation.
+//!
+//! # Layers
 //!
 //! A module imports only from its own layer and those below it. From the top:
 //!
