@@ -393,7 +393,7 @@ const CERTIFICATE_HINT: &str =
     "use the host name of the certificate; name a private certificate authority with --ca-file";
 const SERVICE_HINT: &str = "this is the directory of the service, which `sudo attic-node install` starts; \
     for a node of your own, create an empty ~/.config/attic-node/config.toml";
-const REMOTE_HINT: &str = "check the address, and that the node runs; by default it serves only its own machine: see docs/guides/https.md";
+const REMOTE_HINT: &str = "check the address, and that the node runs; by default it serves only its own machine: see docs/guides/configuration.md";
 const SERVICE_START_HINT: &str = "start the service with `sudo systemctl start attic-node`, or set it up with: sudo attic-node install";
 const START_HINT: &str = "start a node with: attic-node up";
 const MANAGED_HINT: &str = "this file is made from a configuration: change that; `attic-node use CACHE --print` and --nixos \

@@ -102,7 +102,7 @@ build, and trust every Nix user among them to run code on their machines.";
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[Entry])] = &[
     ("Try it", &[
-        Entry { verb: "demo", page: "how-it-works.md", examples: &[
+        Entry { verb: "demo", page: "README.md", examples: &[
             "attic-node demo",
         ] },
     ]),
@@ -178,7 +178,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "sudo attic-node gc --dry-run",
             "sudo attic-node gc status",
         ] },
-        Entry { verb: "key", page: "operations/keys.md", examples: &[
+        Entry { verb: "key", page: "operations/recovery.md", examples: &[
             "attic-node key show main",
             "sudo attic-node key rotate main --keep-old 30d",
             "sudo attic-node key import main secret.key",
@@ -242,10 +242,10 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ] },
     ]),
     ("Without the service", &[
-        Entry { verb: "up", page: "guides/without-service.md", examples: &[
+        Entry { verb: "up", page: "guides/install.md", examples: &[
             "attic-node up",
         ] },
-        Entry { verb: "join", page: "guides/without-service.md", examples: &[
+        Entry { verb: "join", page: "guides/install.md", examples: &[
             "attic-node join TICKET",
         ] },
         Entry { verb: "login", page: "guides/access.md", examples: &[
@@ -253,12 +253,12 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "attic-node login",
             "attic-node login --remove work",
         ] },
-        Entry { verb: "use", page: "guides/without-service.md", examples: &[
+        Entry { verb: "use", page: "guides/install.md", examples: &[
             "attic-node use main",
             "attic-node use work:team",
             "sudo attic-node use team --system",
         ] },
-        Entry { verb: "unuse", page: "guides/without-service.md", examples: &[
+        Entry { verb: "unuse", page: "guides/install.md", examples: &[
             "attic-node unuse main",
         ] },
         Entry { verb: "queue", page: "guides/publishing.md", examples: &[

@@ -43,16 +43,16 @@ impl Site {
     fn without_proxy() -> Site {
         Site::new(
             "https://localhost:7747",
-            &example("guides/https.md", "In the node"),
+            &example("guides/configuration.md", "In the node"),
         )
     }
 
     fn behind_nginx() -> Site {
         let site = Site::new(
             "https://localhost",
-            &example("guides/https.md", "Behind a proxy"),
+            &example("guides/configuration.md", "Behind a proxy"),
         );
-        site.start_nginx(&example("guides/https.md", "nginx"))
+        site.start_nginx(&example("guides/configuration.md", "nginx"))
     }
 
     fn below_a_path() -> Site {
@@ -60,7 +60,7 @@ impl Site {
     }
 
     fn below_a_path_at(url: &'static str) -> Site {
-        let server = example("guides/https.md", "nginx")
+        let server = example("guides/configuration.md", "nginx")
             .replace("listen 443", "listen 80; listen 443")
             .replace("location / ", "location /nix/ ")
             .replace(":7745;", ":7745/;");
@@ -70,11 +70,11 @@ impl Site {
     fn behind_caddy() -> Site {
         let site = Site::new(
             "https://localhost",
-            &example("guides/https.md", "Behind a proxy"),
+            &example("guides/configuration.md", "Behind a proxy"),
         );
         let config = format!(
             "{{\nskip_install_trust\n}}\n{}",
-            example("guides/https.md", "Caddy")
+            example("guides/configuration.md", "Caddy")
         );
         site.start_proxy(
             &config,
