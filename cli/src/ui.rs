@@ -20,6 +20,7 @@ use self::login::LoginAdvice;
 use self::screen::Screen;
 use self::table::Column;
 use crate::args::flags::ConfirmArgs;
+use crate::client::ClientError;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, date};
 
@@ -43,6 +44,8 @@ pub(crate) struct Ui {
     /// Whether advice is about the machine's service.
     pub(crate) is_for_service: bool,
     pub(crate) login: Option<LoginAdvice>,
+    /// A login that the command could have named.
+    pub(crate) unused_login: Option<String>,
 }
 
 impl Ui {
@@ -61,6 +64,7 @@ impl Ui {
             bars: MultiProgress::with_draw_target(target),
             is_for_service: false,
             login: None,
+            unused_login: None,
         }
     }
 
@@ -221,6 +225,16 @@ impl Ui {
             .and_then(|login| login.hint(error.of_client()?));
         if let Some(hint) = of_login.or_else(|| error.hint(self.shell())) {
             self.hint(hint);
+        }
+        if matches!(error.of_client(), Some(ClientError::NotRunning(_))) {
+            self.suggest_login();
+        }
+    }
+
+    /// For a command that has found no node on this machine.
+    pub(crate) fn suggest_login(&self) {
+        if let Some(name) = &self.unused_login {
+            self.hint(format_args!("for the node of your login, write {name}:CACHE, or run `attic-node login {name} --set-default`"));
         }
     }
 

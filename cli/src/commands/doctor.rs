@@ -22,7 +22,7 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let waiting = ui.wait("Checking the node and Nix");
     let mut report = match args.subject.as_deref().map(parse_subject).transpose()? {
         Some(Subject::Paths(paths)) => {
-            Report::of_paths(&client, &context.viewer()?, &paths).await?
+            Report::of_paths(&client, &context.viewer()?, &paths, args.dry_run).await?
         }
         Some(Subject::Cache(name)) => Report::make(&client, name.as_ref(), args.dry_run).await,
         None => Report::make(&client, None, args.dry_run).await,
@@ -35,6 +35,9 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
         ui.json(&report)?;
     } else {
         report.print(ui)?;
+        if report.passed.is_empty() {
+            ui.suggest_login();
+        }
         // Only the admin may see these, and a node that hangs is not asked again.
         if !report.passed.is_empty()
             && !report.is_of_path

@@ -47,7 +47,7 @@ pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
         }
         Ok(())
     })?;
-    let bare = if args.set_default == Some(true) {
+    let bare = if Logins::read(&dir)?.default.as_ref() == Some(name) {
         ", or just CACHE"
     } else {
         ""

@@ -31,7 +31,9 @@ impl Context {
                 let Some(dir) = self.sources.config_dir().filter(is_own) else {
                     return Ok(());
                 };
-                let Some(name) = Logins::read(&dir)?.default else {
+                let logins = Logins::read(&dir)?;
+                let Some(name) = logins.default else {
+                    self.ui.unused_login = logins.logins.keys().next().map(ToString::to_string);
                     return Ok(());
                 };
                 (dir, name)

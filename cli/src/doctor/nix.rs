@@ -52,6 +52,7 @@ pub(super) fn examine<'a>(
             problem => problems.extend(problem.ok().flatten()),
         }
     }
+    problems.dedup();
     problems
 }
 

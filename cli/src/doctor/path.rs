@@ -10,6 +10,7 @@ use attic_node_core::api::insight::Severity::{Error, Notice};
 use attic_node_core::api::path_filter::{Availability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
+use attic_store::narinfo::NarInfo;
 use attic_store::{PathInfo, StoreDir, StorePath};
 
 use crate::client::Client;
@@ -31,6 +32,7 @@ pub(crate) struct Search<'a> {
     pub(crate) client: &'a Client,
     pub(crate) viewer: &'a Client,
     pub(crate) is_admin: bool,
+    pub(crate) dry_run: bool,
     pub(crate) caches: &'a [&'a CacheView],
     pub(crate) settings: Option<&'a Settings>,
 }
@@ -78,6 +80,7 @@ impl<'a> Search<'a> {
                 .iter()
                 .any(|problem| problem.title == NEEDS_SOURCES);
         if let Some(settings) = self.settings
+            && settings.get("substitute") != Some("false")
             && !needs.roots.is_empty()
             && !supplies_sources
             && problems.iter().all(|problem| problem.severity != Error)
@@ -86,6 +89,7 @@ impl<'a> Search<'a> {
                 client: self.client,
                 settings,
                 needs: &needs,
+                dry_run: self.dry_run,
                 flake: wanted.flake.as_deref(),
             };
             problems.extend(comparison.problem().await);
@@ -215,8 +219,15 @@ impl<'a> Search<'a> {
         for cache in self.caches {
             let mut diagnosis = match self.viewer.diagnosis(&cache.name, path.hash()).await {
                 // A token may be for only some of the public caches. Those that Nix uses come first.
-                Err(error) if error.is(ErrorKind::Forbidden) && !diagnoses.is_empty() => {
-                    Diagnosis::default()
+                Err(error) if error.is(ErrorKind::Forbidden) => {
+                    let served = self.served_to_anybody(cache, path).await;
+                    if served.is_none() && diagnoses.is_empty() && !self.client.is_of_login() {
+                        return Err(error.into());
+                    }
+                    Diagnosis {
+                        served,
+                        ..Diagnosis::default()
+                    }
                 }
                 diagnosis => diagnosis?,
             };
@@ -239,6 +250,19 @@ impl<'a> Search<'a> {
             }
         }
         Ok(Err(diagnoses))
+    }
+
+    async fn served_to_anybody(&self, cache: &CacheView, path: &StorePath) -> Option<Served> {
+        let text = self.client.narinfo(&cache.name, path.hash()).await.ok()?;
+        let narinfo = NarInfo::parse(text.as_bytes(), &StoreDir::default()).ok()?;
+        Some(Served {
+            from: "the node".to_owned(),
+            is_in_cache: false,
+            is_in_own_store: false,
+            info: narinfo.info,
+            pushers: Vec::new(),
+            was_pushed_here_first: false,
+        })
     }
 
     /// The cache through which members get a path from the Nix store of the node's machine. The node
@@ -399,7 +423,7 @@ impl<'a> Search<'a> {
             "Nix trusts none of the keys that have signed {}",
             info.path.name()
         );
-        let remedy = "Add one to `extra-trusted-public-keys`; `attic-node use` does that for the cache's own.";
+        let remedy = "Add one to `extra-trusted-public-keys`; `attic-node use` does that for the cache's own. Of two keys with one name, Nix takes the first.";
         Some(Error.of(title, signers.join(", "), remedy))
     }
 

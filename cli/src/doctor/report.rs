@@ -98,6 +98,7 @@ impl Report {
         client: &Client,
         viewer: &Client,
         subjects: &[Wanted],
+        dry_run: bool,
     ) -> Result<Report> {
         let mut report = Report::make(client, None, true).await;
         report.is_of_path = true;
@@ -119,6 +120,7 @@ impl Report {
             client,
             viewer,
             is_admin: about.admin,
+            dry_run,
             caches: &caches,
             settings: settings.as_ref(),
         };

@@ -1,5 +1,6 @@
 //! Compares Nix's own plan, and the answers that it remembers, with what the node serves.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
 use attic_store::{PathInfo, Signature, StoreDir, StorePath, TrustedKeys};
 
 use crate::client::Client;
+use crate::doctor::prove;
 use crate::format::span;
 use crate::machine::narinfo_cache::{NixMemory, Remembered};
 use crate::nix::LocalStore;
@@ -32,6 +34,7 @@ pub(super) struct Comparison<'a> {
     pub(super) client: &'a Client,
     pub(super) settings: &'a Settings,
     pub(super) needs: &'a Needs<'a>,
+    pub(super) dry_run: bool,
     /// The flake output that was named, if any.
     pub(super) flake: Option<&'a str>,
 }
@@ -52,7 +55,11 @@ impl Comparison<'_> {
             }
         }
         let started = unix_now();
-        let verdict = self.ask_nix().unwrap_or_else(|error| {
+        let verdict = match self.refused_token().await {
+            Some(problem) => Ok(Some(problem)),
+            None => self.ask_nix(),
+        };
+        let verdict = verdict.unwrap_or_else(|error| {
             Some(Error.of(
                 "Nix cannot say whether it would fetch it",
                 error.to_string(),
@@ -71,6 +78,23 @@ impl Comparison<'_> {
         };
         memory.forget_misses_since(started);
         verdict
+    }
+
+    /// Nix has a token of its own, which only a real download tries.
+    async fn refused_token(&self) -> Option<Problem> {
+        if self.dry_run {
+            return None;
+        }
+        let mut tried = BTreeSet::new();
+        for (cache, _) in &self.needs.served {
+            if !cache.public
+                && tried.insert(&cache.name)
+                && let Err(problem) = prove(self.client, cache).await
+            {
+                return Some(problem);
+            }
+        }
+        None
     }
 
     async fn stale(
@@ -252,7 +276,12 @@ pub(super) fn is_trusted<'a>(
     if info.ca.is_some() || settings.get("require-sigs") == Some("false") {
         return true;
     }
-    let keys = TrustedKeys::new(settings.list(KEYS).filter_map(|key| key.parse().ok()));
+    // Nix keeps only the first key of each name.
+    let mut names = BTreeSet::new();
+    let first = settings
+        .list(KEYS)
+        .filter(|key| names.insert(key.split(':').next()));
+    let keys = TrustedKeys::new(first.filter_map(|key| key.parse().ok()));
     let signatures: Vec<Signature> = signatures.filter_map(|text| text.parse().ok()).collect();
     keys.verify(&info.fingerprint(&StoreDir::default()), &signatures)
         .is_some()

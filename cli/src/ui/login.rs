@@ -59,7 +59,7 @@ impl LoginAdvice {
         Some(match error.kind() {
             Some(ErrorKind::Unauthorized | ErrorKind::WrongToken) => renew,
             Some(ErrorKind::NoSuchCache) => list,
-            _ if error.is_token_insufficient() => format!("{list}; or {renew}"),
+            _ if error.is_token_insufficient() => format!("{renew}; with a valid one, {list}"),
             _ if error.status() == Some(507) => {
                 "remove paths, or ask the node's owner for more room".to_owned()
             }

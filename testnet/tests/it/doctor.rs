@@ -76,6 +76,10 @@ fn an_outdated_answer_is_named_with_a_command_that_helps() {
         .run(&format!("attic-node doctor {path}"))
         .exits_with(1)
         .prints("outdated answer");
-    user.run_ok(report.stdout.split('`').nth(1).unwrap());
+    let remedy = report
+        .stdout
+        .split('`')
+        .find(|span| span.starts_with("nix "));
+    user.run_ok(remedy.unwrap());
     user.run_ok(&format!("test -e {path}"));
 }

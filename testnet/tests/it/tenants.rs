@@ -107,6 +107,34 @@ fn the_token_of_nix_may_only_pull_and_ends_with_the_login_on_all_members() {
 }
 
 #[test]
+fn doctor_judges_a_path_by_the_token_that_nix_has() {
+    let node = TestNode::start();
+    let token = token_of(&node, "alice");
+    let alice = Workstation::logged_in(&node, &token);
+    let path = alice.build("hello", "echo hello > $out");
+    alice.run_ok("attic-node cache create work:alice-app; attic-node use work:alice-app");
+    alice.run_ok("attic-node push work:alice-app result; rm result; nix-store --gc");
+    let doctor = format!("attic-node doctor {path}");
+    alice.run(&doctor).prints("login work --set-default");
+    alice.run_ok("attic-node login work --set-default");
+    alice.run_ok(&doctor);
+
+    let id = node.cli().json(&["token", "inspect", &token])["id"].clone();
+    node.run_ok(&["token", "revoke", id.as_str().unwrap(), "--no-confirm"]);
+    let next = token_of(&node, "alice");
+    alice.run_ok(&format!(
+        "attic-node login work http://{} {next}",
+        node.address()
+    ));
+    alice.run(&doctor).exits_with(1).prints("Nix needs a token");
+
+    alice.run_ok("attic-node cache configure alice-app --public");
+    let bob = Workstation::logged_in(&node, &token_of(&node, "bob"));
+    bob.run_ok("attic-node login work --set-default; attic-node use alice-app");
+    bob.run_ok(&doctor);
+}
+
+#[test]
 fn a_default_login_yields_to_flags_hooks_and_services() {
     let node = TestNode::start();
     let alice = Workstation::logged_in(&node, &token_of(&node, "alice"));

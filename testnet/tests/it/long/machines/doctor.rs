@@ -52,7 +52,7 @@ fn each_fault_is_named_and_repaired() {
         machine
             .user("attic-node doctor")
             .stdout
-            .contains("TCP port 7746")
+            .contains("No other member can be reached")
     });
 
     let proxy = "sed -i '/^KillMode/a Environment=http_proxy=http://127.0.0.1:9' /lib/systemd/system/nix-daemon.service";
