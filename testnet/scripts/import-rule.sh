@@ -67,12 +67,17 @@ only_for_tests node/src/lib.rs fuzz testing
 only_for_tests cli/src/lib.rs fuzz
 
 # Everyday and long tests share one build only if the simulator changes no other crate's features.
-test_features() {
-  cargo tree --quiet --workspace --no-default-features --prefix none --format '{p} {f}' "$@" |
+features_of() {
+  cargo tree --quiet --no-default-features --prefix none --format '{p} {f}' "$@" |
     sed -e '/^testnet-sim /d' -e 's/ (\*)$//' | sort -u
 }
-if ! diff <(test_features --exclude testnet-sim) <(test_features) >&2; then
+if ! diff <(features_of --workspace --exclude testnet-sim) <(features_of --workspace) >&2; then
   echo "import rule: the simulator must use only dependencies and features that other crates use" >&2
+  failed=1
+fi
+
+if comm -23 <(features_of --edges normal,build --features testing) <(features_of --workspace) | grep . >&2; then
+  echo "import rule: the program's feature testing must give these crates the features that the tests do" >&2
   failed=1
 fi
 
