@@ -57,7 +57,7 @@ async fn a_token_opens_what_it_names_until_it_is_revoked() {
         assert_eq!(put.text(), "the token does not allow this\n");
     }
     let admin = node
-        .with_token(Method::GET, "/_node/v1/caches", token)
+        .with_token(Method::GET, "/_node/v1/tokens", token)
         .await;
     assert_eq!(admin.status, StatusCode::FORBIDDEN);
 

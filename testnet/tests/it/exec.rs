@@ -10,6 +10,7 @@ use testnet::program::{self, until};
 use testnet::sys::{base_name, unix_time};
 
 use crate::support::narinfo_status;
+use crate::workstation::Workstation;
 
 /// A line of shell that builds a new path, and prints it.
 fn build(name: &str) -> String {
@@ -182,7 +183,9 @@ fn an_excluded_build_is_named_and_no_later_run_pushes_it() {
 
 #[test]
 fn a_command_that_builds_nothing_is_told_how_to_push_its_result() {
-    TestNode::start()
-        .run_ok(&["exec", "main", "--", "true"])
-        .prints("attic-node push main ./result");
+    let node = TestNode::start();
+    // It has a store of its own, in which no other test builds.
+    Workstation::logged_in(&node, &node.issue_token("ci", &["--push", "main"]))
+        .run_ok("attic-node exec work:main -- true")
+        .prints("attic-node push work:main ./result");
 }

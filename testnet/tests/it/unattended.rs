@@ -73,7 +73,12 @@ fn a_fetch_saves_the_time_of_its_build_once() {
     node.start_again();
     let last = savings(&node);
     assert_eq!((last.builds, last.build_seconds), (2, first.build_seconds));
-    assert_eq!(last.bytes, node.file_size(&slow) + node.file_size(&untimed));
+    let nar_size = |path: &str| -> u64 {
+        node.narinfo("main", path).fields()["NarSize"]
+            .parse()
+            .unwrap()
+    };
+    assert_eq!(last.bytes, nar_size(&slow) + nar_size(&untimed));
     node.run_ok(&["status"]).prints("Saved: 2 builds (at least");
 }
 

@@ -1,7 +1,6 @@
 //! Who may claim a build, and who learns of it.
 
 use attic_node_core::api::builds::{BuildAdvice, BuildRequest, NixCommand};
-use attic_store::StorePath;
 use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::nix::{KeyPair, NixClient, built_path, random_path};
@@ -94,10 +93,18 @@ fn a_claim_does_not_await_the_push_of_a_result_that_is_or_needs_too_large_a_path
     for path in [&small, &large, &referrer] {
         nodes[0].send_as_admin(request_for(path, "main", true));
     }
+    until("the builds to end", || {
+        nodes[0].status().builds.under_way.is_empty()
+    });
     until("only the first claim to be left", || {
-        let builds = nodes[0].status().builds.under_way;
-        let is_small = |path: &StorePath| small.ends_with(&path.to_string());
-        builds.len() == 1 && builds[0].path.as_ref().is_some_and(is_small)
+        let is_claimed = |path: &String| {
+            let answer = nodes[1].send_as_admin(request_for(path, "main", false));
+            matches!(
+                serde_json::from_str(&answer.text()),
+                Ok(BuildAdvice::Wait(_))
+            )
+        };
+        [&small, &large, &referrer].map(is_claimed) == [true, false, false]
     });
 }
 
