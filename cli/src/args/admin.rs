@@ -38,6 +38,10 @@ pub(crate) enum MemberVerb {
 
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "write", "no_key", "role"]))]
+// With the optional value of --no-key, the usage would not fit a line.
+#[command(
+    override_usage = "attic-node member set [OPTIONS] <--no-key|--read <PATTERN>|--write <PATTERN>|--role <ROLE>> <NODE>"
+)]
 pub(crate) struct MemberSetArgs {
     /// Id or name of the member, as shown by `peers`
     pub(crate) node: String,
