@@ -59,7 +59,7 @@ impl Job {
     }
 }
 
-/// What a command wants to see of a node. Without the admin token, these need different addresses.
+/// The parts of a node that a command needs. Without the admin token, these need different addresses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Status,
