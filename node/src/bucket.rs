@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
 use attic_p2p::journal::{ENTRY_LEN_MAX, Entry};
 use attic_p2p::signed::Signed;
-use attic_store::bucket::pack::{BuiltPack, PackContents, Place, is_manifest};
+use attic_store::bucket::pack::{BucketPlace, BuiltPack, PackContents, is_manifest};
 use attic_store::bucket::{Bucket, BucketError, BucketIndex, each_object};
 use attic_store::{ChunkId, LocatorError, PackId};
 use bytes::Bytes;
@@ -187,7 +187,7 @@ impl SharedBucket {
     }
 
     /// Locates a copy of `key` that is not known to be damaged. Blocks on the disk.
-    pub(crate) fn find(&self, key: &[u8; 32]) -> Result<Option<Place>, LocatorError> {
+    pub(crate) fn find(&self, key: &[u8; 32]) -> Result<Option<BucketPlace>, LocatorError> {
         self.index.find(key)
     }
 

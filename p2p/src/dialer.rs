@@ -125,7 +125,7 @@ pub struct Dial {
 pub struct Dialer {
     me: NodeId,
     seed: u64,
-    targets: BTreeMap<Target, Entry>,
+    targets: BTreeMap<Target, DialEntry>,
     list: Arc<MemberList>,
     selection: Selection,
     /// The last time slot assigned to an unverified address.
@@ -133,12 +133,12 @@ pub struct Dialer {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct DialEntry {
     /// Oldest first.
     addresses: Vec<Multiaddr>,
     /// The most binding of its addresses.
     origin: Origin,
-    state: State,
+    state: DialState,
     /// Attempts in a row that failed.
     failures: u32,
     /// Whether the last attempt was refused.
@@ -151,7 +151,7 @@ struct Entry {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum DialState {
     /// Not connected. Holds the time of the next dial.
     Waiting(Instant),
     Dialing,
@@ -239,10 +239,10 @@ impl Dialer {
             return;
         }
         let first = self.first_dial(now, &target, origin);
-        let entry = self.targets.entry(target).or_insert_with(|| Entry {
+        let entry = self.targets.entry(target).or_insert_with(|| DialEntry {
             addresses: Vec::new(),
             origin,
-            state: State::Waiting(first),
+            state: DialState::Waiting(first),
             failures: 0,
             refused: false,
             lost: None,
@@ -269,7 +269,7 @@ impl Dialer {
         for target in [Some(&Target::Node(node)), target].into_iter().flatten() {
             if let Some(entry) = self.targets.get_mut(target) {
                 was_lost |= entry.failures >= FAILURES_LOST && !entry.refused;
-                entry.state = State::Connected(node);
+                entry.state = DialState::Connected(node);
                 entry.failures = 0;
                 entry.refused = false;
                 entry.tried = true;
@@ -309,8 +309,8 @@ impl Dialer {
             BACKOFF_FIRST.mul_f64(0.5) + jitter(self.seed, &Target::Node(node), 0, JITTER_MAX);
         let is_lasting = !self.list.is_temporary(&node);
         for entry in self.targets.values_mut() {
-            if entry.state == State::Connected(node) {
-                entry.state = State::Waiting(now + delay);
+            if entry.state == DialState::Connected(node) {
+                entry.state = DialState::Waiting(now + delay);
                 entry.lost = is_lasting.then_some(now);
             }
         }
@@ -329,7 +329,7 @@ impl Dialer {
     /// Retries all targets after the machine woke up or its addresses changed.
     pub(crate) fn network_changed(&mut self, now: Instant) {
         for (target, entry) in &mut self.targets {
-            if let State::Waiting(at) = &mut entry.state {
+            if let DialState::Waiting(at) = &mut entry.state {
                 *at = (now + jitter(self.seed, target, 0, JITTER_MAX)).min(*at);
                 entry.failures = 0;
                 entry.refused = false;
@@ -352,13 +352,18 @@ impl Dialer {
                 dials.push(entry.dial(target));
             }
         }
-        dials.extend(self.due_among(now, room - dials.len(), Entry::is_public));
+        dials.extend(self.due_among(now, room - dials.len(), DialEntry::is_public));
         dials.extend(self.due_among(now, room - dials.len(), |entry| !entry.is_public()));
         dials
     }
 
-    fn due_among(&mut self, now: Instant, room: usize, is_among: fn(&Entry) -> bool) -> Vec<Dial> {
-        let is_busy = |entry: &&Entry| entry.state == State::Dialing && is_among(entry);
+    fn due_among(
+        &mut self,
+        now: Instant,
+        room: usize,
+        is_among: fn(&DialEntry) -> bool,
+    ) -> Vec<Dial> {
+        let is_busy = |entry: &&DialEntry| entry.state == DialState::Dialing && is_among(entry);
         let busy = self.targets.values().filter(is_busy).count();
         let mut due: Vec<_> = self
             .targets
@@ -382,7 +387,7 @@ impl Dialer {
     pub(crate) fn next_due_after(&self, now: Instant) -> Option<Instant> {
         self.targets
             .values()
-            .filter_map(Entry::next_dial)
+            .filter_map(DialEntry::next_dial)
             .filter(|at| *at > now)
             .min()
     }
@@ -407,12 +412,12 @@ impl Dialer {
             .targets
             .iter()
             .filter(|(_, entry)| {
-                entry.lost.is_some() && !matches!(entry.state, State::Connected(_))
+                entry.lost.is_some() && !matches!(entry.state, DialState::Connected(_))
             })
             .filter(|(target, entry)| entry.is_wanted(now, target, &self.selection))
             .count() as u32;
         let entry = self.targets.get_mut(target);
-        let Some(entry) = entry.filter(|entry| entry.state == State::Dialing) else {
+        let Some(entry) = entry.filter(|entry| entry.state == DialState::Dialing) else {
             return;
         };
         entry.tried = true;
@@ -439,7 +444,7 @@ impl Dialer {
         let pause = Backoff { first, max }.pause(entry.failures - 1);
         // Between half of the pause and one and a half.
         let pause = pause / 2 + jitter(self.seed, target, entry.failures, pause);
-        entry.state = State::Waiting(now + pause);
+        entry.state = DialState::Waiting(now + pause);
     }
 
     /// Makes room for a new target. Returns `false` if this origin may not evict any.
@@ -455,7 +460,7 @@ impl Dialer {
         };
         let worst = (self.targets.iter())
             .filter(|(_, entry)| {
-                entry.origin > Origin::Ticket && matches!(entry.state, State::Waiting(_))
+                entry.origin > Origin::Ticket && matches!(entry.state, DialState::Waiting(_))
             })
             // An unverified address only evicts targets that have failed, or that the list has too.
             .filter(|(target, entry)| is_verified || entry.failures > 0 || is_unused(target))
@@ -490,7 +495,7 @@ impl Dialer {
     }
 }
 
-impl Entry {
+impl DialEntry {
     /// A node without peers tries all that it knows, since its list may be old.
     fn is_wanted(&self, now: Instant, target: &Target, selection: &Selection) -> bool {
         self.origin == Origin::Configured
@@ -504,7 +509,7 @@ impl Entry {
     }
 
     fn dial(&mut self, target: &Target) -> Dial {
-        self.state = State::Dialing;
+        self.state = DialState::Dialing;
         Dial {
             target: target.clone(),
             addresses: self.addresses.clone(),
@@ -517,14 +522,14 @@ impl Entry {
 
     fn next_dial(&self) -> Option<Instant> {
         match self.state {
-            State::Waiting(at) => Some(at),
-            State::Dialing | State::Connected(_) => None,
+            DialState::Waiting(at) => Some(at),
+            DialState::Dialing | DialState::Connected(_) => None,
         }
     }
 
     /// Moves the next dial to `to` if that is earlier, except after a refusal.
     fn advance(&mut self, to: Instant) {
-        if let State::Waiting(at) = &mut self.state
+        if let DialState::Waiting(at) = &mut self.state
             && !self.refused
         {
             *at = to.min(*at);

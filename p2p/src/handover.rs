@@ -16,11 +16,11 @@ use crate::ids::NodeId;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Handover {
     is_promised: bool,
-    leaving: Option<State>,
+    leaving: Option<HandoverState>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum State {
+enum HandoverState {
     /// A promise request is in flight.
     Requested,
     /// The given node promised.
@@ -49,8 +49,8 @@ impl Handover {
     /// The node that promised to keep the path instead of this node.
     pub fn successor(&self) -> Option<NodeId> {
         match self.leaving {
-            Some(State::Accepted(successor)) => Some(successor),
-            Some(State::Requested) | None => None,
+            Some(HandoverState::Accepted(successor)) => Some(successor),
+            Some(HandoverState::Requested) | None => None,
         }
     }
 
@@ -77,13 +77,13 @@ impl Handover {
 
     /// Another node is about to be asked for its promise.
     pub fn request(&mut self) {
-        self.leaving = Some(State::Requested);
+        self.leaving = Some(HandoverState::Requested);
     }
 
     /// Records the response, with the promising node if any. Ignored if the mark was cleared.
     pub fn responded(&mut self, successor: Option<NodeId>) {
-        if self.leaving == Some(State::Requested) {
-            self.leaving = successor.map(State::Accepted);
+        if self.leaving == Some(HandoverState::Requested) {
+            self.leaving = successor.map(HandoverState::Accepted);
         }
     }
 }

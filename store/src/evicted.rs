@@ -23,13 +23,13 @@ use crate::store_path::StorePathHash;
 /// Recently evicted paths.
 #[derive(Debug, Default)]
 pub(crate) struct Evicted {
-    state: Mutex<State>,
+    state: Mutex<EvictionTimes>,
 }
 
 type Key = (CacheName, StorePathHash);
 
 #[derive(Debug, Default)]
-struct State {
+struct EvictionTimes {
     /// Eviction times, in seconds since 1970.
     at: BTreeMap<Key, u64>,
     /// All evictions, oldest first. Unlike `at`, includes paths republished since.
@@ -96,7 +96,7 @@ impl Evicted {
     }
 }
 
-impl State {
+impl EvictionTimes {
     /// Drops expired and excess entries.
     fn trim(&mut self, now: u64) {
         while let Some((at, key)) = self.order.front()

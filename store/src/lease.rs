@@ -38,11 +38,11 @@ struct Holder {
 /// A store's leases and condemned packs.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
-    state: Mutex<State>,
+    state: Mutex<Holdings>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Holdings {
     /// The number of the next lease.
     next: u64,
     /// The chunks that each lease holds; leases that hold none are not listed.

@@ -48,7 +48,7 @@ use crate::hash::ChunkId;
 use crate::locator::merge::{MergeError, Merged, RunLen, merge, plan};
 use crate::locator::run::Run;
 use crate::locator::run_writer::RunWriter;
-use crate::locator::state::{Batch, State};
+use crate::locator::state::{Batch, LocatorState};
 use crate::pack_id::PackId;
 
 pub use crate::locator::error::LocatorError;
@@ -64,7 +64,7 @@ pub(crate) struct Locator {
     /// Each takes about 110 bytes, twice that during the write.
     memory_entries: usize,
     /// Held briefly, never across I/O.
-    state: RwLock<State>,
+    state: RwLock<LocatorState>,
     /// Held while writing runs.
     maintenance: Mutex<()>,
     /// Callers of [`Locator::flush`] waiting for a merge to stop.
@@ -82,7 +82,7 @@ impl Locator {
         Ok(Locator {
             dir: dir.to_owned(),
             memory_entries: 1 << 16,
-            state: RwLock::new(State::new(runs)),
+            state: RwLock::new(LocatorState::new(runs)),
             maintenance: Mutex::new(()),
             flushing: AtomicUsize::new(0),
         })
@@ -230,11 +230,11 @@ impl Locator {
         lost
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, State> {
+    fn read(&self) -> RwLockReadGuard<'_, LocatorState> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
+    fn write(&self) -> RwLockWriteGuard<'_, LocatorState> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 }

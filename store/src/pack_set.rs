@@ -23,11 +23,11 @@ use crate::record::PackSalt;
 pub(crate) struct PackSet {
     root: PathBuf,
     len_target: u64,
-    state: Mutex<State>,
+    state: Mutex<PackTable>,
 }
 
 #[derive(Default)]
-struct State {
+struct PackTable {
     /// Every pack on disk and its last known length.
     packs: BTreeMap<PackId, u64>,
     idle: Vec<PackWriter>,
@@ -51,9 +51,9 @@ impl PackSet {
     pub(crate) fn open(root: &Path, len_target: u64) -> Result<PackSet> {
         fs::create_dir_all(root).context("create folder", root)?;
         let packs = list_packs(root).context("list packs", root)?;
-        let state = Mutex::new(State {
+        let state = Mutex::new(PackTable {
             packs,
-            ..State::default()
+            ..PackTable::default()
         });
         Ok(PackSet {
             root: root.to_owned(),

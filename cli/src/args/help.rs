@@ -7,7 +7,7 @@ use clap::{Command, CommandFactory};
 use crate::args::Cli;
 
 /// A verb that the help lists.
-struct Entry {
+struct ListedVerb {
     verb: &'static str,
     /// In `docs/`.
     page: &'static str,
@@ -47,14 +47,14 @@ fn template(command: &Command) -> String {
     let style = command.get_styles().get_header();
     for (heading, entries) in GROUPS {
         let _ = writeln!(text, "\n{style}{heading}:{style:#}");
-        for Entry { verb, .. } in *entries {
+        for ListedVerb { verb, .. } in *entries {
             text += &line(command, verb);
         }
     }
     format!("{text}\n{style}Global options:{style:#}\n{{options}}{{after-help}}")
 }
 
-impl Entry {
+impl ListedVerb {
     fn add_examples(&self, verb: Command) -> Command {
         let verb = verb.after_long_help(self.help_for(self.verb));
         verb.mut_subcommands(|own| {
@@ -100,91 +100,91 @@ Members then learn which programs the others have, can read all that they
 build, and trust every Nix user among them to run code on their machines.";
 
 #[rustfmt::skip]
-const GROUPS: &[(&str, &[Entry])] = &[
+const GROUPS: &[(&str, &[ListedVerb])] = &[
     ("Try it", &[
-        Entry { verb: "demo", page: "README.md", examples: &[
+        ListedVerb { verb: "demo", page: "README.md", examples: &[
             "attic-node demo",
         ] },
     ]),
     ("Set up and check this machine", &[
-        Entry { verb: "install", page: "guides/install.md", examples: &[
+        ListedVerb { verb: "install", page: "guides/install.md", examples: &[
             "sudo attic-node install TICKET",
             "sudo attic-node install TICKET --push main",
             "sudo attic-node install --no-push",
         ] },
-        Entry { verb: "status", page: "operations/monitoring.md", examples: &[
+        ListedVerb { verb: "status", page: "operations/monitoring.md", examples: &[
             "attic-node status --watch",
         ] },
-        Entry { verb: "doctor", page: "troubleshooting.md", examples: &[
+        ListedVerb { verb: "doctor", page: "troubleshooting.md", examples: &[
             "attic-node doctor",
             "attic-node doctor ./result",
         ] },
-        Entry { verb: "share", page: "guides/store-sharing.md", examples: &[
+        ListedVerb { verb: "share", page: "guides/store-sharing.md", examples: &[
             "sudo attic-node share on --builds",
             "sudo attic-node share pause 2h",
             "sudo attic-node share resume",
             "attic-node share status",
             "sudo attic-node share off",
         ] },
-        Entry { verb: "build-once", page: "guides/build-once.md", examples: &[
+        ListedVerb { verb: "build-once", page: "guides/build-once.md", examples: &[
             "sudo attic-node build-once on",
             "attic-node build-once status",
             "sudo attic-node build-once off",
         ] },
-        Entry { verb: "uninstall", page: "guides/install.md", examples: &[
+        ListedVerb { verb: "uninstall", page: "guides/install.md", examples: &[
             "sudo attic-node uninstall",
         ] },
     ]),
     ("Put paths into a cache", &[
-        Entry { verb: "push", page: "guides/publishing.md", examples: &[
+        ListedVerb { verb: "push", page: "guides/publishing.md", examples: &[
             "sudo attic-node push main ./result",
         ] },
-        Entry { verb: "exec", page: "guides/publishing.md", examples: &[
+        ListedVerb { verb: "exec", page: "guides/publishing.md", examples: &[
             "attic-node exec main -- nix build",
         ] },
-        Entry { verb: "ci", page: "guides/ci.md", examples: &[
+        ListedVerb { verb: "ci", page: "guides/ci.md", examples: &[
             "sudo --preserve-env attic-node ci start main",
             "sudo --preserve-env attic-node ci finish",
         ] },
-        Entry { verb: "import", page: "guides/from-attic.md", examples: &[
+        ListedVerb { verb: "import", page: "guides/from-attic.md", examples: &[
             "sudo attic-node import attic --database server.db --storage /var/lib/atticd/storage",
             "sudo attic-node import nix-cache /srv/cache --to main",
         ] },
     ]),
     ("Manage caches", &[
-        Entry { verb: "cache", page: "guides/access.md", examples: &[
+        ListedVerb { verb: "cache", page: "guides/access.md", examples: &[
             "sudo attic-node cache create team --private",
             "sudo attic-node cache list",
             "sudo attic-node cache info team",
             "sudo attic-node cache configure team --retention-period 90d",
             "sudo attic-node cache destroy team",
         ] },
-        Entry { verb: "ls", page: "operations/disk.md", examples: &[
+        ListedVerb { verb: "ls", page: "operations/disk.md", examples: &[
             "attic-node ls main --long",
         ] },
-        Entry { verb: "du", page: "operations/disk.md", examples: &[
+        ListedVerb { verb: "du", page: "operations/disk.md", examples: &[
             "sudo attic-node du",
         ] },
-        Entry { verb: "rm", page: "operations/disk.md", examples: &[
+        ListedVerb { verb: "rm", page: "operations/disk.md", examples: &[
             "sudo attic-node rm main /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --closure",
         ] },
-        Entry { verb: "pin", page: "operations/disk.md", examples: &[
+        ListedVerb { verb: "pin", page: "operations/disk.md", examples: &[
             "sudo attic-node pin add main release /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --keep 3",
             "sudo attic-node pin rollback main release",
             "sudo attic-node pin list main",
             "sudo attic-node pin rm main release",
         ] },
-        Entry { verb: "gc", page: "operations/disk.md", examples: &[
+        ListedVerb { verb: "gc", page: "operations/disk.md", examples: &[
             "sudo attic-node gc --dry-run",
             "sudo attic-node gc status",
         ] },
-        Entry { verb: "key", page: "operations/recovery.md", examples: &[
+        ListedVerb { verb: "key", page: "operations/recovery.md", examples: &[
             "attic-node key show main",
             "sudo attic-node key rotate main --keep-old 30d",
             "sudo attic-node key import main secret.key",
             "sudo attic-node key retire main KEY",
         ] },
-        Entry { verb: "token", page: "guides/access.md", examples: &[
+        ListedVerb { verb: "token", page: "guides/access.md", examples: &[
             "sudo attic-node token create --sub laptop --validity 1y --pull team",
             "sudo attic-node token list",
             "sudo attic-node token inspect TOKEN",
@@ -193,32 +193,32 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ] },
     ]),
     ("Manage the cluster", &[
-        Entry { verb: "invite", page: "operations/members.md", examples: &[
+        ListedVerb { verb: "invite", page: "operations/members.md", examples: &[
             "sudo attic-node invite --write main",
             "sudo attic-node invite --write main --uses 10",
             "sudo attic-node invite --write main --no-key",
         ] },
-        Entry { verb: "ticket", page: "operations/members.md", examples: &[
+        ListedVerb { verb: "ticket", page: "operations/members.md", examples: &[
             "sudo attic-node ticket list",
             "sudo attic-node ticket revoke ID",
         ] },
-        Entry { verb: "peers", page: "operations/members.md", examples: &[
+        ListedVerb { verb: "peers", page: "operations/members.md", examples: &[
             "sudo attic-node peers",
         ] },
-        Entry { verb: "member", page: "operations/members.md", examples: &[
+        ListedVerb { verb: "member", page: "operations/members.md", examples: &[
             "sudo attic-node member set laptop --write main",
         ] },
-        Entry { verb: "admin", page: "operations/members.md", examples: &[
+        ListedVerb { verb: "admin", page: "operations/members.md", examples: &[
             "sudo attic-node admin add laptop",
             "sudo attic-node admin remove laptop",
         ] },
-        Entry { verb: "revoke", page: "operations/members.md", examples: &[
+        ListedVerb { verb: "revoke", page: "operations/members.md", examples: &[
             "sudo attic-node revoke laptop",
         ] },
-        Entry { verb: "leave", page: "operations/members.md", examples: &[
+        ListedVerb { verb: "leave", page: "operations/members.md", examples: &[
             "sudo attic-node leave",
         ] },
-        Entry { verb: "cluster", page: "operations/recovery.md", examples: &[
+        ListedVerb { verb: "cluster", page: "operations/recovery.md", examples: &[
             "sudo attic-node cluster init --name office",
             "sudo attic-node cluster info",
             "sudo attic-node cluster backup office.backup",
@@ -226,57 +226,57 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "sudo attic-node cluster refound",
             "sudo attic-node cluster rebuild --from-s3 --cluster-key cluster.key",
         ] },
-        Entry { verb: "s3", page: "guides/s3.md", examples: &[
+        ListedVerb { verb: "s3", page: "guides/s3.md", examples: &[
             "sudo attic-node s3 check",
             "sudo attic-node s3 gc --dry-run",
             "sudo attic-node s3 adopt",
         ] },
     ]),
     ("Repair", &[
-        Entry { verb: "verify", page: "operations/recovery.md", examples: &[
+        ListedVerb { verb: "verify", page: "operations/recovery.md", examples: &[
             "sudo attic-node verify --repair",
         ] },
-        Entry { verb: "quarantine", page: "operations/recovery.md", examples: &[
+        ListedVerb { verb: "quarantine", page: "operations/recovery.md", examples: &[
             "sudo attic-node quarantine main --by ci",
             "sudo attic-node quarantine main --by-member laptop --since 3d --dry-run",
         ] },
     ]),
     ("Without the service", &[
-        Entry { verb: "up", page: "guides/install.md", examples: &[
+        ListedVerb { verb: "up", page: "guides/install.md", examples: &[
             "attic-node up",
         ] },
-        Entry { verb: "join", page: "guides/install.md", examples: &[
+        ListedVerb { verb: "join", page: "guides/install.md", examples: &[
             "attic-node join TICKET",
         ] },
-        Entry { verb: "login", page: "guides/access.md", examples: &[
+        ListedVerb { verb: "login", page: "guides/access.md", examples: &[
             "attic-node login work https://cache.example.org TOKEN",
             "attic-node login",
             "attic-node login --remove work",
         ] },
-        Entry { verb: "use", page: "guides/install.md", examples: &[
+        ListedVerb { verb: "use", page: "guides/install.md", examples: &[
             "attic-node use main",
             "attic-node use work:team",
             "sudo attic-node use team --system",
         ] },
-        Entry { verb: "unuse", page: "guides/install.md", examples: &[
+        ListedVerb { verb: "unuse", page: "guides/install.md", examples: &[
             "attic-node unuse main",
         ] },
-        Entry { verb: "queue", page: "guides/publishing.md", examples: &[
+        ListedVerb { verb: "queue", page: "guides/publishing.md", examples: &[
             "attic-node queue hook attic-node-hook",
             "attic-node queue run main",
             "attic-node queue list",
             "attic-node queue flush main",
         ] },
-        Entry { verb: "watch-store", page: "guides/publishing.md", examples: &[
+        ListedVerb { verb: "watch-store", page: "guides/publishing.md", examples: &[
             "attic-node watch-store main",
         ] },
     ]),
     ("Other", &[
-        Entry { verb: "config", page: "guides/configuration.md", examples: &[
+        ListedVerb { verb: "config", page: "guides/configuration.md", examples: &[
             "attic-node config check",
             "attic-node config show",
         ] },
-        Entry { verb: "completions", page: "guides/install.md", examples: &[
+        ListedVerb { verb: "completions", page: "guides/install.md", examples: &[
             "attic-node completions bash",
         ] },
     ]),
@@ -290,7 +290,7 @@ mod tests {
 
     use super::*;
 
-    fn entries() -> impl Iterator<Item = &'static Entry> {
+    fn entries() -> impl Iterator<Item = &'static ListedVerb> {
         GROUPS.iter().flat_map(|(_, entries)| *entries)
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::{ChunkRange, Have, Layout, Object, SegmentSet};
-use attic_store::bucket::pack::Place;
+use attic_store::bucket::pack::BucketPlace;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -46,7 +46,7 @@ struct Located {
     encoded: Bytes,
     manifest: Manifest,
     have: Have,
-    places: Vec<Option<Place>>,
+    places: Vec<Option<BucketPlace>>,
     at: Instant,
 }
 
@@ -211,7 +211,7 @@ impl BucketChunks {
 }
 
 /// The available segments of a NAR. `None` if it has no layout.
-fn have(manifest: &Manifest, places: &[Option<Place>]) -> Option<Have> {
+fn have(manifest: &Manifest, places: &[Option<BucketPlace>]) -> Option<Have> {
     if places.iter().all(Option::is_some) {
         return Some(Have::Complete);
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use attic_store::PackId;
 use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::{Place, damaged_copies};
+use attic_store::bucket::pack::{BucketPlace, damaged_copies};
 use bytes::Bytes;
 use tokio::time::sleep;
 
@@ -30,7 +30,7 @@ pub(crate) enum Examined {
 
 impl SharedBucket {
     /// Stops using a bad copy and queues its pack for verification by a keeper.
-    pub(crate) fn avoid_copy(&self, key: &[u8; 32], at: &Place) {
+    pub(crate) fn avoid_copy(&self, key: &[u8; 32], at: &BucketPlace) {
         // The pack may have been collected.
         if !self.index.packs().contains(&at.pack) {
             return;
@@ -143,7 +143,10 @@ impl SharedBucket {
 
     /// Reads a whole pack and returns its damaged copies; an empty list if it is damaged as a whole.
     /// `None` if it is intact or deleted.
-    async fn examine(&self, pack: PackId) -> Result<Option<Vec<([u8; 32], Place)>>, BucketError> {
+    async fn examine(
+        &self,
+        pack: PackId,
+    ) -> Result<Option<Vec<([u8; 32], BucketPlace)>>, BucketError> {
         let bytes = match self.remote.get(&pack.object_key(), EXAMINED_LEN_MAX).await {
             Err(BucketError::NotFound { .. }) => {
                 if self.index.packs().contains(&pack) {

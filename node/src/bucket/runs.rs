@@ -3,26 +3,26 @@
 use std::ops::Range;
 
 use attic_store::PackId;
-use attic_store::bucket::pack::Place;
+use attic_store::bucket::pack::BucketPlace;
 use bytes::Bytes;
 
 #[derive(Clone)]
 pub(super) struct Run<T> {
     pub(super) pack: PackId,
     pub(super) range: Range<u64>,
-    pub(super) items: Vec<(T, Place)>,
+    pub(super) items: Vec<(T, BucketPlace)>,
 }
 
 impl<T> Run<T> {
     /// The bytes of one item, from those of the whole range.
-    pub(super) fn cut(&self, bytes: &Bytes, place: &Place) -> Bytes {
+    pub(super) fn cut(&self, bytes: &Bytes, place: &BucketPlace) -> Bytes {
         let start = (u64::from(place.offset) - self.range.start) as usize;
         bytes.slice(start..start + place.len as usize)
     }
 }
 
 /// The runs are ordered by their first item.
-pub(super) fn runs<T>(items: Vec<(T, Place)>) -> Vec<Run<T>> {
+pub(super) fn runs<T>(items: Vec<(T, BucketPlace)>) -> Vec<Run<T>> {
     let mut runs: Vec<Run<T>> = Vec::new();
     for (item, place) in items {
         let range = place.range();
@@ -58,8 +58,8 @@ const RUNS_LOOKED_AT: usize = 4;
 mod tests {
     use super::*;
 
-    fn place(pack: u8, offset: u32, len: u32) -> Place {
-        Place {
+    fn place(pack: u8, offset: u32, len: u32) -> BucketPlace {
+        BucketPlace {
             pack: PackId::from_bytes([pack; 16]),
             offset,
             len,

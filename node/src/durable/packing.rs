@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use attic_p2p::ids::Dot;
 use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::{BuiltPack, PackBuilder, Place, holds_chunk};
+use attic_store::bucket::pack::{BucketPlace, BuiltPack, PackBuilder, holds_chunk};
 use attic_store::manifest::{Manifest, ManifestEntry};
 use attic_store::{PackId, Store, StoreError};
 use tokio::task::JoinSet;
@@ -100,7 +100,7 @@ impl Packing {
                 return Ok(Chunk::In(pack));
             }
             // Another version may have compressed the chunk differently.
-            let fits = |at: &Place| at.len == entry.frame_len && !without.contains(&at.pack);
+            let fits = |at: &BucketPlace| at.len == entry.frame_len && !without.contains(&at.pack);
             if let Some(place) = shared.find(entry.id.as_bytes())?.filter(fits) {
                 return Ok(Chunk::In(place.pack));
             }

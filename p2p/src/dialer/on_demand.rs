@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::dialer::{Dialer, OUTBOUND_MAX, Origin, State, Target};
+use crate::dialer::{DialState, Dialer, OUTBOUND_MAX, Origin, Target};
 use crate::ids::NodeId;
 
 impl Dialer {
@@ -40,7 +40,7 @@ impl Dialer {
         for node in &due {
             self.add_listed(now, *node);
             if let Some(entry) = self.targets.get_mut(&Target::Node(*node))
-                && let State::Waiting(at) = &mut entry.state
+                && let DialState::Waiting(at) = &mut entry.state
             {
                 *at = now;
             }
@@ -87,7 +87,7 @@ impl Dialer {
             .values()
             .filter(|entry| entry.origin == Origin::Configured)
         {
-            dialed.retain(|node| entry.state != State::Connected(*node));
+            dialed.retain(|node| entry.state != DialState::Connected(*node));
         }
         self.selection.surplus(now, dialed, is_busy)
     }

@@ -9,7 +9,7 @@ use crate::reconcile::{BUCKETS, RANGES_MAX};
 
 /// The measured speed of one peer's responses.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace {
+pub(super) struct PeerSpeed {
     /// Segments per request, at least one.
     pub(super) window: u64,
     /// In bytes a second; `None` until a response was long enough to tell.
@@ -18,9 +18,9 @@ pub(super) struct Pace {
     round_trip: Duration,
 }
 
-impl Default for Pace {
-    fn default() -> Pace {
-        Pace {
+impl Default for PeerSpeed {
+    fn default() -> PeerSpeed {
+        PeerSpeed {
             window: WINDOW_FIRST,
             rate: None,
             round_trip: Duration::MAX,
@@ -28,7 +28,7 @@ impl Default for Pace {
     }
 }
 
-impl Pace {
+impl PeerSpeed {
     /// Notes a response of `len` bytes, which may have no segments.
     pub(super) fn answered(&mut self, took: Duration, segments: u64, len: usize) {
         self.round_trip = self.round_trip.min(took);

@@ -8,13 +8,13 @@ use attic_store::split_mix::SplitMix64;
 
 use crate::ids::NodeId;
 use crate::reconcile::Range;
-use crate::replica::pace::Pace;
+use crate::replica::pace::PeerSpeed;
 use crate::time::Millis;
 
 /// Connected peers and their sync sessions.
 #[derive(Debug, Default)]
 pub(super) struct Sync {
-    pub(super) peers: BTreeMap<NodeId, Pace>,
+    pub(super) peers: BTreeMap<NodeId, PeerSpeed>,
     /// Peers that have logs which were left to another session. They are asked when it ends.
     pub(super) standby: BTreeSet<NodeId>,
     /// Peers to be asked soon, and whether they may ask back.
@@ -135,7 +135,7 @@ impl Sync {
 
     pub(super) fn peer_up(&mut self, node: NodeId) {
         if let Entry::Vacant(peer) = self.peers.entry(node) {
-            peer.insert(Pace::default());
+            peer.insert(PeerSpeed::default());
             self.due.insert(node, true);
         }
     }
@@ -233,7 +233,7 @@ impl Sync {
         wants.map(|want| want.node).collect()
     }
 
-    pub(super) fn pace(&self, peer: NodeId) -> Pace {
+    pub(super) fn pace(&self, peer: NodeId) -> PeerSpeed {
         self.peers.get(&peer).copied().unwrap_or_default()
     }
 

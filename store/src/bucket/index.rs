@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::bucket::pack::{PackContents, Place, places};
+use crate::bucket::pack::{BucketPlace, PackContents, places};
 use crate::hash::ChunkId;
 use crate::locator::{Location, Locator, LocatorError};
 use crate::pack_id::PackId;
@@ -46,7 +46,7 @@ impl BucketIndex {
 
     /// Hides a copy that seems damaged until its pack is [trusted](Self::trust) again or the index
     /// is reopened. Other copies of the key remain visible.
-    pub fn forget_copy(&self, key: &[u8; 32], at: &Place) {
+    pub fn forget_copy(&self, key: &[u8; 32], at: &BucketPlace) {
         self.locator
             .forget(&ChunkId::from_bytes(*key), &location(at));
     }
@@ -65,7 +65,7 @@ impl BucketIndex {
     ///
     /// **Errors**: [`LocatorError`]. The caller must re-add any pack now missing from
     /// [`packs`](Self::packs).
-    pub fn find(&self, key: &[u8; 32]) -> Result<Option<Place>, LocatorError> {
+    pub fn find(&self, key: &[u8; 32]) -> Result<Option<BucketPlace>, LocatorError> {
         let found = self.locator.lookup(&ChunkId::from_bytes(*key))?;
         Ok(found.map(|at| place(&at)))
     }
@@ -91,7 +91,7 @@ impl BucketIndex {
     }
 }
 
-fn location(place: &Place) -> Location {
+fn location(place: &BucketPlace) -> Location {
     Location {
         pack: place.pack,
         offset: place.offset - HEADER_LEN as u32,
@@ -100,8 +100,8 @@ fn location(place: &Place) -> Location {
     }
 }
 
-fn place(at: &Location) -> Place {
-    Place {
+fn place(at: &Location) -> BucketPlace {
+    BucketPlace {
         pack: at.pack,
         offset: at.offset + HEADER_LEN as u32,
         len: at.frame_len,

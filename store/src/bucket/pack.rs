@@ -40,7 +40,7 @@ impl PackId {
 
 /// The location of a chunk or manifest in a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct BucketPlace {
     /// The containing pack.
     pub pack: PackId,
     /// Byte offset in the pack.
@@ -51,7 +51,7 @@ pub struct Place {
     pub raw_len: u32,
 }
 
-impl Place {
+impl BucketPlace {
     /// The byte range within the pack object.
     pub fn range(&self) -> Range<u64> {
         let start = u64::from(self.offset);
@@ -197,9 +197,9 @@ pub const PACK_END_LEN: u64 = 32 << 10;
 pub(super) fn places(
     pack: PackId,
     contents: &PackContents,
-) -> impl Iterator<Item = ([u8; 32], Place)> {
+) -> impl Iterator<Item = ([u8; 32], BucketPlace)> {
     contents.entries.iter().map(move |entry| {
-        let place = Place {
+        let place = BucketPlace {
             pack,
             offset: entry.offset + HEADER_LEN as u32,
             len: entry.body_len,
@@ -211,12 +211,12 @@ pub(super) fn places(
 
 /// Decompresses a whole pack and returns the records that do not match their keys. `None` if the
 /// object is not a pack.
-pub fn damaged_copies(pack: PackId, bytes: &[u8]) -> Option<Vec<([u8; 32], Place)>> {
+pub fn damaged_copies(pack: PackId, bytes: &[u8]) -> Option<Vec<([u8; 32], BucketPlace)>> {
     let PackEnd::Whole(contents) = read_pack_end(bytes.len() as u64, bytes) else {
         return None;
     };
     let kinds = contents.entries.iter().map(|entry| entry.kind);
-    let is_damaged = |(kind, (key, place)): &(RecordKind, ([u8; 32], Place))| {
+    let is_damaged = |(kind, (key, place)): &(RecordKind, ([u8; 32], BucketPlace))| {
         let range = place.range();
         let body = bytes.get(range.start as usize..range.end as usize);
         !body.is_some_and(|body| match kind {
@@ -264,8 +264,9 @@ mod tests {
         let manifest = blake3::hash(b"a manifest");
         assert_eq!(found[0].0, *id.as_bytes());
         assert_eq!(found[1].0, *manifest.as_bytes());
-        let at =
-            |place: &Place| &pack.bytes[place.range().start as usize..place.range().end as usize];
+        let at = |place: &BucketPlace| {
+            &pack.bytes[place.range().start as usize..place.range().end as usize]
+        };
         assert_eq!(at(&found[0].1), frame);
         assert_eq!(at(&found[1].1), b"a manifest");
         assert!(holds_chunk(&id, 5000, at(&found[0].1)));

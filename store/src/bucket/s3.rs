@@ -60,11 +60,11 @@ pub struct S3Bucket {
     name: String,
     limiter: Limiter,
     clock: ServerClock,
-    state: Mutex<State>,
+    state: Mutex<BucketHealth>,
 }
 
 #[derive(Debug)]
-struct State {
+struct BucketHealth {
     breaker: Breaker,
     uplink: Uplink,
     /// The reason reported while the breaker is open.
@@ -92,7 +92,7 @@ impl S3Bucket {
             name,
             limiter: Limiter::new(),
             clock,
-            state: Mutex::new(State {
+            state: Mutex::new(BucketHealth {
                 breaker: Breaker::new(BREAKER),
                 uplink: Uplink::default(),
                 outage: String::new(),

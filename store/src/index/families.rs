@@ -16,7 +16,7 @@ pub const FAMILY_NAR_LEN_MIN: u64 = 4 << 10;
 #[derive(Default)]
 pub(super) struct Families {
     /// Each from new to old. Families whose keys end in the same bits share a bucket.
-    buckets: HashMap<u16, Vec<Entry>>,
+    buckets: HashMap<u16, Vec<FamilyEntry>>,
     pub(super) scan: Scan,
 }
 
@@ -30,7 +30,7 @@ pub(super) enum Scan {
     Done,
 }
 
-struct Entry {
+struct FamilyEntry {
     key: u64,
     /// The lower half of the time, which is enough for an order.
     published_at: u32,
@@ -43,7 +43,7 @@ impl Families {
             return;
         }
         self.remove(row);
-        let entry = Entry {
+        let entry = FamilyEntry {
             key: key(&row.cache, &row.info.path),
             published_at: row.published_at as u32,
             hash: *row.info.path.hash(),

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::locator::error::LocatorError;
-use crate::locator::page::{ENTRIES_PER_PAGE, Entry, PAGE_LEN};
+use crate::locator::page::{ENTRIES_PER_PAGE, PAGE_LEN, PageEntry};
 use crate::locator::run::{Run, Span};
 use crate::locator::run_writer::RunWriter;
 use crate::pack_id::PackId;
@@ -105,8 +105,8 @@ pub(super) fn merge(
 }
 
 /// The lowest entry of all sources.
-fn next_entry(sources: &mut [Source<'_>]) -> Result<Option<Entry>, MergeError> {
-    let order = |entry: &Entry| (entry.id, entry.pack, entry.offset);
+fn next_entry(sources: &mut [Source<'_>]) -> Result<Option<PageEntry>, MergeError> {
+    let order = |entry: &PageEntry| (entry.id, entry.pack, entry.offset);
     let candidates = sources.iter_mut().filter(|source| source.peek().is_some());
     match candidates.min_by_key(|source| source.peek().map(order)) {
         Some(source) => source.next(),
@@ -158,7 +158,7 @@ struct Source<'a> {
     /// Number of the next page.
     page: usize,
     /// The current page's live entries, renumbered, in reverse order.
-    ready: Vec<Entry>,
+    ready: Vec<PageEntry>,
 }
 
 impl<'a> Source<'a> {
@@ -177,11 +177,11 @@ impl<'a> Source<'a> {
         Ok(source)
     }
 
-    fn peek(&self) -> Option<&Entry> {
+    fn peek(&self) -> Option<&PageEntry> {
         self.ready.last()
     }
 
-    fn next(&mut self) -> Result<Option<Entry>, MergeError> {
+    fn next(&mut self) -> Result<Option<PageEntry>, MergeError> {
         let entry = self.ready.pop();
         self.fill()?;
         Ok(entry)
@@ -208,7 +208,7 @@ impl<'a> Source<'a> {
         for entry in (0..page.len()).rev().map(|n| page.entry(n)) {
             let number = self.numbers.get(entry.pack as usize);
             if let Some(pack) = *number.ok_or_else(|| self.run.damage(self.page))? {
-                self.ready.push(Entry { pack, ..entry });
+                self.ready.push(PageEntry { pack, ..entry });
             }
         }
         self.buffered += 1;

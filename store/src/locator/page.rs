@@ -13,7 +13,7 @@ use crate::hash::ChunkId;
 
 /// One copy of a chunk, its pack named by its number within the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct PageEntry {
     pub(super) id: ChunkId,
     pub(super) pack: u32,
     pub(super) offset: u32,
@@ -21,9 +21,9 @@ pub(super) struct Entry {
     pub(super) frame_len: u32,
 }
 
-impl Entry {
-    fn decode(bytes: &[u8; ENTRY_LEN]) -> Entry {
-        Entry {
+impl PageEntry {
+    fn decode(bytes: &[u8; ENTRY_LEN]) -> PageEntry {
+        PageEntry {
             id: ChunkId::from_bytes(array_at(bytes, 0)),
             pack: u32_at(bytes, 32),
             offset: u32_at(bytes, 36),
@@ -44,7 +44,7 @@ impl Entry {
 }
 
 /// Encodes at most [`ENTRIES_PER_PAGE`] entries as a page.
-pub(super) fn encode(entries: &[Entry], seed: u64) -> [u8; PAGE_LEN] {
+pub(super) fn encode(entries: &[PageEntry], seed: u64) -> [u8; PAGE_LEN] {
     let mut bytes = [0; PAGE_LEN];
     for (part, entry) in bytes[..CHECK_AT].chunks_exact_mut(ENTRY_LEN).zip(entries) {
         part.copy_from_slice(&entry.encode());
@@ -75,8 +75,8 @@ impl<'a> Page<'a> {
     }
 
     /// The `n`-th entry; `n` is below [`len`](Self::len).
-    pub(super) fn entry(&self, n: usize) -> Entry {
-        Entry::decode(&self.entries[n])
+    pub(super) fn entry(&self, n: usize) -> PageEntry {
+        PageEntry::decode(&self.entries[n])
     }
 
     /// The index range of a chunk's entries.
@@ -97,11 +97,11 @@ const CHECK_AT: usize = ENTRIES_PER_PAGE * ENTRY_LEN;
 
 #[cfg(test)]
 mod tests {
-    use super::{ENTRIES_PER_PAGE, Entry, Page, encode};
+    use super::{ENTRIES_PER_PAGE, Page, PageEntry, encode};
     use crate::hash::ChunkId;
 
-    fn entries() -> Vec<Entry> {
-        let entry = |n: u32| Entry {
+    fn entries() -> Vec<PageEntry> {
+        let entry = |n: u32| PageEntry {
             id: ChunkId::from_bytes([(n / 3 * 2) as u8; 32]),
             pack: n,
             offset: n * 1000,
@@ -116,7 +116,7 @@ mod tests {
         for len in [0, 1, 84, 85] {
             let bytes = encode(&entries()[..len], 9);
             let page = Page::check(&bytes, len, 9).expect("undamaged");
-            let read: Vec<Entry> = (0..page.len()).map(|n| page.entry(n)).collect();
+            let read: Vec<PageEntry> = (0..page.len()).map(|n| page.entry(n)).collect();
             assert_eq!(read, entries()[..len]);
         }
     }

@@ -32,7 +32,7 @@ use crate::hash::ChunkId;
 use crate::locator::error::LocatorError;
 use crate::locator::filter::{BLOCK_WORDS, Filter, lane};
 use crate::locator::location::Location;
-use crate::locator::page::{ENTRIES_PER_PAGE, Entry, PAGE_LEN, Page};
+use crate::locator::page::{ENTRIES_PER_PAGE, PAGE_LEN, Page, PageEntry};
 use crate::pack_id::PackId;
 
 /// An open run.
@@ -144,7 +144,7 @@ impl Run {
             .ok_or_else(|| self.damage(number))
     }
 
-    fn location(&self, page: usize, entry: &Entry) -> Result<Location, LocatorError> {
+    fn location(&self, page: usize, entry: &PageEntry) -> Result<Location, LocatorError> {
         let pack = self.tail.packs.get(entry.pack as usize);
         Ok(Location {
             pack: pack.ok_or_else(|| self.damage(page))?.id,

@@ -8,7 +8,7 @@ use twox_hash::XxHash3_64;
 
 use crate::atomic_file::{AtomicFile, DEFAULT_MODE};
 use crate::locator::filter::{Filter, lane};
-use crate::locator::page::{self, ENTRIES_PER_PAGE, Entry};
+use crate::locator::page::{self, ENTRIES_PER_PAGE, PageEntry};
 use crate::locator::run::{Run, RunPack, Span, Tail, Trailer};
 use crate::pack_id::PackId;
 
@@ -18,7 +18,7 @@ pub(super) struct RunWriter {
     out: BufWriter<AtomicFile>,
     tail: Tail,
     /// Entries of the current page.
-    page: Vec<Entry>,
+    page: Vec<PageEntry>,
 }
 
 impl RunWriter {
@@ -51,7 +51,7 @@ impl RunWriter {
     }
 
     /// Appends an entry. Ids must not decrease, and the entry's pack must be in the list.
-    pub(super) fn push(&mut self, entry: Entry) -> io::Result<()> {
+    pub(super) fn push(&mut self, entry: PageEntry) -> io::Result<()> {
         if self.page.is_empty() {
             self.tail.fence.push(lane(&entry.id, 0));
         }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use crate::hash::ChunkId;
 use crate::locator::location::Location;
-use crate::locator::page::Entry;
+use crate::locator::page::PageEntry;
 use crate::locator::run::{Run, Span};
 use crate::pack_id::PackId;
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct LocatorState {
     /// Entries of packs that are being filled.
     filling: Entries,
     /// Entries of complete packs, to be written to a run.
@@ -70,24 +70,24 @@ pub(super) struct Batch {
 /// The runs to search for a chunk that is not in memory.
 pub(super) struct Snapshot {
     pub(super) runs: Arc<Vec<Arc<Run>>>,
-    /// As of the snapshot; see [`State::removals`].
+    /// As of the snapshot; see [`LocatorState::removals`].
     pub(super) removals: u64,
 }
 
-impl State {
+impl LocatorState {
     /// The state after opening these runs, oldest first.
-    pub(super) fn new(runs: Vec<Arc<Run>>) -> State {
+    pub(super) fn new(runs: Vec<Arc<Run>>) -> LocatorState {
         let packs = runs
             .iter()
             .flat_map(|run| &run.tail.packs)
             .map(|pack| (pack.id, PackStatus::Covered))
             .collect();
         let last_flush = runs.iter().map(|run| run.tail.span.last).max();
-        State {
+        LocatorState {
             packs,
             next_flush: last_flush.map_or(0, |last| last + 1),
             runs: Arc::new(runs),
-            ..State::default()
+            ..LocatorState::default()
         }
     }
 
@@ -340,10 +340,10 @@ impl Batch {
     }
 
     /// The entries by id, their packs numbered by place in `packs`.
-    pub(super) fn entries(&self, packs: &[PackId]) -> impl Iterator<Item = Entry> {
+    pub(super) fn entries(&self, packs: &[PackId]) -> impl Iterator<Item = PageEntry> {
         let numbers: HashMap<PackId, u32> = packs.iter().copied().zip(0..).collect();
         self.entries.iter().filter_map(move |(key, at)| {
-            Some(Entry {
+            Some(PageEntry {
                 id: key.id,
                 pack: *numbers.get(&at.pack)?,
                 offset: at.offset,

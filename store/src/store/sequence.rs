@@ -16,10 +16,10 @@ pub(super) struct Sequence {
     path: PathBuf,
     /// Numbers to skip after the highest known one, because more may have been issued.
     gap: u64,
-    state: Mutex<State>,
+    state: Mutex<ReservedNumbers>,
 }
 
-struct State {
+struct ReservedNumbers {
     next: u64,
     /// The first number that is not reserved.
     limit: u64,
@@ -41,7 +41,7 @@ impl Sequence {
         Ok(Sequence {
             path,
             gap,
-            state: Mutex::new(State { next, limit: next }),
+            state: Mutex::new(ReservedNumbers { next, limit: next }),
         })
     }
 

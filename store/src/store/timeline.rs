@@ -24,11 +24,11 @@ pub(crate) struct Timeline {
     file: PathBuf,
     /// The current boot id.
     boot: String,
-    state: Mutex<State>,
+    state: Mutex<ClockReading>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct State {
+struct ClockReading {
     /// The boot id that `uptime` belongs to.
     boot: String,
     /// Uptime in seconds when `passed` was recorded.
@@ -66,10 +66,10 @@ impl Timeline {
     pub(super) fn open(dir: &Path) -> Timeline {
         let file = dir.join("timeline");
         let state = match fs::read_to_string(&file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => State::default(),
+            Err(error) if error.kind() == ErrorKind::NotFound => ClockReading::default(),
             text => text.ok().and_then(|text| decode(&text)).unwrap_or_else(|| {
                 tracing::warn!(file = %file.display(), "timeline file is damaged: retention periods begin again");
-                State::unknown()
+                ClockReading::unknown()
             }),
         };
         let boot = boot_id().unwrap_or_default();
@@ -114,7 +114,7 @@ impl Timeline {
     }
 
     /// Compares the clock with the time that has passed.
-    fn compare(&self) -> (MutexGuard<'_, State>, Moment) {
+    fn compare(&self) -> (MutexGuard<'_, ClockReading>, Moment) {
         let mut state = self.state.lock();
         let now = Moment {
             shown: now(),
@@ -127,7 +127,7 @@ impl Timeline {
         (state, now)
     }
 
-    fn write(&self, state: &mut State, now: Moment) {
+    fn write(&self, state: &mut ClockReading, now: Moment) {
         state.boot.clone_from(&self.boot);
         state.uptime = uptime();
         state.passed = now.passed;
@@ -137,17 +137,17 @@ impl Timeline {
     }
 }
 
-impl State {
+impl ClockReading {
     /// A state in which all stored data counts as new.
-    fn unknown() -> State {
+    fn unknown() -> ClockReading {
         let begun = Moment {
             shown: 0,
             passed: 0,
         };
         let is_used = true;
-        State {
+        ClockReading {
             spans: Spans(vec![Span { begun, is_used }]),
-            ..State::default()
+            ..ClockReading::default()
         }
     }
 
@@ -253,12 +253,12 @@ fn boot_id() -> Option<String> {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
 }
 
-fn encode(state: &State) -> String {
+fn encode(state: &ClockReading) -> String {
     let text = serde_json::to_string(state).expect("plain data");
     format!("{:016x} {text}\n", XxHash3_64::oneshot(text.as_bytes()))
 }
 
-fn decode(text: &str) -> Option<State> {
+fn decode(text: &str) -> Option<ClockReading> {
     let (check, text) = text.trim_end().split_once(' ')?;
     let is_whole = check == format!("{:016x}", XxHash3_64::oneshot(text.as_bytes()));
     is_whole.then(|| serde_json::from_str(text).ok()).flatten()
