@@ -87,6 +87,11 @@ impl ClientError {
         self.is(ErrorKind::NotFound) && self.to_string() == "no such route"
     }
 
+    /// Whether the request has an option that the node lacks. Released nodes say that only in words.
+    pub(crate) fn is_unknown_field(&self) -> bool {
+        self.status() == Some(400) && self.to_string().contains("unknown field")
+    }
+
     /// Whether the token lacks a right, and not the node. Released nodes say that only in words.
     pub(crate) fn is_token_insufficient(&self) -> bool {
         let is_forbidden = self.status() == Some(403) && !self.is(ErrorKind::WrongToken);
