@@ -39,11 +39,9 @@ fn an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
     let config = "[mesh]\nreplicas = 1\ndeadline = \"500ms\"\n";
     let mut cluster = Cluster::joined_with_config(2, config);
     let late = random_path("lookup-late", 1 << 20);
-    // Node 1 misses the announcement, then the only node with the path freezes.
+    // Node 1 misses the announcement, and its question gets no answer.
     cluster.network().partition(&[&[1]]);
     cluster[0].push(&[&late]).succeeds();
-    cluster[0].freeze();
-    cluster.network().heal_all();
     let asked = Instant::now();
     assert_eq!(narinfo_status(&cluster[1], &late), 404);
     let took = asked.elapsed();
@@ -52,7 +50,7 @@ fn an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
         "nobody was waited for: {took:?}"
     );
     assert!(took < Duration::from_secs(4), "a miss took {took:?}");
-    cluster[0].thaw();
+    cluster.network().heal_all();
     // Lost packets arrive whenever TCP retransmits them.
     all_answer(&cluster, &[1], &late, 200);
     realise(&cluster, 1, &[&late]);
