@@ -336,3 +336,24 @@ const KEYS: &str = "trusted-public-keys";
 const WILL_BUILD: &str = "will be built";
 /// A flake is evaluated within this time.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[cfg(test)]
+mod tests {
+    use attic_store::signature::SecretKey;
+
+    use super::*;
+    use crate::fixtures::info;
+
+    #[test]
+    fn only_the_first_key_of_a_name_is_trusted() {
+        let keys = [1, 2].map(|seed| SecretKey::generate("main", [seed; 32]).unwrap());
+        let listed = format!("{} {}", keys[0].public(), keys[1].public());
+        let settings = Settings::of_pairs(&[(KEYS.to_owned(), listed)]);
+        let info = info(1, 8, &[]);
+        let trusted = keys.map(|key| {
+            let signature = key.sign(info.fingerprint(&StoreDir::default()).as_ref());
+            is_trusted(&settings, &info, signature.to_string().split(' '))
+        });
+        assert_eq!(trusted, [true, false]);
+    }
+}
