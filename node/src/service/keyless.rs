@@ -14,8 +14,11 @@ use crate::service::cluster::Cluster;
 
 /// Refuses keyless scopes that a member of an older version would ignore.
 pub(crate) fn check_granters(cluster: &Cluster, scopes: &Scopes) -> Result<(), Failure> {
+    if !scopes.is_keyless() {
+        return Ok(());
+    }
     let older = older_granters(cluster, scopes);
-    if !scopes.is_keyless() || older.is_empty() {
+    if older.is_empty() {
         return Ok(());
     }
     let message = format!(
