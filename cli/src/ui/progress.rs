@@ -107,17 +107,19 @@ impl Observer for Bars {
             // Counted in the summary line.
             Event::Cached(_) | Event::Upstream(..) => {}
             Event::Excluded(info, reason) => {
-                self.ui.note(format_args!("excluded: {}: {reason}", info.path));
+                self.ui
+                    .note(format_args!("excluded: {}: {reason}", info.path));
             }
             Event::Unannounced(path) => self.ui.warn(format_args!(
                 "{path} has too many references to announce to the cluster: only this node \
                  serves it"
             )),
             Event::Refused(path, file) => self.ui.warn(format_args!(
-                "Nix 2.34.7 and later cannot fetch {path}: {} is 64 levels deep, or its name is longer than 255 bytes",
+                "Nix 2.34.7 and later cannot fetch {path}: {} is 64 levels deep, or its name is \
+                 longer than 255 bytes",
                 file.display()
             )),
-Event::Failed(path, reason) => self.fail(&path.to_string(), reason),
+            Event::Failed(path, reason) => self.fail(&path.to_string(), reason),
             Event::Unusable(argument, reason) => self.fail(argument, reason),
             Event::ObjectFailed(object, reason) => {
                 self.ui.warn(format_args!("not pushed: {object}: {reason}"));

@@ -63,8 +63,8 @@ impl Layers {
         };
         let table = DeTable::parse(&text).map_err(|error| {
             let span = error.span().unwrap_or_default();
-let message = match error.message() {
-_ if has_odd_space(&text, span.start) => "this line has a no-break space or another invisible character: type its spaces again",
+            let message = match error.message() {
+                _ if has_odd_space(&text, span.start) => ODD_SPACE,
                 "duplicate key" => "duplicate key or [section]: merge it with the earlier one",
                 message => message,
             };
@@ -144,6 +144,9 @@ fn has_odd_space(text: &str, offset: usize) -> bool {
     let setting = line.split('#').next().unwrap_or_default();
     setting.contains(|c: char| !c.is_ascii() && (c.is_whitespace() || c == '\u{200B}'))
 }
+
+const ODD_SPACE: &str =
+    "this line has a no-break space or another invisible character: type its spaces again";
 
 fn from_toml(key: &Key, value: &DeValue<'_>, origin: &Origin) -> Result<Setting, ConfigError> {
     let refuse = |wanted| origin.refuse(&key.name(), value.type_str(), wanted);

@@ -134,9 +134,10 @@ fn purge(observed: &Observed) -> Vec<Step> {
         && !data.is_empty
     {
         steps.push(Step::LeaveToOwner(format!(
-"the service is removed, but its paths and keys stay in {}, which may hold other files too: delete them yourself",
-dir.display()
-)));
+            "the service is removed, but its paths and keys stay in {}, which may hold other \
+             files too: delete them yourself",
+            dir.display()
+        )));
     } else if facts.has_user && !facts.is_packaged && data.named_files.is_empty() {
         steps.push(Step::run(format!("userdel {USER}")));
     }

@@ -84,16 +84,17 @@ async fn set(
     };
     let set = services.blocking(move |services| {
         // First, since a path leaves the queue after it has entered the cache.
-let is_queued = is_about_to_be_pushed(&services.local.data.queue(), &pin.path);
-let row = services.local.store.path(&cache.name, pin.path.hash())?;
+        let is_queued = is_about_to_be_pushed(&services.local.data.queue(), &pin.path);
+        let row = services.local.store.path(&cache.name, pin.path.hash())?;
         let path = row
             .map(|row| row.info.path)
             .or_else(|| elsewhere(services, &cache, pin.path.hash()));
         if path.is_none() && is_queued {
-let message = format!("{} still waits to be pushed: try again when `attic-node queue list` no longer has it", pin.path);
-return Err(Failure::new(ErrorKind::Busy, message));
-}
-if path.as_ref() != Some(&pin.path) {
+            let remedy = "try again when `attic-node queue list` no longer has it";
+            let message = format!("{} still waits to be pushed: {remedy}", pin.path);
+            return Err(Failure::new(ErrorKind::Busy, message));
+        }
+        if path.as_ref() != Some(&pin.path) {
             let message = format!("{} is not in cache {}", pin.path, cache.name);
             return Err(Failure::new(ErrorKind::NotFound, message));
         }
