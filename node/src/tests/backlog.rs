@@ -71,8 +71,12 @@ async fn paths_that_no_member_takes_are_counted() {
     one.publish("main", 1, noise("too large", 3 << 20)).await;
     one.admit(&two, "*", &[]).await;
     let status = || crate::service::status::overview::brief(&one.services).unwrap();
-    until("the count", || status().paths_with_one_copy == 1).await;
+    // Until the new member has announced itself, the reason is that there is none.
+    until("the reason", || {
+        status().copies_lack_because == Some(CopiesLack::NoRoom)
+    })
+    .await;
+    assert_eq!(status().paths_with_one_copy, 1);
     assert_eq!(status().paths_lacking_copies, 1);
-    assert_eq!(status().copies_lack_because, Some(CopiesLack::NoRoom));
     assert_eq!(two.cluster().exchange.traffic().all().received, 0);
 }
