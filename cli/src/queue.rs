@@ -384,6 +384,7 @@ mod tests {
         use super::*;
 
         #[test]
+        #[ignore = "long"]
         fn full_queue_refuses_paths_until_a_worker_runs() {
             let (_dir, queue) = queue();
             queue.add(&batch(0..200_000)).unwrap();

@@ -50,16 +50,22 @@ end_phase preparing
 
 # A smaller part of the workspace has other features, and every dependency would be compiled again.
 # The simulator adds none: import-rule.sh checks that.
-crates=(--workspace --no-default-features)
+crates=(--workspace --no-default-features --lib --test '*')
 [ "$scope" = long ] || crates+=(--exclude testnet-sim)
 export RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/testnet/scripts/rustc-for-tests.sh}
 # `nextest run --no-run` refuses the options that concern a run, such as --no-fail-fast.
-cargo test "${crates[@]}" --tests --no-run
+cargo test "${crates[@]}" --no-run
 end_phase compiling
 [ "$only_compile" = false ] || exit 0
 
 # Most tests wait for the processes that they start: with one test per processor the machine is idle.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))}
+
+# Without a terminal there is no progress bar, so each test gets a line, and failures come again at the end.
+if [ ! -t 2 ]; then
+  export NEXTEST_STATUS_LEVEL=${NEXTEST_STATUS_LEVEL:-pass}
+  export NEXTEST_FAILURE_OUTPUT=${NEXTEST_FAILURE_OUTPUT:-immediate-final}
+fi
 
 # A test without an access key must not ask the cloud that it runs in for one.
 export AWS_EC2_METADATA_DISABLED=true
@@ -92,8 +98,8 @@ while IFS=$'\t' read -r tests tool && [ -n "$tool" ]; do
 done <<<"$missing"
 
 status=0
-testnet/scripts/with-temp-dir.sh cargo nextest run "${crates[@]}" --profile "$profile" --filterset "$filter" "${args[@]}" ||
-  status=$?
+testnet/scripts/with-temp-dir.sh cargo nextest run "${crates[@]}" --profile "$profile" --filterset "$filter" \
+  --run-ignored all "${args[@]}" || status=$?
 echo "Times: $times, testing $SECONDS s."
 if [ -n "$left_out" ]; then
   echo "SKIPPED: the tests that need $left_out"

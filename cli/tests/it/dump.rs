@@ -21,6 +21,7 @@ fn check(path: &Path) {
 }
 
 #[test]
+#[ignore = "needs Nix"]
 fn odd_trees_are_archived_as_nix_does() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("tree");
@@ -34,6 +35,7 @@ fn odd_trees_are_archived_as_nix_does() {
 }
 
 #[test]
+#[ignore = "needs Nix"]
 fn the_suffix_of_the_case_hack_is_left_out_if_nix_did() {
     let dir = tempfile::tempdir().unwrap();
     // The suffix changes the order of these names.
@@ -70,6 +72,7 @@ fn a_tree_too_deep_for_nix_is_detected() {
 }
 
 #[test]
+#[ignore = "needs Nix"]
 fn files_larger_than_the_read_buffer_are_archived_whole() {
     let dir = tempfile::tempdir().unwrap();
     file(dir.path(), "large", &noise(1, 9_000_001));
@@ -77,6 +80,7 @@ fn files_larger_than_the_read_buffer_are_archived_whole() {
 }
 
 #[test]
+#[ignore = "needs Nix"]
 fn a_sparse_file_reads_as_zeros() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("sparse");
@@ -132,6 +136,7 @@ fn a_sink_that_breaks_is_not_called_again() {
 }
 
 #[test]
+#[ignore = "needs Nix"]
 fn links_are_not_followed() {
     let dir = tempfile::tempdir().unwrap();
     symlink("loop", dir.path().join("loop")).unwrap();

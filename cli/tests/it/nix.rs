@@ -46,6 +46,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "needs Nix"]
 fn a_chroot_store_returns_path_info_and_location() {
     let fixture = Fixture::new();
     for extent in [Extent::Paths, Extent::Closure] {
@@ -64,6 +65,7 @@ fn a_chroot_store_returns_path_info_and_location() {
 }
 
 #[test]
+#[ignore = "needs Nix"]
 fn arguments_are_resolved_to_the_path_they_mean() {
     let fixture = Fixture::new();
     let dir = fixture.dir.path();
@@ -90,6 +92,7 @@ fn arguments_are_resolved_to_the_path_they_mean() {
 }
 
 #[test]
+#[ignore = "needs Nix"]
 fn non_store_paths_are_refused() {
     let fixture = Fixture::new();
     let dir = fixture.dir.path();
@@ -110,6 +113,7 @@ fn non_store_paths_are_refused() {
 
 /// Invalid paths are reported, are not fetched, and do not affect the rest of the query.
 #[test]
+#[ignore = "needs Nix"]
 fn paths_that_are_not_valid_are_set_apart() {
     let fixture = Fixture::new();
     let absent = ["x", "x.drv"].map(|name| {
@@ -131,6 +135,7 @@ fn paths_that_are_not_valid_are_set_apart() {
 }
 
 #[test]
+#[ignore = "needs Nix"]
 fn an_empty_query_returns_no_paths() {
     let fixture = Fixture::new();
     let closure = fixture.store().query(&BTreeSet::new(), Extent::Closure);

@@ -77,7 +77,12 @@ fn success_is_0() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         prints(&format!("completions {shell}"), "attic-node");
     }
-    home.check("unuse main", 0, "\"main\" was not in use");
+}
+
+#[test]
+#[ignore = "needs Nix"]
+fn unuse_of_an_unused_cache_is_a_success() {
+    Home::new().check("unuse main", 0, "\"main\" was not in use");
 }
 
 #[test]

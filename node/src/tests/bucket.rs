@@ -838,6 +838,7 @@ async fn bucket_hits_are_counted_as_s3() {
 
 /// Nodes that fetch a bucket-only NAR concurrently read it about once and exchange chunks.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "must run alone"]
 async fn nodes_share_the_reading_of_the_bucket() {
     const NODES: usize = 5;
     let (keeper, path, wanted) = Keeper::with_path(24_000_000).await;

@@ -63,6 +63,7 @@ mod long {
 
     /// As on a line that drops large packets. Nix 2.8 builds after a 404, and fails after a 200.
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "long"]
     async fn no_response_begins_while_only_short_answers_arrive() {
         let serving = vec![Serving::By(adversaries::withholds)];
         let (client, _holders, wanted) = holders(&noise("dropped", 1 << 20), serving).await;

@@ -608,6 +608,7 @@ async fn unsent_gossip_is_counted_and_reported() {
 }
 
 #[tokio::test]
+#[ignore = "must run alone"]
 async fn a_flood_of_gossip_is_cut_off() {
     let (a, mut b) = pair().await;
     a.publish("first").await;

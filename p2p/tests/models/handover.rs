@@ -324,6 +324,7 @@ mod deep {
     use super::check;
 
     #[test]
+    #[ignore = "long"]
     fn a_holder_is_bound_however_often_requests_repeat() {
         let (failed, states) = check(None, 4);
         println!("{states} states");

@@ -873,12 +873,14 @@ fn explore(size: Size) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_durable_is_lost_and_nothing_doomed_stays() {
     let states = explore(SMALL);
     println!("{states} states");
 }
 
 #[test]
+#[ignore = "long"]
 fn two_collectors_leave_one_of_two_copies() {
     println!("{} states", explore(REPLACING));
 }
@@ -890,6 +892,7 @@ mod deep {
     macro_rules! larger {
         ($($name:ident: $size:expr;)*) => {
             $(#[test]
+            #[ignore = "long"]
             fn $name() {
                 println!("{} states", explore($size));
             })*
@@ -938,6 +941,7 @@ fn is_caught(mutant: Mutant, size: Size) {
 macro_rules! mutants {
     ($($name:ident: $mutant:ident, $size:expr;)*) => {
         $(#[test]
+        #[ignore = "long"]
         fn $name() {
             is_caught(Mutant::$mutant, $size);
         })*
@@ -1227,6 +1231,7 @@ mod walks {
     }
 
     #[test]
+    #[ignore = "long"]
     fn walks_find_rules_that_are_broken() {
         for mutant in [
             Mutant::NoList,
@@ -1244,6 +1249,7 @@ mod walks {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_thousand_random_schedules_lose_nothing_and_leak_nothing() {
         walk_all(1_000, 300);
     }
@@ -1252,6 +1258,7 @@ mod walks {
         use super::walk_all;
 
         #[test]
+        #[ignore = "long"]
         fn ten_thousand_long_random_schedules_lose_nothing_and_leak_nothing() {
             walk_all(10_000, 1_000);
         }

@@ -12,8 +12,8 @@ fn install_follows_the_data_to_another_place() {
     let mut old = "/var/lib/attic-node";
     for (name, new) in [("disk", "/srv/100% big"), ("home", "/home/cache")] {
         machine.root_ok(&format!(
-r#"systemctl stop attic-node; mv '{old}' '{new}'; sed -i 's|^data-dir.*|data-dir = "{new}"|' {CONFIG}"#
-));
+            r#"systemctl stop attic-node; mv '{old}' '{new}'; sed -i 's|^data-dir.*|data-dir = "{new}"|' {CONFIG}"#
+        ));
         machine.root("systemctl start attic-node").fails();
         machine.root_ok("attic-node install");
         // Until then, the pusher may have started with its old unit.
