@@ -96,8 +96,8 @@ Set up an office:
   sudo attic-node invite --write main --uses 10
   # on each laptop, with the ticket that invite has printed
   sudo attic-node install TICKET --share-store --push main --build-once --size-cap 50GiB
-Members then learn which programs the others have, can read all that they
-build, and trust every Nix user among them to run code on their machines.";
+Members then learn which programs the others have, and can read all that they
+build. Anybody who can use Nix on one member can run code on all the others.";
 
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[ListedVerb])] = &[

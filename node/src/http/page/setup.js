@@ -69,7 +69,7 @@ const office = () => card("Set up an office",
   prose("The other machines get each new build, and the packages that cache.nixos.org has signed. " +
     "Builds are there while their laptop is off, and expire after 30 days without use."),
   snippet(RECIPE),
-  prose("Members then learn which programs the others have, can read all that they build, and trust every Nix user among them to run code on their machines."));
+  prose("Members then learn which programs the others have, and can read all that they build. Anybody who can use Nix on one member can run code on all the others."));
 
 /** @param {About} about */
 export function setup(about) {
