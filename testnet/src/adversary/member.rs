@@ -19,7 +19,7 @@ use attic_p2p::signed::Signed;
 use attic_p2p::time::Millis;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::bulk::Server;
 use super::forge::Forger;
@@ -39,6 +39,7 @@ pub(super) struct Member {
     asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
     next_id: u64,
     wake: Option<Instant>,
+    next_attack: Option<Instant>,
     /// The verdict on the current gossip message.
     verdict: Option<Verdict>,
     server: Arc<Server>,
@@ -78,6 +79,7 @@ impl Member {
             asked: BTreeMap::new(),
             next_id: 0,
             wake: None,
+            next_attack: None,
             verdict: None,
         })
     }
@@ -85,15 +87,14 @@ impl Member {
     /// Behaves normally while its membership propagates.
     pub(super) async fn until_known(&mut self) {
         self.introduce().await;
-        let _ = timeout(KNOWN_AFTER, async { while self.step(None).await {} }).await;
+        let _ = timeout(KNOWN_AFTER, async { while self.step().await {} }).await;
     }
 
     /// Behaves normally except as its mode dictates.
     pub(super) async fn run(mut self) -> Result<(), Box<dyn Error>> {
         self.introduce().await;
-        let mut attack = interval(ATTACK_EVERY);
-        attack.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while self.step(Some(&mut attack)).await {}
+        self.next_attack = Some(Instant::now());
+        while self.step().await {}
         Err("the network has ended".into())
     }
 
@@ -103,14 +104,8 @@ impl Member {
     }
 
     /// Does one thing; `false` when the network has ended.
-    async fn step(&mut self, attack: Option<&mut tokio::time::Interval>) -> bool {
+    async fn step(&mut self) -> bool {
         let wake = self.wake.unwrap_or_else(|| Instant::now() + IDLE);
-        let attacks = async {
-            match attack {
-                Some(attack) => drop(attack.tick().await),
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             event = self.inbox.events.recv() => match event {
                 Some(event) => self.on_event(event).await,
@@ -125,7 +120,11 @@ impl Member {
                 self.wake = None;
                 self.handle(Event::Tick).await;
             }
-            () = attacks => self.attack().await,
+            () = sleep_until(self.next_attack.unwrap_or(wake)), if self.next_attack.is_some() => {
+                self.attack().await;
+                // Counted from the end: on a busy machine, requests would otherwise go unanswered.
+                self.next_attack = Some(Instant::now() + ATTACK_PAUSE);
+            }
         }
         true
     }
@@ -303,7 +302,7 @@ fn now() -> Millis {
     Millis(unix_time().as_millis() as u64)
 }
 
-const ATTACK_EVERY: Duration = Duration::from_millis(100);
+const ATTACK_PAUSE: Duration = Duration::from_millis(100);
 const IDLE: Duration = Duration::from_secs(5);
 const KNOWN_AFTER: Duration = Duration::from_secs(5);
 /// Records per `Chatter` round: about 160 KiB.
