@@ -113,8 +113,6 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         };
         client.await_durable(&nothing).await?;
     }
-    // Pushing the same paths again is no new build, and should cost one request.
-    let has_new_paths = plan.iter().any(|plan| plan.to_send().next().is_some());
     let mut failed = match plan {
         Some(plan) => {
             plan.push(&args.send.options(&store), observer.clone())
@@ -122,7 +120,8 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         }
         None => Vec::new(),
     };
-    if has_new_paths && failed.is_empty() {
+    // Pushing the same paths again is no new build, and should cost one request.
+    if tally.send > 0 && failed.is_empty() {
         builds.report_inputs(&client, &args.cache, &store).await;
     }
     failed.extend(too_large);
