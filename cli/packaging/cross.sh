@@ -38,12 +38,10 @@ if command -v micromamba >/dev/null; then
       rust-std-{x86_64-unknown-linux-gnu,aarch64-unknown-linux-gnu,aarch64-apple-darwin}="$version"
   PATH=$tools/rust-$version/bin:$PATH
 else
-  if [ "$verb" = check ]; then
-    rustup toolchain install --profile minimal "$version"
-    export RUSTUP_TOOLCHAIN=$version
-  fi
+  [ "$verb" = check ] || version=$(sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
   # A Linux target may end in the oldest glibc to run on.
-  rustup target add "${target%%.*}"
+  rustup toolchain install "$version" --no-self-update --profile minimal --target "${target%%.*}"
+  export RUSTUP_TOOLCHAIN=$version
 fi
 
 target_dir=${CARGO_TARGET_DIR:-target}/cross
