@@ -30,6 +30,7 @@ pub(crate) use self::cache::{Cache, SharedCache};
 pub use self::error::CacheError;
 pub(crate) mod announce;
 pub(crate) mod audience;
+pub(crate) mod build_trace;
 mod cache;
 pub(crate) mod content_path;
 pub(crate) mod debug_link;

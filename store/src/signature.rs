@@ -258,9 +258,9 @@ impl FromIterator<PublicKey> for TrustedKeys {
     }
 }
 
-/// The message that a store path's signature covers.
+/// The message that the signature of a store path, or of a build trace, covers.
 ///
-/// **Shape** `1;<full path>;sha256:<Nix base 32>;<NAR size>;<full references>`, references sorted
+/// **Shape** for a path, `1;<full path>;sha256:<Nix base 32>;<NAR size>;<full references>`, references sorted
 /// and joined by commas.
 ///
 /// **Source** `ValidPathInfo::fingerprint` in `src/libstore/path-info.cc` of Nix.
@@ -283,6 +283,16 @@ impl Fingerprint {
             write!(text, "{separator}{store_dir}/{reference}").expect("a string takes any text");
         }
         Self(text)
+    }
+
+    /// The fingerprint of a build trace, which says that `output` of `derivation` is `path`.
+    ///
+    /// **Shape** JSON without spaces. No name of a path or an output has a character to escape.
+    ///
+    /// **Source** `UnkeyedRealisation::fingerprint` in `src/libstore/realisation.cc` of Nix.
+    pub fn of_build_trace(derivation: &StorePath, output: &str, path: &StorePath) -> Self {
+        let key = format!(r#"{{"drvPath":"{derivation}","outputName":"{output}"}}"#);
+        Self(format!(r#"{{"key":{key},"value":{{"outPath":"{path}"}}}}"#))
     }
 }
 

@@ -11,6 +11,7 @@ use hyper::{Method, Response};
 use tokio::time::timeout;
 
 use crate::caches::Cache;
+use crate::caches::build_trace::BuildTrace;
 use crate::caches::debug_link::with_plain_archive;
 use crate::cluster::paths::debug_links;
 use crate::http::body::Body;
@@ -98,11 +99,40 @@ pub(crate) async fn blob(
         found = Ok(Some(blob));
         origin = from;
     }
+    // The cache vouches only for what its own writers have sent.
+    if kind == BlobKind::BuildTrace
+        && origin != Origin::Upstream
+        && let Ok(Some(text)) = &found
+        && let Some(signed) = signed_trace(server, &cache, &wanted, text).await
+    {
+        found = Ok(Some(signed));
+    }
     let content_type = match kind {
         BlobKind::Log => "text/plain; charset=utf-8",
         BlobKind::Realisation | BlobKind::BuildTrace | BlobKind::DebugInfo => "application/json",
     };
     found_or_not(server, &cache, (found, origin), content_type, head)
+}
+
+/// A build trace with the cache's signature, if this node can sign and the cache has the output.
+async fn signed_trace(
+    server: &Server,
+    cache: &Arc<Cache>,
+    key: &BlobKey,
+    text: &[u8],
+) -> Option<Bytes> {
+    let trace = BuildTrace::parse(&key.text, text)?;
+    let output = trace.output.clone();
+    let signed = trace.signed(cache)?;
+    let hash = *output.hash();
+    let name = cache.name.clone();
+    let read = move |store: &Store| store.path(&name, &hash);
+    let resolver = &server.services.resolver;
+    let published = match server.read("object", read).await.ok()? {
+        Some(row) => row.info.path,
+        None => resolver.published_path(cache, hash).await?.info.path,
+    };
+    (published == output).then_some(signed)
 }
 
 /// An object from the cluster, or else a build log or a realisation from an upstream. It is not stored.

@@ -3,6 +3,7 @@
 mod access;
 mod admin;
 mod attic_client;
+mod build_traces;
 mod copied;
 mod debug_info;
 mod harness;

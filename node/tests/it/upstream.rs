@@ -15,6 +15,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use self::server::{Behaviour, Server, compress};
+use crate::build_traces::{is_signed_by_cache, trace_name};
 use crate::harness::{Sample, TestNode, store_path, until};
 
 /// Long enough for an answer of a process on a busy machine, short enough to wait for.
@@ -634,6 +635,17 @@ async fn build_logs_and_realisations_pass_through() {
     let realisation = json!({ "id": id, "outPath": store_path("a") }).to_string();
     first.put(&name, realisation.clone().into_bytes());
     assert_eq!(node.get(&format!("/main/{name}")).await.text(), realisation);
+}
+
+#[tokio::test]
+async fn the_build_trace_of_an_upstream_is_not_signed() {
+    let upstream = Server::start("up-1").await;
+    let node = node_behind(&[&upstream]).await;
+    let output = Sample::file("app", b"contents");
+    node.publish("main", &output).await;
+    let trace = json!({ "outPath": output.path }).to_string();
+    upstream.put(&trace_name(), trace.into_bytes());
+    assert!(!is_signed_by_cache(&node, &output).await);
 }
 
 #[tokio::test]
