@@ -47,6 +47,9 @@ pub(crate) enum CliError {
         cause: String,
         remedy: String,
     },
+    /// This machine's Nix cannot be made to call the build hook.
+    #[error("building once cannot be turned on: {0}")]
+    NoBuildOnce(String),
     /// The node asks an unattended push to wait.
     #[error("builds wait in the queue, because {0}")]
     Postponed(String),

@@ -53,10 +53,13 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     check_machine(&service, args)?;
     rights::check(&service, args, ticket.as_deref()).await?;
     let build_hook = match args.build_once {
-        Some(true) => Some(BuildHook::for_this_nix()?),
+        Some(true) => Some(or_warn(ui, BuildHook::for_this_nix())?),
         Some(false) => Some(BuildHook::default()),
         None => None,
     };
+    let builds_once = build_hook
+        .as_ref()
+        .is_some_and(|hook| *hook != BuildHook::default());
     note_node_by_hand(ui);
     note_left_behind(ui);
     let Answers { share, follows } = questions::ask(&service, args, ticket.as_deref()).await?;
@@ -109,8 +112,8 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     // None of these failures keeps the rest from being done.
     let shared = sharing::set(&service, share).await;
     applied?;
-    if args.build_once == Some(true) {
-        build_once::confirm(changes)?;
+    if builds_once {
+        or_warn(ui, build_once::confirm(changes))?;
     }
     may_push.inspect_err(|_| match &wanted.pusher {
         Some(cache) => ui.note(format_args!("Builds are still pushed to \"{cache}\".")),
@@ -167,6 +170,19 @@ async fn start_service(
         client.with_retries(retries).about().await?;
     }
     Ok(client)
+}
+
+/// A team pastes one command on all its machines, so a Nix that cannot build once still gets the rest.
+fn or_warn<T: Default>(ui: &Ui, result: Result<T>) -> Result<T> {
+    match result {
+        Err(CliError::NoBuildOnce(reason)) => {
+            ui.warn(format_args!(
+                "--build-once is left out, and the rest is done: {reason}"
+            ));
+            Ok(T::default())
+        }
+        other => other,
+    }
 }
 
 fn set_pushing(wanted: &mut Setup, args: &InstallArgs) {

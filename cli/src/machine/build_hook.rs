@@ -131,7 +131,7 @@ fn refuse_if(condition: bool, reason: &str) -> Result<()> {
 }
 
 fn refusal(reason: &str) -> CliError {
-    CliError::Incomplete(format!("building once cannot be turned on: {reason}"))
+    CliError::NoBuildOnce(reason.to_owned())
 }
 
 pub(crate) const SETTING: &str = "build-hook";

@@ -26,9 +26,7 @@ pub(crate) fn confirm(changes: Changes) -> Result<()> {
         let detail = detail.unwrap_or(
             "the Nix daemon did not call the hook; it may have another in its NIX_CONFIG, or be of another version than `nix`".to_owned(),
         );
-        return Err(CliError::Incomplete(format!(
-            "building once was turned off again: {detail}"
-        )));
+        return Err(CliError::NoBuildOnce(detail));
     }
     Ok(())
 }

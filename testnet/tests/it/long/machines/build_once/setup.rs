@@ -142,6 +142,24 @@ fn lix_and_a_foreign_hook_are_refused_with_the_reason() {
 }
 
 #[test]
+fn install_does_the_rest_and_warns_where_nix_cannot_build_once() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install --build-once");
+    machine.root_ok(
+        r#"printf '#!/bin/sh\n[ "$1" != --version ] || exec echo "nix-store (Lix, like Nix) 2.93.3"\nexec /usr/bin/nix-store "$@"\n' > /usr/local/bin/nix-store; chmod +x /usr/local/bin/nix-store"#,
+    );
+    machine
+        .root_ok("attic-node install --share-store --push main --build-once")
+        .prints("--build-once is left out")
+        .prints("this is Lix");
+    machine
+        .root_ok("attic-node status")
+        .prints("Build once: off");
+    machine.root_ok("grep -q post-build-hook /etc/nix/nix.conf; attic-node doctor");
+}
+
+#[test]
 fn a_command_that_began_before_it_was_turned_off_still_builds() {
     let mut lab = Lab::new();
     let machine = lab.machine();
