@@ -70,11 +70,8 @@ pub(super) struct Adviser {
 impl Adviser {
     /// Whether this Nix would take outputs that are fetched into the machine's own store.
     pub(super) fn is_useful(settings: &Settings) -> bool {
-        // A daemon passes on the `store` by which its client has reached it.
-        let is_own_store = settings.get("store").is_some_and(|store| {
-            matches!(store, "" | "auto" | "local" | "daemon") || store.starts_with("unix://")
-        });
-        settings.get("substitute") == Some("true") && is_own_store
+        settings.get("substitute") == Some("true")
+            && settings.get("store").is_some_and(is_own_store)
     }
 
     /// `None` for a user who may not manage the service.
@@ -288,6 +285,18 @@ impl Adviser {
     }
 }
 
+/// Whether Nix's setting `store` means the machine's own. A daemon passes on the URL by which its
+/// client has reached it, or that of the store which it has opened.
+fn is_own_store(url: &str) -> bool {
+    let (place, parameters) = url.split_once('?').unwrap_or((url, ""));
+    let is_moved = parameters.split('&').any(|parameter| {
+        let name = parameter.split('=').next();
+        matches!(name, Some("root" | "real" | "state" | "store"))
+    });
+    let is_local = matches!(place, "" | "auto" | "local" | "local://" | "daemon");
+    place.starts_with("unix://") || (is_local && !is_moved)
+}
+
 /// `None` for a derivation that every machine builds itself. A download may be a private source,
 /// and the paths of a content-addressed derivation are not known yet.
 ///
@@ -312,3 +321,25 @@ const SILENCE_MAX: Duration = Duration::from_secs(8);
 const WAITING_MAX: usize = 1000;
 /// An older Nix prints a line of its own each second, and ours scrolls away.
 const REMINDER_AFTER: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_own_store_is_known_by_each_of_its_urls() {
+        for (url, expected) in [
+            ("auto", true),
+            ("daemon", true),
+            ("local://", true),
+            ("local?path-info-cache-size=0", true),
+            ("unix:///nix/var/nix/daemon-socket/socket", true),
+            ("local?read-only=false&root=/mnt", false),
+            ("local:///mnt", false),
+            ("/mnt", false),
+            ("ssh-ng://builder", false),
+        ] {
+            assert_eq!(is_own_store(url), expected, "{url}");
+        }
+    }
+}

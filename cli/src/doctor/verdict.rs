@@ -292,8 +292,12 @@ fn unknown_elsewhere(paths: &[StorePath]) -> Vec<StorePath> {
     let Ok(dir) = tempfile::tempdir() else {
         return Vec::new();
     };
+    // Nix refuses a store below a symbolic link, which is where macOS has temporary files.
+    let Ok(root) = dir.path().canonicalize() else {
+        return Vec::new();
+    };
     let mut command = nix_command("nix-store");
-    command.arg("--store").arg(dir.path());
+    command.arg("--store").arg(root);
     command
         .env("XDG_CACHE_HOME", dir.path())
         .env("NIX_CACHE_HOME", dir.path());
