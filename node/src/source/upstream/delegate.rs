@@ -81,10 +81,15 @@ impl Delegates {
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let mut ranked = rank(info.nar_hash.as_bytes(), nodes);
-        // A delegate stores the NAR.
+        // A delegate stores the NAR, and can keep its path only if it signs.
         ranked.sort_by_cached_key(|node| {
             let takes_no_copies = context.view.copy_policy(*node) == CopyPolicy::Own;
-            (takes_no_copies, context.view.is_wireless(*node))
+            let cannot_sign = !context.view.may_sign(*node, cache);
+            (
+                cannot_sign,
+                takes_no_copies,
+                context.view.is_wireless(*node),
+            )
         });
         let above = ranked.into_iter().take_while(|node| *node != context.me);
         let skipped = self.skipped.lock();

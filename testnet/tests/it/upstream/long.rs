@@ -79,6 +79,21 @@ fn twenty_nodes_share_one_upstream_fetch() {
     assert_downloads(&proxy, 1);
 }
 
+#[test]
+fn members_without_the_key_fetch_through_one_that_can_keep_the_path() {
+    let (upstream, path) = upstream_with("crowd-keyless", 200_000, "none");
+    let proxy = FaultProxy::clean(upstream.address());
+    let cluster = Cluster::on_loopback(4, &config(&[(&proxy, &*upstream.key.public)]));
+    for node in 1..4 {
+        cluster.admit(node, &["--write", "main", "--no-key"]);
+    }
+    cluster.wait_connected(&[0, 1, 2, 3]);
+    for node in 1..4 {
+        fetch_verified(&nix(&cluster[node], &[&upstream]), &[&path]);
+    }
+    assert_downloads(&proxy, 1);
+}
+
 /// If the fetching node dies, a waiting node fetches from the upstream without the client noticing.
 #[test]
 fn when_the_node_that_fetches_dies_another_one_does() {
