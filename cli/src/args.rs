@@ -505,6 +505,14 @@ pub(crate) struct CacheSettings {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
           require_equals = true, hide_possible_values = true)]
     pub(crate) keep_references: Option<bool>,
+    /// Mark the cache as a tenant's, on all members [possible values: true, false]
+    ///
+    /// It then has no effect on a machine that does not use it: `install` leaves it out, and its
+    /// paths count neither as private nor as published there. A cache gets the mark by itself if a
+    /// token creates it that may create only some names.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
+          require_equals = true, hide_possible_values = true)]
+    pub(crate) tenant: Option<bool>,
     /// Size limit on this node, in NAR bytes as shown by `du`, such as 10GiB; or none
     ///
     /// A push that would exceed the quota is refused. Each node of a cluster has its own quota.

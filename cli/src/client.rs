@@ -31,6 +31,7 @@ mod activity;
 mod address;
 mod error;
 mod owner;
+pub(crate) mod redirect;
 mod retry;
 mod routes;
 pub(crate) mod send_queue;
@@ -67,6 +68,7 @@ impl Client {
     ) -> Result<Client> {
         let mut builder = reqwest::Client::builder()
             .tls_backend_preconfigured(authorities.client_config())
+            .redirect(redirect::within_origin())
             .connect_timeout(CONNECT_TIMEOUT);
         if endpoint.is_loopback() {
             builder = builder.no_proxy();
@@ -257,6 +259,7 @@ impl Client {
                 .send()
                 .await
                 .map_err(|e| self.transport_error(call, e))?;
+            let response = self.follow(call, response).await?;
             self.read(call, response, &activity).await
         };
         match call.idle_timeout {
@@ -266,6 +269,26 @@ impl Client {
                 () = activity.idle_for(limit) => Err(ClientError::IdleTimeout { request: call.describe(), limit }),
             },
         }
+    }
+
+    /// Follows redirects to other origins without the token. Any request but a download would get
+    /// a stranger's answer there, or has a body that may be secret.
+    async fn follow(&self, call: &Call, mut response: Response) -> Result<Response> {
+        let needs_no_token = self.token.is_none() || call.prefix != PREFIX;
+        for _ in 0..redirect::HOPS_MAX {
+            let Some(target) = redirect::elsewhere(&response) else {
+                break;
+            };
+            if call.method != Method::GET || !needs_no_token {
+                return Err(ClientError::Redirected {
+                    endpoint: self.endpoint.clone(),
+                    to: redirect::endpoint_of(&target, &format!("{}{}", call.prefix, call.path)),
+                });
+            }
+            let sent = self.http.get(target).send().await;
+            response = sent.map_err(|e| self.transport_error(call, e))?;
+        }
+        Ok(response)
     }
 
     async fn read(

@@ -6,15 +6,16 @@ use std::path::{Path, PathBuf};
 use attic_node_core::config::{Config, Layers, Sources};
 use attic_node_core::pasted;
 use attic_node_core::sys::data_dir::{DataDir, read_secret};
+use attic_node_core::sys::nix_conf::user_files;
 use attic_node_core::sys::redact::redact_url;
 
 use crate::args::GlobalArgs;
 use crate::args::unattended::QueueDirArgs;
 use crate::client::tls::Authorities;
-use crate::client::{Client, Endpoint, Owner, ServicePort, Token, reachable};
+use crate::client::{Client, Endpoint, Owner, RetryPolicy, ServicePort, Token, reachable};
 use crate::exit::{CliError, Result};
+use crate::logins::StoredLogin;
 use crate::machine::service;
-use crate::nix_conf::sources::user_files;
 use crate::ui::Ui;
 
 mod login;
@@ -28,6 +29,8 @@ pub(crate) struct Context {
     /// Whether the endpoint is that of a login, which never gets the admin token.
     is_login: bool,
     login_token: Option<Token>,
+    /// Read again for each client, so that a command that runs for long takes up a new login.
+    stored_login: Option<StoredLogin>,
     /// Whether these are the service's settings, even if it is not installed yet.
     is_service: bool,
 }
@@ -53,6 +56,7 @@ impl Context {
             reads_token_variable: true,
             is_login: false,
             login_token: None,
+            stored_login: None,
             is_service: false,
         }
     }
@@ -80,6 +84,7 @@ impl Context {
             reads_token_variable: false,
             is_login: false,
             login_token: None,
+            stored_login: None,
             is_service: true,
         }
     }
@@ -155,7 +160,8 @@ impl Context {
     /// but on this machine's node it reads at least what a guest may.
     pub(crate) fn client(&self) -> Result<Client> {
         if self.is_login {
-            return Ok(self.client_with(self.named_token()?)?.of_login());
+            let current = self.with_current_login();
+            return Ok(current.client_with(current.named_token()?)?.of_login());
         }
         if self.names_endpoint() && !self.layers()?.has_data_dir() {
             return self.client_with(self.named_token()?);
@@ -214,6 +220,17 @@ impl Context {
             return self.guest();
         }
         self.client()
+    }
+
+    /// Like [`Context::viewer`], for this machine's node, whichever node the command talks to.
+    pub(crate) fn own_node(&self) -> Result<Client> {
+        let args = GlobalArgs {
+            endpoint: None,
+            token_file: None,
+            ..self.args.clone()
+        };
+        let own = Context::new(&args, self.ui.clone()).ignoring_token_variable();
+        Ok(own.viewer()?.with_retries(RetryPolicy::NONE))
     }
 
     /// A client of this machine's node without a token, at its socket for guests if it has one.

@@ -1,15 +1,21 @@
 //! Finds out why Nix does not use a cache.
 
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
+
 use attic_node_core::api::CacheView;
 use attic_node_core::api::advice::Shell;
 use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
 use attic_node_core::api::insight::{About, Problem};
+use attic_node_core::sys::nix_conf::system_conf_dir;
 use attic_store::clock_offset::ClockOffset;
 
 use crate::client::{Client, ClientError};
 use crate::exit::CliError;
 use crate::format::{chain, span};
-use crate::machine::caches::{in_use, substituter};
+use crate::machine::caches::{in_use, store_dir, substituter, url_in_use};
+use crate::machine::conf::sudo_user;
 use crate::machine::service;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
@@ -69,7 +75,43 @@ pub(crate) async fn prove(client: &Client, cache: &CacheView) -> Result<String, 
     let sample = client.sample(&cache.name).await;
     let path = sample.map_err(|error| unreachable(client, error))?;
     let path = format!("{}/{path}", cache.store_dir);
-    nix::substitute(cache, &path).map(|()| path)
+    nix::substitute(cache, &path, &[]).map(|()| path)
+}
+
+/// Like [`prove`], without Nix's other substituters, which may be slow or off. `None` if it cannot
+/// be tried, as when the node is off.
+pub(crate) async fn try_alone(client: &Client, cache: &CacheView) -> Option<Result<(), Problem>> {
+    let settings = Settings::of_user().ok()?;
+    let url = url_in_use(&settings, client.endpoint(), &cache.name)?;
+    if cache.store_dir != store_dir() {
+        return None;
+    }
+    let sample = client.sample(&cache.name).await.ok()?;
+    let path = format!("{}/{sample}", cache.store_dir);
+    let outcome = nix::substitute(cache, &path, &["--option", "substituters", url]);
+    if outcome.is_err() {
+        client.sample(&cache.name).await.ok()?;
+    }
+    Some(outcome)
+}
+
+/// Says how Nix's commands get the token for a private cache, if only the daemon can read it.
+pub(crate) fn token_of_daemon(settings: &Settings, cache: &CacheView) -> Option<Problem> {
+    let netrc = settings.get("netrc-file")?;
+    let is_closed =
+        File::open(netrc).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    let is_for_users = sudo_user().is_some() && Path::new(netrc).starts_with(system_conf_dir());
+    if cache.public || !(is_closed || is_for_users) {
+        return None;
+    }
+    Some(Notice.of(
+        format!(
+            "`nix log` and `nix copy --from` ask \"{}\" without the daemon, and only root can read its token in {netrc}",
+            cache.name
+        ),
+        "",
+        "Run them with sudo. Or write `machine HOST password TOKEN` into a file of your own with mode 600, and give them `--option netrc-file FILE`.",
+    ))
 }
 
 pub(crate) fn remembered_misses(settings: &Settings) -> Option<Problem> {
@@ -138,11 +180,47 @@ pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
     problems
 }
 
+/// The tenants' caches whose keys Nix trusts, perhaps since before they were marked.
+pub(crate) fn trusted_tenants(about: &About, settings: &Settings) -> Vec<Problem> {
+    let is_trusted = |cache: &CacheView| {
+        let mut keys = cache.old_public_keys.iter().chain([&cache.public_key]);
+        keys.any(|key| settings.has_key(key))
+    };
+    let notice = |CacheView { name, .. }: &CacheView| {
+        let remedy = if service::is_from_module() {
+            "take it out of the system's configuration".to_owned()
+        } else {
+            format!(
+                "run `sudo attic-node unuse {name} --system`, or `attic-node unuse {name}` for one user"
+            )
+        };
+        Notice.of(
+            format!("Nix trusts the key of \"{name}\", which is a tenant's cache"),
+            "whoever writes it can run code on this machine",
+            format!("Unless you want that, {remedy}."),
+        )
+    };
+    about
+        .caches
+        .iter()
+        .map(|cache| &cache.view)
+        .filter(|cache| cache.tenant && is_trusted(cache))
+        .map(notice)
+        .collect()
+}
+
+fn team_caches(about: &About) -> impl Iterator<Item = &CacheView> {
+    about
+        .caches
+        .iter()
+        .map(|cache| &cache.view)
+        .filter(|cache| !cache.tenant)
+}
+
 /// The public caches of the cluster that Nix is not set to use, although it uses others of this node.
 pub(crate) fn unused(client: &Client, about: &About, settings: &Settings) -> Vec<Problem> {
     let used = in_use(settings, client.endpoint(), about);
-    let caches = about.caches.iter().map(|cache| &cache.view);
-    let unused = caches
+    let unused = team_caches(about)
         .filter(|cache| cache.public && cache.shared && !used.is_empty() && !used.contains(cache));
     let notice = |cache: &CacheView| {
         Some(Notice.of(
@@ -157,8 +235,7 @@ pub(crate) fn unused(client: &Client, about: &About, settings: &Settings) -> Vec
 /// The private caches of the cluster that the caller may read, and that Nix is not set to use.
 pub(crate) fn unused_private(client: &Client, about: &About, settings: &Settings) -> Vec<Problem> {
     let used = in_use(settings, client.endpoint(), about);
-    let caches = about.caches.iter().map(|cache| &cache.view);
-    let unused = caches
+    let unused = team_caches(about)
         .filter(|cache| !cache.public && cache.shared && !used.is_empty() && !used.contains(cache));
     let notice = |CacheView { name, .. }: &CacheView| {
         let remedy = if service::is_from_module() {

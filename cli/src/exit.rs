@@ -210,6 +210,10 @@ impl CliError {
                 &client_hint(error, shell)?
             }
             Self::Login(error) if chain(error).contains("certificate") => CERTIFICATE_HINT,
+            Self::Login(error @ ClientError::Redirected { .. }) => &client_hint(error, shell)?,
+            Self::Login(error) if error.is(ErrorKind::Unauthorized) => {
+                "the token does not reach the node: a proxy at this address drops the header Authorization"
+            }
             Self::Login(_) => "check the address and the whole token with the node's owner",
             Self::NeedsRoot => {
                 "use sudo; for a cache, a token in ATTIC_NODE_TOKEN or --token-file works too"
@@ -280,6 +284,9 @@ fn client_hint(error: &ClientError, shell: Shell) -> Option<String> {
         ClientError::PortTaken { .. } => {
             "stop that program, then start the service with `sudo systemctl start attic-node`"
         }
+        ClientError::Redirected { to, .. } => &format!(
+            "if the node is at {to}, use that address; otherwise ask its owner for one without a redirect"
+        ),
         ClientError::DataFile(error) => return data_file_hint(error),
         ClientError::Refused { .. } => return refusal_hint(error, shell),
         ClientError::BadResponse(..) => VERSION_HINT,
@@ -331,6 +338,9 @@ fn refusal_hint(error: &ClientError, shell: Shell) -> Option<String> {
         }
         Some(ErrorKind::CapReached) => CAP_HINT,
         Some(ErrorKind::QuotaReached) => &quota_hint(shell),
+        _ if error.needs_admin() => {
+            "run it on the node's machine, without ATTIC_NODE_TOKEN and --token-file, and with sudo for the service"
+        }
         _ if error.is_token_insufficient() => {
             "`attic-node token create --help` lists a token's rights; or on the node's machine, leave out ATTIC_NODE_TOKEN and --token-file, and use sudo for the service"
         }

@@ -32,6 +32,15 @@ pub(crate) struct Login {
     pub(crate) ca_file: Option<PathBuf>,
 }
 
+/// Where a command has its login from.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredLogin {
+    pub(crate) dir: PathBuf,
+    pub(crate) name: LoginName,
+    /// From `--ca-file`, which takes the place of the login's.
+    pub(crate) ca_file: Option<PathBuf>,
+}
+
 impl Logins {
     /// A file that this user cannot reach, as in the home of another, counts as missing.
     pub(crate) fn read(dir: &Path) -> Result<Logins> {

@@ -10,6 +10,7 @@
 //! the next, and a line that the owner took out stays out.
 
 use attic_node_core::api::RenamedCache;
+use attic_node_core::sys::nix_conf::user_files;
 use rustix::process::geteuid;
 
 use self::apply::Restart;
@@ -23,7 +24,6 @@ use self::step::Step;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::nix_conf::sources::user_files;
 use crate::ui::Ui;
 
 pub(crate) mod allowed_users;

@@ -16,19 +16,17 @@
 //! records whether a final line break had to be added or the file created. What a person writes
 //! into a block moves below it when the block changes.
 
+use attic_node_core::sys::nix_conf::syntax::{Line, lines};
 use attic_store::cache_name::CacheName;
 
 use self::block::{Adjustment, Block, body_of};
-use self::syntax::{Line, lines};
 
 pub(crate) use self::block::MARKER;
 pub use self::substituter::Substituter;
 pub(crate) use self::substituter::{cache_name, is_same_cache, node_url};
 
 mod block;
-pub(crate) mod sources;
 mod substituter;
-pub(crate) mod syntax;
 
 /// A `nix.conf`, taken apart into our blocks and the rest.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -35,7 +35,7 @@ use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
 use attic_store::frame::FrameEncoder;
 use attic_store::narinfo::PathInfo;
-use attic_store::store_path::{StoreDir, StorePath};
+use attic_store::store_path::{StoreDir, StorePath, StorePathHash};
 use thiserror::Error;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -357,6 +357,23 @@ impl Plan {
             .iter()
             .filter(|planned| matches!(planned.verdict, SendVerdict::Send { .. }))
             .map(|planned| &planned.path)
+    }
+
+    /// The paths that the cache has after this push, if it is private.
+    pub(crate) fn private_paths(&self) -> Vec<StorePathHash> {
+        if !self.reply.is_private {
+            return Vec::new();
+        }
+        self.paths
+            .iter()
+            .filter(|planned| {
+                matches!(
+                    planned.verdict,
+                    SendVerdict::Send { .. } | SendVerdict::Cached
+                )
+            })
+            .map(|planned| *planned.path.info.path.hash())
+            .collect()
     }
 
     /// The reason why the paths would not reach the team now.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_node_core::api::PLAN_PATHS_MAX;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
@@ -152,6 +153,19 @@ pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(Stor
         Some((path.info.path.clone(), reason))
     };
     plan.iter().filter_map(failure).collect()
+}
+
+/// Tells this machine's node, if it has one, which paths go from here to a private cache. Should
+/// that be a tenant's, the node could not tell them from the tenant's own pushes.
+pub(crate) async fn report_private_push(context: &Context, plan: &Plan) {
+    for paths in plan.private_paths().chunks(PLAN_PATHS_MAX) {
+        let Ok(node) = context.own_node() else {
+            return;
+        };
+        if node.remember_private(paths).await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Names the private paths that a push makes public.
@@ -441,6 +455,7 @@ impl<'a> BatchPusher<'a> {
             let timed = entry.build_seconds.map(|seconds| (path.clone(), seconds));
             options.build_seconds.extend(timed);
         }
+        report_private_push(self.context, &plan).await;
         let client = plan.client.clone();
         failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
         builds.report_inputs(&client, self.cache, &self.store).await;

@@ -46,7 +46,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
 use attic_store::narinfo::Compression;
-use attic_store::{CacheName, NarHash, PathInfo, StorePath, StorePathHash};
+use attic_store::{CacheName, NarHash, PathInfo, PublicKey, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
 use self::defaults::{is_default, one, yes};
@@ -187,6 +187,9 @@ pub struct UpstreamStatus {
     pub refused_caches: Vec<CacheName>,
 }
 
+/// The refusal of a token on a route for which there is no right.
+pub const ONLY_ADMIN: &str = "the token does not allow this: only the node's admin token does";
+
 /// One cache and its settings. Never holds a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheView {
@@ -240,6 +243,9 @@ pub struct CacheView {
     /// may find incomplete closures.
     #[serde(default = "yes")]
     pub keep_references: bool,
+    /// Whether the cache is a tenant's, and so has no effect on a machine that does not use it.
+    #[serde(default)]
+    pub tenant: bool,
     /// Limit on the cache's NAR bytes, before deduplication; absent if unlimited. Set per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<u64>,
@@ -314,6 +320,10 @@ pub struct CachePatch {
     /// See [`CacheView::keep_references`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_references: Option<bool>,
+    /// See [`CacheView::tenant`]. A token that may create only some names cannot choose: its new
+    /// caches are always marked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<bool>,
     /// See [`CacheView::quota`]; 0 lifts it. Any node of a cluster may change its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<u64>,
@@ -836,6 +846,9 @@ pub struct PushSession {
     /// Whether this push could make private paths public. A [`PrivateQuery`] finds them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check_private: bool,
+    /// Whether the cache is private.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_private: bool,
     /// The reason why a push would not reach the team now. Unattended pushes wait until it is gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_because: Option<String>,
@@ -863,6 +876,10 @@ pub struct PrivateQuery {
     /// Whether the client takes a [`PrivateReply::Report`]. An older node ignores this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub report_unknown: bool,
+    /// The keys that the client's Nix trusts, which tell the tenants' caches that it uses. Without
+    /// them, the node goes by the Nix of its own machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trusted_keys: Option<Vec<PublicKey>>,
 }
 
 /// The answer to a [`PrivateQuery`].

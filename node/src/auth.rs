@@ -7,6 +7,7 @@
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::path::Path;
 
+use attic_p2p::membership::scopes::Pattern;
 use data_encoding::{BASE64, HEXLOWER};
 
 use crate::auth::token::{Token, TokenError, TokenKeys};
@@ -40,6 +41,30 @@ pub(crate) enum Caller {
     Anonymous,
     /// Invalid credentials.
     Invalid(TokenError),
+}
+
+impl Caller {
+    /// If not, the caches that the caller creates are a tenant's.
+    pub(crate) fn may_create_any_name(&self) -> bool {
+        match self {
+            Caller::Admin => true,
+            Caller::Token(token) => token
+                .caches
+                .entries()
+                .iter()
+                .any(|(pattern, rights)| rights.create && Pattern::any().within(pattern)),
+            Caller::Anonymous | Caller::Invalid(_) => false,
+        }
+    }
+
+    /// Whether the caller's token may create caches, but only of some names.
+    pub(crate) fn is_tenant(&self) -> bool {
+        let Caller::Token(token) = self else {
+            return false;
+        };
+        let mut entries = token.caches.entries().iter();
+        entries.any(|(_, rights)| rights.create) && !self.may_create_any_name()
+    }
 }
 
 impl Authenticator {

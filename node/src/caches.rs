@@ -357,7 +357,7 @@ impl Caches {
     pub(crate) fn destroy(&self, name: &CacheName, store: &Store) -> Changed {
         let (_writer, cache, _) = self.begin(name)?;
         cache.lifecycle.end();
-        self.remember_keys(&cache);
+        self.remember_last_state(&cache);
         store.purge_cache(name)?;
         self.remove_settings(name)?;
         remove_file(&self.dir.cache_old_keys(name))?;

@@ -20,7 +20,7 @@ use axum::Router;
 use axum::extract::{Path, State};
 use futures::future::{BoxFuture, Either};
 use hyper::body::Incoming;
-use hyper::header::{CONNECTION, HOST, HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{CACHE_CONTROL, CONNECTION, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::service::Service;
 use hyper::{Method, Request, Response, Version};
@@ -216,7 +216,7 @@ async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route,
         let server = State(endpoint.server);
         let name = Path(cache.to_owned());
         let info = attic::show(server, name, request.headers().clone()).await;
-        return (Route::Attic, info.map(Body::routed));
+        return (Route::Attic, uncached(info.map(Body::routed)));
     }
     let route = match path.strip_prefix('/') {
         Some(path) if path.starts_with("_api/") => Route::Attic,
@@ -227,7 +227,14 @@ async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route,
     };
     let request = request.map(axum::body::Body::new);
     let Ok(response) = endpoint.routes.oneshot(request).await;
-    (route, response.map(Body::routed))
+    (route, uncached(response.map(Body::routed)))
+}
+
+/// An answer of the API depends on the caller's token, and a proxy may keep any that does not forbid it.
+fn uncached(mut response: Response<Body>) -> Response<Body> {
+    let no_store = HeaderValue::from_static("no-store");
+    response.headers_mut().insert(CACHE_CONTROL, no_store);
+    response
 }
 
 /// A request for an object of a cache.

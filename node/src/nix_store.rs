@@ -124,7 +124,7 @@ impl NixStore {
         details: &Details,
     ) -> Option<PathInfo> {
         let (path, scopes) = rules.apply(&details.entry, |hash, signers| {
-            knowledge.of_signers(hash, signers)
+            knowledge.of_signers(hash, signers, || details.parse())
         })?;
         let mut scopes = scopes.into_iter();
         let scope = scopes.find(|scope| scope.covers(cache.settings.shared_as))?;
@@ -159,17 +159,21 @@ impl NixStore {
         let Ok(Some(details)) = self.catalog.find(hash) else {
             return StoreOffer::Absent;
         };
+        let is_private = || {
+            let knowledge = self.privacy.now();
+            let signers = details.entry.signer_names();
+            let by_names = knowledge.of_signers(hash, &signers, || details.parse());
+            let by_contents = details.parse().map(|info| knowledge.of_path(&info));
+            [by_names]
+                .iter()
+                .chain(&by_contents)
+                .any(|audience| !is_for_readers(audience, cache))
+        };
         if !self.is_on() {
             StoreOffer::NotShared
         } else if self.offered(caches, cache, hash).is_some() {
             StoreOffer::Offered(details.entry.signers())
-        } else if !is_for_readers(
-            &self
-                .privacy
-                .now()
-                .of_signers(hash, &details.entry.signer_names()),
-            cache,
-        ) {
+        } else if is_private() {
             StoreOffer::Excluded
         } else if self.checks.damaged().iter().any(|path| path.hash() == hash) {
             StoreOffer::Damaged
@@ -237,15 +241,10 @@ impl NixStore {
         with_builds: Option<bool>,
     ) -> io::Result<BTreeSet<StorePath>> {
         let with_builds = with_builds.or(self.switch.builds()) == Some(true);
-        let rules = Rules::new(
-            &self.config,
-            with_builds,
-            caches.snapshot().values(),
-            unix_now(),
-        );
         let knowledge = self.privacy.now();
+        let rules = self.rules_with(caches, with_builds);
         list(&self.catalog, &rules, |hash, signers| {
-            knowledge.of_signers(hash, signers)
+            knowledge.of_signers(hash, signers, || self.catalog.info(hash))
         })
     }
 
@@ -263,8 +262,9 @@ impl NixStore {
             && inventory.sets().any(|(scope, _)| scope == readers)
         {
             let knowledge = self.privacy.now();
-            let audience_of =
-                |hash: &StorePathHash, signers: &[&str]| knowledge.of_signers(hash, signers);
+            let audience_of = |hash: &StorePathHash, signers: &[&str]| {
+                knowledge.of_signers(hash, signers, || self.catalog.info(hash))
+            };
             each_offered(
                 &self.catalog,
                 &self.rules(caches),
@@ -317,6 +317,15 @@ impl NixStore {
         matches!(self.catalog.find(path.hash()), Ok(Some(_)))
     }
 
+    /// The paths among these that are valid. None if the store cannot be read.
+    pub(crate) fn valid_among(&self, hashes: &[StorePathHash]) -> Vec<StorePathHash> {
+        let valid = self.catalog.find_all(hashes).unwrap_or_default();
+        valid
+            .iter()
+            .filter_map(|details| Some(*details.parse()?.path.hash()))
+            .collect()
+    }
+
     /// The paths and all that they need. `None` unless they are valid.
     pub(crate) fn closure(&self, paths: &[StorePath]) -> Option<Vec<PathInfo>> {
         let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
@@ -347,12 +356,18 @@ impl NixStore {
     }
 
     fn rules(&self, caches: &Caches) -> Rules {
-        Rules::new(
-            &self.config,
-            self.switch.builds() == Some(true),
-            caches.snapshot().values(),
-            unix_now(),
-        )
+        self.rules_with(caches, self.switch.builds() == Some(true))
+    }
+
+    /// The rules go by the names of keys, which a tenant chooses freely.
+    fn rules_with(&self, caches: &Caches, shares_builds: bool) -> Rules {
+        let mut used: Vec<_> = caches.snapshot().values().cloned().collect();
+        self.privacy.retain_used(&mut used);
+        let name = &self.config.local_builds_cache;
+        if shares_builds && used.iter().all(|cache| cache.name != *name) {
+            used.extend(caches.find(name.as_str()));
+        }
+        Rules::new(&self.config, shares_builds, &used, unix_now())
     }
 }
 

@@ -9,6 +9,7 @@ pub mod http_status;
 pub(crate) mod interfaces;
 pub mod log;
 pub mod netrc;
+pub mod nix_conf;
 pub(crate) mod pipe;
 pub mod push_queue;
 pub(crate) mod random;

@@ -23,7 +23,7 @@ use crate::segment::ForkProof;
 use crate::signed::Signed;
 
 pub use crate::raw_record::{RECORD_LEN_MAX, RawRecord, RecordError};
-pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, RequiredKeys, Right};
+pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, RequiredKeys, Right, TenantMark};
 pub use crate::record::contact::{Contact, Hub};
 pub use crate::record::key_history::KeyPeriod;
 pub use crate::record::notes::{Note, Notes};

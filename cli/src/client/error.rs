@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use attic_node_core::api::ErrorBody;
-use attic_node_core::api::ErrorKind;
+use attic_node_core::api::{ErrorBody, ErrorKind, ONLY_ADMIN};
 use attic_node_core::sys::data_dir::FileError;
 use attic_node_core::sys::http_status;
 use reqwest::StatusCode;
@@ -46,6 +45,11 @@ pub enum ClientError {
         error: ErrorBody,
         retry_after: Option<Duration>,
     },
+    /// `to` is another origin, to which nothing was sent.
+    #[error(
+        "{endpoint} redirects to {to}, and a token goes to no other address than the one given"
+    )]
+    Redirected { endpoint: Endpoint, to: String },
     #[error("a path of this push was quarantined meanwhile")]
     Quarantined,
     /// The response is too long, or does not match this API version.
@@ -96,6 +100,11 @@ impl ClientError {
     pub(crate) fn is_token_insufficient(&self) -> bool {
         let is_forbidden = self.status() == Some(403) && !self.is(ErrorKind::WrongToken);
         is_forbidden && self.to_string().contains("token")
+    }
+
+    /// Whether no token with rights would allow the request.
+    pub(crate) fn needs_admin(&self) -> bool {
+        self.is(ErrorKind::Forbidden) && self.to_string() == ONLY_ADMIN
     }
 
     /// Whether the failure may pass, and leaves open if the node has executed the request.

@@ -285,6 +285,11 @@ impl Client {
         self.post("push/private", query).await?.json()
     }
 
+    pub(crate) async fn remember_private(&self, paths: &[StorePathHash]) -> Result<()> {
+        let call = Call::post("nix-store/private", &paths).fail_fast();
+        self.call(call).await.map(drop)
+    }
+
     pub(crate) async fn note_uses(&self, uses: &PushUses) -> Result<()> {
         self.post("push/uses", uses).await.map(drop)
     }

@@ -182,6 +182,7 @@ fn show(ui: &Ui, view: &CacheView) -> Result<()> {
     let mut lines = vec![
         ("Name", view.name.to_string()),
         ("Visibility", visibility(view).to_owned()),
+        ("Tenant", view.tenant.to_string()),
         ("Cluster", sharing(view)),
         ("Priority", view.priority.to_string()),
         ("RetentionPeriod", retention(view)),
@@ -238,6 +239,7 @@ fn patch(settings: &CacheSettings) -> CachePatch {
             (None, false) => None,
         },
         keep_references: settings.keep_references,
+        tenant: settings.tenant,
         quota: settings.quota,
     }
 }

@@ -105,7 +105,7 @@ async fn follow(
 }
 
 /// Sets exactly the caches that the options name. A pattern with `*` stands only for the cluster's
-/// public caches.
+/// public caches that are no tenant's.
 async fn list_caches(
     changes: Changes<'_>,
     args: &FollowArgs,

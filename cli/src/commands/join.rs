@@ -116,7 +116,11 @@ async fn show_progress(ui: &Ui, client: &Client, joined: &Joined) -> Result<()> 
     watch_peers(ui, client).await
 }
 
-async fn show_caches(ui: &Ui, client: &Client, caches: Vec<JoinedCache>) -> Result<()> {
+async fn show_caches(ui: &Ui, client: &Client, mut caches: Vec<JoinedCache>) -> Result<()> {
+    // These lines are pasted as a whole, and would have Nix trust the tenants.
+    for view in client.caches().await? {
+        caches.retain(|cache| !(view.tenant && cache.name == view.name));
+    }
     if caches.is_empty() {
         ui.note("The cluster has no cache that this node may read");
         return Ok(());

@@ -2,10 +2,11 @@
 
 use std::path::{self, Path};
 
+use attic_node_core::api::ErrorKind;
 use attic_node_core::pasted;
 
 use crate::args::login::LoginArgs;
-use crate::client::Endpoint;
+use crate::client::{Client, ClientError, Endpoint};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::input::secret;
@@ -30,9 +31,7 @@ pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
         || args.set_default.is_none()
         || context.global_args().token_file.is_some()
     {
-        context
-            .client_of(&login)?
-            .about()
+        check(&context.client_of(&login)?)
             .await
             .map_err(CliError::Login)?;
     }
@@ -57,6 +56,19 @@ pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
     ));
     if !has_token {
         ui.note("Without a token, this login can only use public caches.");
+    }
+    Ok(())
+}
+
+/// A node describes itself to strangers too, so only another route shows that the token arrives.
+async fn check(client: &Client) -> Result<(), ClientError> {
+    client.about().await?;
+    if client.token_text().is_some()
+        && let Err(error) = client.caches().await
+        // An older node lists its caches only to its admin.
+        && !error.is(ErrorKind::Forbidden)
+    {
+        return Err(error);
     }
     Ok(())
 }

@@ -20,8 +20,8 @@ use crate::push::private::PrivatePaths;
 use crate::push::uses::Builds;
 use crate::push::{Event, Plan, PlanOptions};
 use crate::sending::{
-    explain_path, left_out, observer, report_skipped, report_too_large, warn_of_disclosed,
-    warn_of_quarantined,
+    explain_path, left_out, observer, report_private_push, report_skipped, report_too_large,
+    warn_of_disclosed, warn_of_quarantined,
 };
 use crate::ui::Ui;
 use crate::ui::screen::width;
@@ -115,6 +115,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     }
     let mut failed = match plan {
         Some(plan) => {
+            report_private_push(context, &plan).await;
             plan.push(&args.send.options(&store), observer.clone())
                 .await?
         }

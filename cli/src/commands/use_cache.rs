@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use attic_node_core::api::CacheView;
+use attic_node_core::sys::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use rustix::process::geteuid;
 
@@ -16,11 +17,11 @@ use crate::machine::apply::Restart;
 use crate::machine::caches::{NodeCaches, is_abandoned, substituter};
 use crate::machine::changes::Changes;
 use crate::machine::conf::{Scope, SystemConf};
-use crate::machine::{Machine, service, token};
+use crate::machine::setup::host_of;
+use crate::machine::{Machine, daemon, narinfo_cache, service, token};
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
-use crate::nix_conf::sources::system_conf_dir;
-use crate::nix_conf::{Substituter, is_same_cache};
+use crate::nix_conf::{Substituter, is_same_cache, node_url};
 use crate::ui::Ui;
 
 /// Adds a cache to the user's `nix.conf`, or prints the lines to add elsewhere.
@@ -38,6 +39,9 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     if args.print || args.nixos {
         if let Some(public_url) = client.about().await.ok().and_then(|about| about.public_url) {
             substituter.url = format!("{public_url}{}", args.cache);
+        }
+        if !cache.public {
+            note_token(context, &cache.name, &substituter.url);
         }
         return ui.text(&if args.print {
             substituter.nix_conf_lines()
@@ -95,21 +99,74 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             "While the node is down, Nix before 2.32 can fail builds; `unuse --system` ends that.",
         );
     }
-    let mut is_done = true;
+    let mut fetches = None;
     if !args.dry_run {
-        is_done = check_effect(ui, &args.cache, &substituter, &path).await?;
-        if is_done {
-            show_success(ui, &args.cache, &path);
-        }
+        forget_answers(context, &cache.name, &substituter);
+        fetches = check_effect(ui, &args.cache, &substituter, &path).await?;
+    }
+    if fetches == Some(true) {
+        fetches = Some(try_cache(ui, &client, &cache, &path).await);
     }
     doctor::brief(ui, &client, |cache| cache.name == args.cache).await;
-    if !is_done && matches!(SystemConf::find(), SystemConf::Managed) {
+    let is_unconfirmed = fetches.is_none() && !args.dry_run;
+    if fetches == Some(false)
+        || (is_unconfirmed && matches!(SystemConf::find(), SystemConf::Managed))
+    {
         return Err(CliError::Incomplete(format!(
             "Nix does not substitute from \"{}\"",
             args.cache
         )));
     }
     Ok(())
+}
+
+/// Has Nix fetch a test path, and prints the outcome. Returns whether nothing speaks against the cache.
+async fn try_cache(ui: &Ui, client: &Client, cache: &CacheView, conf: &Path) -> bool {
+    match doctor::try_alone(client, cache).await {
+        Some(Ok(())) => show_success(ui, &cache.name, conf),
+        Some(Err(problem)) => {
+            ui.notes(doctor::describe(&problem).map(|line| ui.advice(&line)));
+            return false;
+        }
+        None => ui.note(format_args!(
+            "\"{}\" is in {}, but Nix could not try it",
+            cache.name,
+            conf.display()
+        )),
+    }
+    if let Ok(settings) = Settings::of_user()
+        && let Some(problem) = doctor::token_of_daemon(&settings, cache)
+    {
+        ui.notes(doctor::describe(&problem));
+    }
+    true
+}
+
+/// Nix takes the refusal of an old token for a miss, and remembers that.
+fn forget_answers(context: &Context, cache: &CacheName, substituter: &Substituter) {
+    let has_forgotten = narinfo_cache::forget(&[node_url(&substituter.url).to_owned()]);
+    if daemon::is_there() && !geteuid().is_root() {
+        context.ui.note(format_args!(
+            "The Nix daemon still remembers its misses in \"{cache}\", for its narinfo-cache-negative-ttl. This makes it forget them: {}",
+            context.use_for_all(cache)
+        ));
+    } else if !has_forgotten {
+        context.ui.note(format_args!(
+            "Nix may still remember its misses in \"{cache}\", for its narinfo-cache-negative-ttl: its cache could not be changed."
+        ));
+    }
+}
+
+/// The printed lines hold no secret, so they are not enough for a private cache.
+fn note_token(context: &Context, cache: &CacheName, url: &str) {
+    let host = host_of(url).unwrap_or_default();
+    context.ui.note(format_args!(
+        "\"{cache}\" is private, so Nix also needs a token in its netrc-file. Once these lines are in force, this writes one: {}",
+        context.use_for_all(cache)
+    ));
+    context.ui.note(format_args!(
+        "Or set netrc-file to a secret file of your own, with the line: machine {host} password TOKEN"
+    ));
 }
 
 /// Where the lines of a cache go.

@@ -11,7 +11,7 @@ use crate::args::login::LoginChoice;
 use crate::client::Client;
 use crate::context::{Context, TOKEN_VARIABLE, token_in_environment};
 use crate::exit::{CliError, Result};
-use crate::logins::{Login, LoginName, Logins};
+use crate::logins::{Login, LoginName, Logins, StoredLogin};
 use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 use crate::shell::quote;
@@ -36,9 +36,19 @@ impl Context {
                     self.ui.unused_login = logins.logins.keys().next().map(ToString::to_string);
                     return Ok(());
                 };
+                if self.args.token_file.is_none() && token_in_environment().is_some() {
+                    self.ui.warn(format_args!(
+                        "{TOKEN_VARIABLE} is ignored, since the default login \"{name}\" has its own token: set ATTIC_NODE_ENDPOINT too, or use --token-file"
+                    ));
+                }
                 (dir, name)
             }
         };
+        self.stored_login = Some(StoredLogin {
+            dir: dir.clone(),
+            name: name.clone(),
+            ca_file: self.args.ca_file.clone(),
+        });
         self.take_login(&Logins::read(&dir)?.remove(&name)?)?;
         let base = dir.parent().unwrap_or(&dir);
         self.ui.login = Some(LoginAdvice {
@@ -79,6 +89,20 @@ impl Context {
         self.login_token =
             token.map_err(|error| CliError::Usage(format!("the login's token is {error}")))?;
         Ok(())
+    }
+
+    /// This context with its login as it is stored now. One that is gone or damaged stays in use.
+    pub(super) fn with_current_login(&self) -> Context {
+        let mut current = self.clone();
+        if let Some(StoredLogin { dir, name, ca_file }) = &self.stored_login
+            && let Ok(login) = Logins::read(dir).and_then(|mut logins| logins.remove(name))
+        {
+            current.args.ca_file.clone_from(ca_file);
+            if current.take_login(&login).is_err() {
+                return self.clone();
+            }
+        }
+        current
     }
 
     /// A client for a login that is not stored yet.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use attic_node_core::sys::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use tokio::task::spawn_blocking;
 
@@ -13,7 +14,6 @@ use crate::exit::Result;
 use crate::machine::conf::{Scope, SystemConf, restart_command, sudo, sudo_user};
 use crate::machine::{daemon, service};
 use crate::nix::effect::{Effect, Settings, effect};
-use crate::nix_conf::sources::system_conf_dir;
 use crate::nix_conf::{Substituter, is_same_cache};
 use crate::ui::Ui;
 
@@ -34,7 +34,7 @@ pub(crate) async fn report_in_use(
         let url = &listed.url;
         let is_of_node = client.endpoint().is_url_of(&name, url) || is_same_cache(&cache.url, url);
         if is_of_node && listed.public_keys.first() == cache.public_keys.first() {
-            if check_effect(ui, &name, &listed, &path).await? {
+            if check_effect(ui, &name, &listed, &path).await? == Some(true) {
                 show_success(ui, &name, &path);
             }
             in_use.insert(name);
@@ -58,13 +58,13 @@ pub(crate) fn show_success(ui: &Ui, cache: &CacheName, path: &Path) {
 }
 
 /// Returns whether Nix uses a cache listed in the `nix.conf` at `path`. Prints the cause and a
-/// remedy if not.
+/// remedy if not. `None` if Nix cannot be asked.
 pub(crate) async fn check_effect(
     ui: &Ui,
     cache: &CacheName,
     substituter: &Substituter,
     path: &Path,
-) -> Result<bool> {
+) -> Result<Option<bool>> {
     let asked = substituter.clone();
     let effect = match spawn_blocking(move || effect(&Settings::of_user()?, &asked)).await? {
         Ok(Effect::Used) if is_for_all(path) && daemon::predates(path) => Effect::Outdated,
@@ -74,12 +74,12 @@ pub(crate) async fn check_effect(
             ui.warn(format_args!(
                 "Nix cannot be asked whether it substitutes from there: {error}"
             ));
-            return Ok(false);
+            return Ok(None);
         }
     };
     let path = path.display();
     match effect {
-        Effect::Used => return Ok(true),
+        Effect::Used => return Ok(Some(true)),
         Effect::Disabled(place) => {
             ui.warn(format_args!(
                 "\"{cache}\" is in {path}, but Nix does not substitute from any cache"
@@ -117,7 +117,7 @@ pub(crate) async fn check_effect(
             ui.hint(format_args!("start it again: {restart}"));
         }
     }
-    Ok(false)
+    Ok(Some(false))
 }
 
 fn is_for_all(path: &Path) -> bool {

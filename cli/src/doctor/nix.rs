@@ -9,6 +9,7 @@ use std::time::Duration;
 use attic_node_core::api::CacheView;
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Warning};
+use attic_node_core::sys::nix_conf::{assignments, system_conf_dir};
 
 use crate::doctor::overrides;
 use crate::machine::conf::SystemConf;
@@ -16,7 +17,6 @@ use crate::machine::{build_hook, daemon, hook, service};
 use crate::nix::effect::{Effect, Settings, effect};
 use crate::nix::program::{RunError, nix_command, output_within, version_text};
 use crate::nix_conf::Substituter;
-use crate::nix_conf::sources::{assignments, system_conf_dir};
 
 /// The problems of Nix itself, and of its settings for each cache.
 pub(super) fn examine<'a>(
@@ -188,8 +188,9 @@ pub(super) fn distrust(
     Some(severity.of(title, "", put_in_force(cache, substituter)))
 }
 
-pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
+pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Result<(), Problem> {
     let mut command = nix_command("nix-store");
+    command.args(options);
     if daemon::is_there() && rustix::process::geteuid().is_root() {
         // Root would bypass the daemon, which all other users depend on.
         command.args(["--store", "daemon"]);
@@ -204,8 +205,13 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
         || detail.contains("cannot open connection");
     let remedy = if lacks_daemon {
         "Start the Nix daemon. This user must be in its `allowed-users`, and on Debian in the group nix-users.".to_owned()
+    } else if detail.contains("certificate") || detail.contains("SSL") {
+        "Nix does not trust the node's certificate, and takes no --ca-file. Add it to the bundle that NIX_SSL_CERT_FILE or `ssl-cert-file` names, or to the system's. A Nix daemon has its own variables, and needs a restart.".to_owned()
     } else if matches!(error, RunError::TimedOut { .. }) {
         "Nix opens all of its substituters first: remove those that do not answer.".to_owned()
+    } else if detail.contains("unable to download") && !detail.contains("HTTP error") {
+        "Nix does not reach an address: check its proxy variables. A Nix daemon has its own."
+            .to_owned()
     } else if cache.public || service::is_from_module() {
         set_up(cache)
     } else if let Some(netrc) = assignments(&["netrc-file"]).pop()

@@ -1,7 +1,8 @@
 //! Finds the lines that take a cache out of Nix's lists again, as `attic use` and `cachix use` leave
 //! them in a user's nix.conf.
 
-use crate::nix_conf::sources::{Assignment, assignments};
+use attic_node_core::sys::nix_conf::{Assignment, assignments};
+
 use crate::nix_conf::{Substituter, is_same_cache};
 
 /// The edits after which Nix has the cache's URL and key; `None` if no line takes them out.

@@ -206,7 +206,10 @@ impl<'a> Search<'a> {
             served.from
         );
         let mut facts = vec![place];
-        facts.extend(history::pushes(&served));
+        // A tenant is not told who has pushed.
+        if !(self.client.is_of_login() && served.pushers.is_empty()) {
+            facts.extend(history::pushes(&served));
+        }
         Ok((facts, problems))
     }
 
@@ -218,12 +221,11 @@ impl<'a> Search<'a> {
         let mut diagnoses = Vec::new();
         for cache in self.caches {
             let mut diagnosis = match self.viewer.diagnosis(&cache.name, path.hash()).await {
-                // A token may be for only some of the public caches. Those that Nix uses come first.
-                Err(error) if error.is(ErrorKind::Forbidden) => {
+                // Without a right, a public cache still says whether it has the path.
+                Err(error)
+                    if error.is(ErrorKind::Forbidden) || error.is(ErrorKind::Unauthorized) =>
+                {
                     let served = self.served_to_anybody(cache, path).await;
-                    if served.is_none() && diagnoses.is_empty() && !self.client.is_of_login() {
-                        return Err(error.into());
-                    }
                     Diagnosis {
                         served,
                         ..Diagnosis::default()

@@ -9,8 +9,8 @@ use crate::client::Client;
 use crate::doctor::path::{Search, Wanted};
 use crate::doctor::settings::out_of_date;
 use crate::doctor::{
-    build_once, describe, examine, is_tenant, prove, remembered_misses, unchecked, unreachable,
-    unused, unused_private,
+    build_once, describe, examine, is_tenant, prove, remembered_misses, token_of_daemon,
+    trusted_tenants, unchecked, unreachable, unused, unused_private,
 };
 use crate::exit::{CliError, Result};
 use crate::machine::caches::{NodeCaches, in_use};
@@ -48,11 +48,11 @@ impl Report {
             .flat_map(|settings| in_use(settings, client.endpoint(), &about))
             .collect();
         if name.is_some() || caches.is_empty() {
-            let has_own =
-                report.is_for_tenant && about.caches.iter().any(|cache| cache.rights.pull);
+            let has_token = report.is_for_tenant && client.token_text().is_some();
             let meant = about.caches.iter().filter(|cache| match name {
                 Some(name) => *name == cache.view.name,
-                None => cache.rights.pull || !has_own,
+                None if has_token => cache.rights.is_any(),
+                None => !cache.view.tenant,
             });
             caches = meant.map(|cache| &cache.view).collect();
         }
@@ -62,7 +62,12 @@ impl Report {
         report
             .problems
             .extend(out_of_date(&NodeCaches::of(client.endpoint(), &about)));
-        if caches.is_empty() {
+        if caches.is_empty() && name.is_none() && report.is_for_tenant {
+            let title = "You have no cache on this node yet";
+            let remedy =
+                "Make one with `attic-node cache create NAME`, or ask the node's owner for one.";
+            report.problems.push(Severity::Notice.of(title, "", remedy));
+        } else if caches.is_empty() {
             let title = "The node has no such cache that you may read";
             let remedy = "See `attic-node cache list`. A private cache needs a token.";
             report.problems.push(Severity::Error.of(title, "", remedy));
@@ -88,6 +93,11 @@ impl Report {
                     .problems
                     .extend(unused_private(client, &about, settings));
             }
+            if !report.is_for_tenant {
+                report.problems.extend(trusted_tenants(&about, settings));
+            }
+            let of_daemon = |cache: &&CacheView| token_of_daemon(settings, cache);
+            report.problems.extend(caches.iter().find_map(of_daemon));
             report.problems.extend(remembered_misses(settings));
         }
         report
@@ -114,7 +124,16 @@ impl Report {
             .iter()
             .flat_map(|settings| in_use(settings, client.endpoint(), &about))
             .collect();
-        let mut caches: Vec<_> = about.caches.iter().map(|cache| &cache.view).collect();
+        // Advice must not lead to a tenant's cache, whose contents nobody has checked.
+        let mut caches: Vec<_> = about
+            .caches
+            .iter()
+            .filter(|cache| {
+                let is_own = report.is_for_tenant && cache.rights.is_any();
+                !cache.view.tenant || is_own || used.contains(&&cache.view)
+            })
+            .map(|cache| &cache.view)
+            .collect();
         caches.sort_by_key(|cache| !used.contains(cache));
         let search = Search {
             client,

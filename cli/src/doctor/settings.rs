@@ -2,12 +2,12 @@
 
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::Warning;
+use attic_node_core::sys::nix_conf::{assignments, user_files};
 
 use crate::machine::caches::NodeCaches;
 use crate::machine::conf::{FOLLOWED_FILE, Scope};
 use crate::machine::step::Step;
 use crate::machine::{outdated, service};
-use crate::nix_conf::sources::{assignments, user_files};
 
 /// One problem for each file whose plan is not empty, with the command that applies it.
 pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {

@@ -1,10 +1,11 @@
 //! Lets the services use a Nix daemon that admits only some users.
 
+use attic_node_core::sys::nix_conf::assignments;
+
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
 use crate::machine::service::ACCOUNT;
 use crate::nix::effect::Settings;
-use crate::nix_conf::sources::assignments;
 use crate::nix_conf::{NixConf, SettingsBlock};
 
 /// Whether a daemon with these settings hangs up on the services.

@@ -6,6 +6,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
+use attic_node_core::sys::nix_conf::assignments;
+
 use crate::exit::{CliError, Result};
 use crate::files::{self, Readers};
 use crate::machine::changes::{Changes, command, output_of};
@@ -17,7 +19,6 @@ use crate::machine::step::{ConfEdit, Step};
 use crate::machine::{daemon, data, narinfo_cache, unit};
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
-use crate::nix_conf::sources::assignments;
 use crate::ui::unix_now;
 
 /// When the Nix daemon may be restarted.

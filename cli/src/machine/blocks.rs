@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::syntax::lines;
+
 use crate::machine::offline;
-use crate::nix_conf::syntax::lines;
 use crate::nix_conf::{NixConf, SettingsBlock, Substituter};
 
 /// Writes the general settings, which stay for as long as a cache does.

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::assignments;
+
 use crate::exit::{CliError, Result};
 use crate::machine::hook::{Hook, HookKind};
 use crate::machine::service_manager::ServiceManager;
@@ -10,7 +12,6 @@ use crate::machine::{daemon, proxy, service};
 use crate::nix::effect::Settings;
 use crate::nix::program::version_text;
 use crate::nix_conf::SettingsBlock;
-use crate::nix_conf::sources::assignments;
 use crate::shell::quote;
 
 /// The default is a machine on which building once is off.

@@ -34,6 +34,7 @@ pub(crate) struct NodeCache {
     pub(crate) substituter: Substituter,
     pub(crate) is_public: bool,
     pub(crate) is_shared: bool,
+    pub(super) is_tenants: bool,
     pub(super) store_dir: String,
     /// Keys by which its lines are recognised, although they are no longer valid.
     pub(super) ended_keys: Vec<String>,
@@ -66,6 +67,7 @@ impl NodeCaches {
                 substituter: substituter(endpoint, view)?,
                 is_public: view.public,
                 is_shared: view.shared,
+                is_tenants: view.tenant,
                 store_dir: view.store_dir.clone(),
                 ended_keys: [&view.ended_keys[..], &view.old_public_keys].concat(),
             })
@@ -189,9 +191,10 @@ impl NodeCaches {
 }
 
 impl NodeCache {
-    /// Whether all users of this machine may be set to use it. A private one would open to them.
+    /// Whether all users of this machine may be set to use it, without anybody naming it. A private
+    /// one would open to them, and a tenant's would let her run code here.
     pub(crate) fn is_for_all(&self, store_dir: &str) -> bool {
-        self.is_public && self.store_dir == store_dir
+        self.is_public && !self.is_tenants && self.store_dir == store_dir
     }
 
     /// The keys that were retired or have run out.

@@ -4,12 +4,12 @@ use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::syntax::{Line, lines};
+use attic_node_core::sys::nix_conf::system_conf_dir;
 use rustix::process::geteuid;
 
 use crate::machine::daemon;
 use crate::nix_conf::NixConf;
-use crate::nix_conf::sources::system_conf_dir;
-use crate::nix_conf::syntax::{Line, lines};
 use crate::shell::quote;
 
 /// The settings that a command changes.

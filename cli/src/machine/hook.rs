@@ -5,11 +5,12 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::assignments;
+
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::nix::effect::Settings;
 use crate::nix_conf::SettingsBlock;
-use crate::nix_conf::sources::assignments;
 use crate::shell::quote;
 use crate::ui::Ui;
 

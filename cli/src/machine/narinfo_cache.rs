@@ -18,12 +18,14 @@ use crate::machine::service::home_of;
 use crate::nix::place::user_dir;
 use crate::nix_conf::{cache_name, is_same_cache};
 
-/// Forgets the caches of the nodes at these URLs. The files are only caches of Nix, one for each
-/// format, so failures are ignored.
-pub(crate) fn forget(nodes: &[String]) {
+/// Forgets the caches of the nodes at these URLs, in Nix's files of all formats. Returns whether
+/// that has worked.
+pub(crate) fn forget(nodes: &[String]) -> bool {
+    let mut has_worked = true;
     for file in directories().iter().flat_map(|dir| databases(dir)) {
-        let _ = forget_in(&file, nodes);
+        has_worked &= forget_in(&file, nodes).is_ok();
     }
+    has_worked
 }
 
 /// The answers that the Nix which downloads for this user has kept.

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::syntax::is_value;
+use attic_node_core::sys::nix_conf::{system_conf_dir, user_files};
 use serde_json::{Value, json};
 
 use crate::files;
 use crate::nix::effect::Settings;
 use crate::nix_conf::SettingsBlock;
-use crate::nix_conf::sources::{system_conf_dir, user_files};
-use crate::nix_conf::syntax::is_value;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NetrcFile {

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use attic_node_core::config;
 use attic_node_core::sys::data_dir::DataDir;
+use attic_node_core::sys::nix_conf::syntax::lines;
+use attic_node_core::sys::nix_conf::system_conf_dir;
 use attic_node_core::sys::text::decode;
 use attic_store::CacheName;
 use rustix::process::geteuid;
@@ -15,8 +17,6 @@ use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
 use crate::machine::conf::{Scope, SystemConf, is_generated};
 use crate::machine::config_text;
-use crate::nix_conf::sources::system_conf_dir;
-use crate::nix_conf::syntax::lines;
 
 /// The program that the services run.
 pub(crate) fn program() -> &'static str {

@@ -218,7 +218,7 @@ impl Tokens {
 }
 
 /// As a netrc names it.
-pub(super) fn host_of(url: &str) -> Option<String> {
+pub(crate) fn host_of(url: &str) -> Option<String> {
     let url = Url::parse(url).ok()?;
     Some(url.host_str()?.trim_matches(['[', ']']).to_owned())
 }

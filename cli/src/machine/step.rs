@@ -3,8 +3,9 @@
 use std::fmt::{self, Display, Formatter};
 use std::path::PathBuf;
 
+use attic_node_core::sys::nix_conf::syntax::lines;
+
 use crate::nix_conf::MARKER;
-use crate::nix_conf::syntax::lines;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {

@@ -1,7 +1,8 @@
 //! A block between two marker comments, and which of its words are ours.
 
+use attic_node_core::sys::nix_conf::syntax::{Line, lines};
+
 use super::substituter::{KEYS, Substituter, URLS, cache_name, key_name};
-use super::syntax::{Line, lines};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Block {

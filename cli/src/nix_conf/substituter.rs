@@ -1,8 +1,7 @@
 //! A cache as Nix's settings name it.
 
+use attic_node_core::sys::nix_conf::syntax::is_word;
 use reqwest::Url;
-
-use super::syntax::is_word;
 
 /// The settings Nix needs to use a cache.
 #[derive(Clone, Debug, PartialEq, Eq)]

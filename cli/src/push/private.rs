@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::path::Path;
 
 use attic_node_core::api::{PrivateQuery, PrivateReply};
+use attic_node_core::sys::nix_conf::trusted_keys;
 use attic_node_core::sys::push_queue::QueueEntry;
 use attic_store::{CacheName, PathInfo, StorePath, StorePathHash};
 
@@ -79,6 +81,7 @@ pub(super) async fn find(
             cache: cache.clone(),
             paths: part,
             report_unknown: true,
+            trusted_keys: Some(trusted_keys(Path::new("/"))),
         };
         match client.private_paths(&query).await? {
             PrivateReply::Paths(hashes) => private.extend(hashes),

@@ -109,7 +109,7 @@ impl Upload {
                     self.fail(todo.remove(path), &chain(&source));
                     continue;
                 }
-                Err(RoundError::SessionLost) => "the node keeps losing the session".to_owned(),
+                Err(RoundError::SessionLost) => SESSION_LOST.to_owned(),
                 Err(RoundError::Stale) => "chunks sent for another path did not arrive".to_owned(),
                 Err(RoundError::Stopped(reason)) => {
                     for at in todo.drain(..) {
@@ -638,3 +638,5 @@ const INLINE_MAX: usize = 4096;
 const ROUNDS_MAX: u32 = 5;
 /// Windows of one batch that are compressed or sent while the next one is read.
 pub(super) const SENDING_MAX: usize = 2;
+const SESSION_LOST: &str = "the node keeps losing the session; if a load balancer has several nodes \
+    behind this address, it must keep each client on one (with nginx: ip_hash)";

@@ -19,6 +19,7 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::client::ClientError;
+use crate::client::redirect;
 use crate::client::tls::choose_cryptography;
 use crate::exit::{CliError, Result};
 use crate::ui::{Ui, inline};
@@ -79,6 +80,7 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider> {
     let client = block_in_place(|| {
         Client::builder()
             .tls_certs_only([])
+            .redirect(redirect::within_origin())
             .timeout(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT)
             .build()
     });

@@ -39,14 +39,21 @@ impl LoginAdvice {
         if arguments == "cache list" {
             return Some(format!("attic-node cache list {name}:"));
         }
-        ["use ", "unuse ", "push ", "exec ", "cache info "]
-            .iter()
-            .find_map(|verb| {
-                Some(format!(
-                    "{program} {verb}{name}:{}",
-                    arguments.strip_prefix(verb)?
-                ))
-            })
+        [
+            "use ",
+            "unuse ",
+            "push ",
+            "exec ",
+            "cache info ",
+            "cache create ",
+        ]
+        .iter()
+        .find_map(|verb| {
+            Some(format!(
+                "{program} {verb}{name}:{}",
+                arguments.strip_prefix(verb)?
+            ))
+        })
     }
 
     /// The remedy for a refusal. The usual ones are for the node's owner.
@@ -59,6 +66,7 @@ impl LoginAdvice {
         Some(match error.kind() {
             Some(ErrorKind::Unauthorized | ErrorKind::WrongToken) => renew,
             Some(ErrorKind::NoSuchCache) => list,
+            _ if error.needs_admin() => "ask the node's owner to do this".to_owned(),
             _ if error.is_token_insufficient() => format!("{renew}; with a valid one, {list}"),
             _ if error.status() == Some(507) => {
                 "remove paths, or ask the node's owner for more room".to_owned()

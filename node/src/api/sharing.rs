@@ -5,7 +5,7 @@
 //! POST nix-store        ShareChange  -> SharingStatus
 //! GET  nix-store/paths               -> [StorePath]    those that are offered, or would be (?builds=BOOL)
 //! GET  nix-store/missing             -> [MissingReference]
-
+//! POST nix-store/private  [hash]     -> 204            paths of this store that go to a private cache; also for guests
 //! ```
 
 use attic_store::StorePath;

@@ -108,6 +108,9 @@ struct DerivedClaims<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     iat: Option<u64>,
     exp: u64,
+    /// Tells it from the earlier ones, which were revoked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jti: Option<String>,
     #[serde(rename = "attic-node/derived")]
     derived: DerivedClaim,
 }
@@ -249,8 +252,13 @@ pub(crate) fn issue(
     sign(identity, &claims)
 }
 
-/// Issues a token that may pull from the same caches as `token`, and do nothing else.
-pub(crate) fn derive_pull_only(identity: &Identity, token: &Token) -> Result<String, IssueError> {
+/// Issues a token that may pull from the same caches as `token`, and do nothing else. Each `serial`
+/// gives another one.
+pub(crate) fn derive_pull_only(
+    identity: &Identity,
+    token: &Token,
+    serial: u8,
+) -> Result<String, IssueError> {
     // A second link would outlive the revocation of the first.
     if token.parent.is_some() {
         return Ok(token.text.0.clone());
@@ -260,6 +268,7 @@ pub(crate) fn derive_pull_only(identity: &Identity, token: &Token) -> Result<Str
         sub: token.subject.as_deref(),
         iat: token.issued_at,
         exp: token.expires_at.unwrap_or(NEVER),
+        jti: (serial > 0).then(|| serial.to_string()),
         derived: DerivedClaim {
             parent: Parent {
                 id: token.id,

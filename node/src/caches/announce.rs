@@ -28,11 +28,15 @@ pub(crate) trait Announce: Send + Sync {
     /// Whether any member has published the path, and it is still in the cache.
     fn is_announced(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
+    /// Like [`is_announced`](Self::is_announced), for the path with these contents.
+    fn has_build(&self, id: CacheId, info: &PathInfo) -> bool;
+
     /// Whether the logs still tell that the path is or was in the cache.
     fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
-    /// The private caches whose records this node can read, destroyed ones included.
-    fn private_caches(&self) -> Vec<PrivateCache>;
+    /// The private caches whose records this node can read, destroyed ones included. Each comes
+    /// with whether it is a tenant's.
+    fn private_caches(&self) -> Vec<(PrivateCache, bool)>;
 
     /// Whether this node may have the right to a private cache whose key has not come yet.
     fn awaits_read_key(&self) -> bool;

@@ -38,11 +38,14 @@ impl PrivateCache {
 /// What a node knows of a path.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PathFacts {
-    /// A public cache has the path now, or a key like that of cache.nixos.org has signed it. The
-    /// signature of a public cache is not enough, since every shared build gets one.
+    /// A public cache that is no tenant's has these contents now, or a key like that of
+    /// cache.nixos.org has signed them. A public cache's signature is not enough, since every shared
+    /// build gets one.
     pub(crate) is_published: bool,
     /// The private caches that have the path, or ever had it.
     pub(crate) held_by: Vec<PrivateCache>,
+    /// The same for tenants' caches that do not concern the machine. They make nothing private.
+    pub(crate) held_by_tenants: Vec<PrivateCache>,
     /// The private caches that have signed it, also with a key that has ended.
     pub(crate) signed_by: Vec<PrivateCache>,
     pub(crate) missing: Option<Missing>,
@@ -131,6 +134,7 @@ mod tests {
             let facts = PathFacts {
                 is_published,
                 held_by: caches(held_by),
+                held_by_tenants: caches("alice-app"),
                 signed_by: caches(signed_by),
                 missing,
             };

@@ -130,6 +130,14 @@ impl Cache {
         })
     }
 
+    /// Whether `private` is this cache, also from before it was shared or made public.
+    pub(crate) fn is_or_was(&self, private: &PrivateCache) -> bool {
+        match private.id {
+            Some(id) => self.settings.shared_as == Some(id),
+            None => self.name == private.name,
+        }
+    }
+
     /// The keys that its new paths are signed with here.
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &SecretKey> {
         self.secret.iter().chain(&self.old_secrets)
@@ -167,6 +175,7 @@ impl Cache {
                 .map_or(RetentionPeriod::Global, RetentionPeriod::Period),
             retiring_keys: retiring.map(retiring_view).collect(),
             keep_references: settings.keep_references,
+            tenant: settings.tenant,
             quota: settings.quota,
         }
     }

@@ -29,6 +29,7 @@ impl Settings {
             None => {}
         }
         self.keep_references = patch.keep_references.unwrap_or(self.keep_references);
+        self.tenant = patch.tenant.unwrap_or(self.tenant);
         if let Some(quota) = patch.quota {
             self.quota = (quota > 0).then_some(quota);
         }

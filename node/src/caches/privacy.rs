@@ -3,7 +3,12 @@
 //! Call [`Privacy::now`] once for a batch of paths, and then [`Knowledge::of_path`] for each, or
 //! [`Knowledge::of_hash`] if only the hash is known. The facts come from the store, from the
 //! cluster's logs, and from the [history](super::private_history) of what has left both.
+//!
+//! A tenant can push any store path, and give her key any name. So her cache publishes nothing, and
+//! makes a path private only on a machine whose Nix uses that cache, has pushed the path, or has it
+//! with her verified signature.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
@@ -16,11 +21,13 @@ use crate::caches::publish::Publisher;
 use crate::caches::{Cache, Snapshot};
 use crate::config::NixStoreConfig;
 use crate::config::keys::NIXOS_KEY;
+use crate::sys::nix_conf::trusted_keys;
 
 pub(crate) struct Privacy {
     publisher: Publisher,
     /// The keys whose signature makes a path public.
     public_keys: TrustedKeys,
+    nix_root: PathBuf,
 }
 
 /// The caches and keys that a node knows at one moment.
@@ -30,6 +37,8 @@ pub(crate) struct Knowledge<'a> {
     cluster: Option<Arc<dyn Announce>>,
     /// The private caches in the cluster's logs.
     logged: Vec<PrivateCache>,
+    /// The tenants' private caches that the machine's Nix does not use.
+    unused: Vec<PrivateCache>,
     /// The keys that private caches have or had.
     pub(crate) keys: Vec<(PrivateCache, PublicKey)>,
     pub(crate) missing: Option<Missing>,
@@ -37,10 +46,11 @@ pub(crate) struct Knowledge<'a> {
 }
 
 /// Differs after a change that may make a path private, or end a doubt.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct PrivacyVersion {
     caches: u64,
     history: usize,
+    unused: Vec<PrivateCache>,
     missing: Option<Missing>,
 }
 
@@ -50,35 +60,83 @@ impl Privacy {
         Privacy {
             publisher,
             public_keys: configured.chain(NIXOS_KEY.parse().ok()).collect(),
+            nix_root: config.root.clone(),
         }
     }
 
+    /// For the paths of this machine.
     pub(crate) fn now(&self) -> Knowledge<'_> {
+        self.knowledge(|| trusted_keys(&self.nix_root))
+    }
+
+    /// For the paths of a machine whose Nix trusts these keys.
+    pub(crate) fn for_client(&self, trusted: &[PublicKey]) -> Knowledge<'_> {
+        self.knowledge(|| trusted.to_vec())
+    }
+
+    fn knowledge(&self, trusted: impl FnOnce() -> Vec<PublicKey>) -> Knowledge<'_> {
         // These come first, so that a change during this call leads to another version.
         let generation = self.publisher.caches.generation();
         let history = self.publisher.caches.private_history.len();
         let caches = self.publisher.caches.snapshot();
         let cluster = self.publisher.cluster.get();
+        let logged = cluster
+            .as_ref()
+            .map_or_else(Vec::new, |cluster| cluster.private_caches());
+        let keys = self.publisher.caches.private_keys();
+        let mut unused = self.tenants(&caches, &logged);
+        if !unused.is_empty() {
+            let trusted = trusted();
+            for (used, _) in keys.iter().filter(|(_, key)| trusted.contains(key)) {
+                unused.retain(|cache| cache.name != used.name);
+            }
+        }
+        let needs_logs = |cache: PrivateCache| cache.id.is_some() && !unused.contains(&cache);
         let mut private = caches.values().filter_map(|cache| cache.as_private());
         let missing = match &cluster {
             Some(cluster) if cluster.awaits_read_key() => Some(Missing::Key),
-            None if private.any(|cache| cache.id.is_some()) => Some(Missing::Logs),
+            None if private.any(needs_logs) => Some(Missing::Logs),
             Some(_) | None => None,
         };
         Knowledge {
             privacy: self,
-            logged: cluster
-                .as_ref()
-                .map_or_else(Vec::new, |cluster| cluster.private_caches()),
-            keys: self.publisher.caches.private_keys(),
-            caches,
-            cluster,
-            missing,
+            logged: logged.into_iter().map(|(cache, _)| cache).collect(),
             version: PrivacyVersion {
                 caches: generation,
                 history,
+                unused: unused.clone(),
                 missing,
             },
+            unused,
+            keys,
+            caches,
+            cluster,
+            missing,
+        }
+    }
+
+    /// The private caches that are a tenant's, or were when they ended.
+    fn tenants(&self, caches: &Snapshot, logged: &[(PrivateCache, bool)]) -> Vec<PrivateCache> {
+        let mut marks = self.publisher.caches.private_history.tenant_marks();
+        marks.extend(logged.iter().cloned());
+        for cache in caches.values() {
+            marks.extend(cache.as_private().map(|private| (private, false)));
+        }
+        marks.retain(|private, is_tenants| {
+            let present = caches.values().find(|cache| cache.is_or_was(private));
+            present.map_or(*is_tenants, |cache| cache.settings.tenant)
+        });
+        marks.into_keys().collect()
+    }
+
+    /// Takes out the tenants' caches that this machine's Nix does not use.
+    pub(crate) fn retain_used(&self, caches: &mut Vec<Arc<Cache>>) {
+        if caches.iter().any(|cache| cache.settings.tenant) {
+            let trusted = trusted_keys(&self.nix_root);
+            caches.retain(|cache| {
+                let mut keys = cache.own_keys.keys().iter();
+                !cache.settings.tenant || keys.any(|key| trusted.contains(key))
+            });
         }
     }
 
@@ -103,23 +161,42 @@ impl Knowledge<'_> {
     pub(crate) fn of_hash(&self, cache: CacheId, hash: &StorePathHash) -> Audience {
         let mut facts = self.holders(hash);
         if needs_publication(&facts) {
-            facts.is_published = self
-                .public_caches()
-                .any(|public| public.settings.shared_as == Some(cache) && self.has(public, hash));
+            // A tenant's cache counts too: its own logs have named the hash to everybody.
+            facts.is_published = self.caches.values().any(|asked| {
+                asked.settings.public
+                    && asked.settings.shared_as == Some(cache)
+                    && self.has(asked, hash)
+            });
         }
         audience(facts)
     }
 
     /// To whom a Nix store may offer a path that keys of these names have signed. Checking the
-    /// signatures of a whole store would take minutes.
-    pub(crate) fn of_signers(&self, hash: &StorePathHash, signers: &[&str]) -> Audience {
+    /// signatures of a whole store would take minutes, so `info` is called only where the name may
+    /// be a tenant's choice.
+    pub(crate) fn of_signers(
+        &self,
+        hash: &StorePathHash,
+        signers: &[&str],
+        info: impl FnOnce() -> Option<PathInfo>,
+    ) -> Audience {
         let has_signed = |key: &PublicKey| signers.contains(&key.name());
         let mut facts = self.holders(hash);
         facts.signed_by = self.owners_of(has_signed);
+        let is_claimed = |cache: &PrivateCache| facts.held_by_tenants.contains(cache);
+        let mut verified = Vec::new();
+        if facts.signed_by.iter().any(is_claimed)
+            && let Some(info) = info()
+        {
+            verified = self.owners_of(|key| self.has_signed(key, &info));
+        }
+        facts
+            .signed_by
+            .retain(|cache| !self.unused.contains(cache) || verified.contains(cache));
         // A name proves nothing, so none outweighs that of a private key.
         if facts.signed_by.is_empty() && needs_publication(&facts) {
             facts.is_published = self.privacy.public_keys.keys().iter().any(has_signed)
-                || self.is_in_public_cache(hash);
+                || self.public_caches().any(|cache| self.has(cache, hash));
         }
         audience(facts)
     }
@@ -128,17 +205,25 @@ impl Knowledge<'_> {
     pub(crate) fn facts(&self, info: &PathInfo) -> PathFacts {
         let mut facts = self.holders(info.path.hash());
         facts.signed_by = self.owners_of(|key| self.has_signed(key, info));
-        if needs_publication(&facts) {
-            facts.is_published = self.is_published(info);
-        }
+        self.add_publication(&mut facts, info);
         facts
     }
 
-    /// Whether a key like that of cache.nixos.org has signed the path, or a public cache has it.
+    /// Finds out whether the path is published, if the other facts make that matter.
+    pub(crate) fn add_publication(&self, facts: &mut PathFacts, info: &PathInfo) {
+        if needs_publication(facts) {
+            facts.is_published = self.is_published(info);
+        }
+    }
+
+    /// Whether a key like that of cache.nixos.org has signed the path, or a public cache has it
+    /// with these contents.
     pub(crate) fn is_published(&self, info: &PathInfo) -> bool {
         let mut public_keys = self.privacy.public_keys.keys().iter();
         public_keys.any(|key| self.has_signed(key, info))
-            || self.is_in_public_cache(info.path.hash())
+            || self
+                .public_caches()
+                .any(|cache| self.has_build(cache, info))
     }
 
     /// Whether `key` has signed the path, for the store directory of any cache.
@@ -163,13 +248,13 @@ impl Knowledge<'_> {
     pub(crate) fn holders(&self, hash: &StorePathHash) -> PathFacts {
         let Publisher { store, caches, .. } = &self.privacy.publisher;
         let mut facts = PathFacts {
-            held_by: caches.private_history.holders(short_hash(hash)),
             missing: self.missing,
             ..PathFacts::default()
         };
+        let mut holders = caches.private_history.holders(short_hash(hash));
         for cache in self.caches.values().filter(|cache| !cache.settings.public) {
             match store.listed_path(&cache.name, hash) {
-                Ok(Some(_)) => facts.held_by.extend(cache.as_private()),
+                Ok(Some(_)) => holders.extend(cache.as_private()),
                 Ok(None) => {}
                 Err(_) => facts.missing = Some(Missing::Store),
             }
@@ -178,12 +263,29 @@ impl Knowledge<'_> {
             if let Some(cluster) = &self.cluster
                 && cache.id.is_some_and(|id| cluster.has_or_had(id, hash))
             {
-                facts.held_by.push(cache.clone());
+                holders.push(cache.clone());
             }
         }
-        facts.held_by.sort();
-        facts.held_by.dedup();
+        holders.sort();
+        holders.dedup();
+        for cache in holders {
+            self.add_holder(&mut facts, hash, cache);
+        }
         facts
+    }
+
+    pub(crate) fn add_holder(
+        &self,
+        facts: &mut PathFacts,
+        hash: &StorePathHash,
+        cache: PrivateCache,
+    ) {
+        let history = &self.privacy.publisher.caches.private_history;
+        if self.unused.contains(&cache) && !history.is_own_path(hash) {
+            facts.held_by_tenants.push(cache);
+        } else {
+            facts.held_by.push(cache);
+        }
     }
 
     /// Whether a private cache has ever had the path with this [`short_hash`].
@@ -200,12 +302,21 @@ impl Knowledge<'_> {
             .collect()
     }
 
-    fn is_in_public_cache(&self, hash: &StorePathHash) -> bool {
-        self.public_caches().any(|cache| self.has(cache, hash))
+    /// The caches that publish a path.
+    fn public_caches(&self) -> impl Iterator<Item = &Arc<Cache>> {
+        self.caches
+            .values()
+            .filter(|cache| cache.settings.public && !cache.settings.tenant)
     }
 
-    fn public_caches(&self) -> impl Iterator<Item = &Arc<Cache>> {
-        self.caches.values().filter(|cache| cache.settings.public)
+    /// Like [`has`](Self::has), for the path with these contents.
+    fn has_build(&self, cache: &Cache, info: &PathInfo) -> bool {
+        let Publisher { store, cluster, .. } = &self.privacy.publisher;
+        let row = store.listed_path(&cache.name, info.path.hash());
+        matches!(row, Ok(Some(row)) if row.info.nar_hash == info.nar_hash)
+            || cluster
+                .of(cache)
+                .is_some_and(|(id, cluster)| cluster.has_build(id, info))
     }
 
     /// Whether the cache has the path now, on any member.

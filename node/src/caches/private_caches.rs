@@ -49,26 +49,31 @@ impl Caches {
         }
         let contents = Contents {
             paths: &paths,
-            keys: &[],
             has_stored_paths: true,
+            ..Contents::default()
         };
         Ok(self.private_history.remember(&private, contents)?)
     }
 
-    /// For a cache that is about to be destroyed, which must work on a full disk too.
-    pub(super) fn remember_keys(&self, cache: &Cache) {
-        let Some(private) = cache.as_private() else {
-            return;
-        };
-        let contents = Contents {
-            keys: &self.keys_ever(cache),
-            ..Contents::default()
-        };
-        if let Err(error) = self.private_history.remember(&private, contents) {
-            tracing::warn!(
-                cause = chain(&error),
-                "remember the keys of a private cache"
-            );
+    /// Remembers the keys of a cache that is about to be destroyed, and whether it is a tenant's.
+    /// That must work on a full disk too.
+    pub(super) fn remember_last_state(&self, cache: &Cache) {
+        let keys = self.keys_ever(cache);
+        let mut names: Vec<_> = self.private_history.tenant_marks().into_keys().collect();
+        names.retain(|private| cache.is_or_was(private));
+        names.extend(cache.as_private());
+        for private in names {
+            let contents = Contents {
+                keys: if cache.settings.public { &[] } else { &keys },
+                is_tenants: Some(cache.settings.tenant),
+                ..Contents::default()
+            };
+            if let Err(error) = self.private_history.remember(&private, contents) {
+                tracing::warn!(
+                    cause = chain(&error),
+                    "remember the keys of a private cache"
+                );
+            }
         }
     }
 

@@ -5,6 +5,8 @@
 //!
 //! **Shape** of the file: lines of words, only appended. The name of a cache, its id or `-`, then
 //! public keys and paths in 16 hexadecimal digits. `all` ends a line that had all stored paths.
+//! `tenant` and `team` say whose the cache is from then on. A line that begins with `- -` has the
+//! paths that were pushed from this machine's Nix store, each after `own:`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
@@ -23,6 +25,8 @@ use crate::sys::data_dir::{DataDir, FileError, Secrecy};
 pub(crate) struct PrivateHistory {
     file: PathBuf,
     caches: RwLock<BTreeMap<PrivateCache, Remembered>>,
+    /// The paths that were pushed from this machine's Nix store to any private cache.
+    own_paths: RwLock<HashSet<u64>>,
     /// The lines that could not be written yet. Held while writing.
     unsaved: Mutex<String>,
 }
@@ -32,6 +36,7 @@ struct Remembered {
     paths: HashSet<u64>,
     keys: Vec<PublicKey>,
     has_stored_paths: bool,
+    is_tenants: bool,
 }
 
 /// What to remember of a cache.
@@ -41,6 +46,8 @@ pub(crate) struct Contents<'a> {
     pub(crate) keys: &'a [PublicKey],
     /// Whether these are all of its paths in this node's store.
     pub(crate) has_stored_paths: bool,
+    /// Whether it is a tenant's; `None` leaves that as it is.
+    pub(crate) is_tenants: Option<bool>,
 }
 
 /// The hash part is a cryptographic hash, so its first bytes stand for it.
@@ -55,9 +62,11 @@ impl PrivateHistory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             bytes => bytes.map_err(|source| FileError::new("read", &file, source))?,
         };
+        let text = String::from_utf8_lossy(&bytes);
         Ok(PrivateHistory {
             file,
-            caches: RwLock::new(parse(&String::from_utf8_lossy(&bytes))),
+            caches: RwLock::new(parse(&text)),
+            own_paths: RwLock::new(parse_own_paths(&text)),
             unsaved: Mutex::default(),
         })
     }
@@ -82,8 +91,27 @@ impl PrivateHistory {
             // The line begins with the break, since a crash may have cut off the one before.
             *unsaved += &format!("\n{} {id}{words}", cache.name);
         }
+        self.save(&mut unsaved)
+    }
+
+    /// Like [`remember`](Self::remember), for paths that this machine pushes to a private cache.
+    pub(crate) fn remember_own_paths(&self, paths: &[StorePathHash]) -> Result<(), FileError> {
+        let mut unsaved = self.unsaved.lock();
+        let mut words = String::new();
+        for path in paths.iter().map(short_hash) {
+            if self.own_paths.write().insert(path) {
+                _ = write!(words, " {OWN}{path:016x}");
+            }
+        }
+        if !words.is_empty() {
+            *unsaved += &format!("\n{NO_CACHE}{words}");
+        }
+        self.save(&mut unsaved)
+    }
+
+    fn save(&self, unsaved: &mut String) -> Result<(), FileError> {
         if !unsaved.is_empty() {
-            self.append(&unsaved)
+            self.append(unsaved)
                 .map_err(|source| FileError::new("write", &self.file, source))?;
             *unsaved = String::new();
         }
@@ -113,6 +141,20 @@ impl PrivateHistory {
             .collect()
     }
 
+    /// Whether the path was pushed from this machine's Nix store to a private cache.
+    pub(super) fn is_own_path(&self, hash: &StorePathHash) -> bool {
+        self.own_paths.read().contains(&short_hash(hash))
+    }
+
+    /// Each cache, and whether it was a tenant's when that was last remembered.
+    pub(super) fn tenant_marks(&self) -> BTreeMap<PrivateCache, bool> {
+        self.caches
+            .read()
+            .iter()
+            .map(|(cache, remembered)| (cache.clone(), remembered.is_tenants))
+            .collect()
+    }
+
     pub(super) fn keys(&self) -> Vec<(PrivateCache, PublicKey)> {
         let mut keys = Vec::new();
         for (cache, remembered) in self.caches.read().iter() {
@@ -136,11 +178,13 @@ impl PrivateHistory {
 
     /// The number of paths and keys. It only grows.
     pub(crate) fn len(&self) -> usize {
-        self.caches
+        let of_caches: usize = self
+            .caches
             .read()
             .values()
             .map(|remembered| remembered.paths.len() + remembered.keys.len())
-            .sum()
+            .sum();
+        of_caches + self.own_paths.read().len()
     }
 }
 
@@ -148,6 +192,12 @@ impl Remembered {
     /// Returns the words for what is new, each after a space.
     fn add(&mut self, contents: Contents) -> String {
         let mut words = String::new();
+        if let Some(is_tenants) = contents.is_tenants
+            && is_tenants != self.is_tenants
+        {
+            self.is_tenants = is_tenants;
+            _ = write!(words, " {}", if is_tenants { TENANT } else { TEAM });
+        }
         for key in contents.keys {
             if !self.keys.contains(key) {
                 self.keys.push(key.clone());
@@ -170,7 +220,10 @@ impl Remembered {
 /// Damage costs only the words that it hits. Paths whose cache is illegible are private to nobody.
 fn parse(text: &str) -> BTreeMap<PrivateCache, Remembered> {
     let mut caches = BTreeMap::<PrivateCache, Remembered>::new();
-    for line in text.lines().filter(|line| !line.is_empty()) {
+    for line in text.lines() {
+        if line.is_empty() || line.starts_with(NO_CACHE) {
+            continue;
+        }
         let mut words = line.split([' ', '\0']);
         let name = words.next().unwrap_or_default().parse();
         let cache = PrivateCache {
@@ -181,6 +234,8 @@ fn parse(text: &str) -> BTreeMap<PrivateCache, Remembered> {
         for word in words {
             if word == ALL {
                 remembered.has_stored_paths = true;
+            } else if word == TENANT || word == TEAM {
+                remembered.is_tenants = word == TENANT;
             } else if let Ok(path) = u64::from_str_radix(word, 16) {
                 remembered.paths.insert(path);
             } else if let Ok(key) = word.parse() {
@@ -191,7 +246,17 @@ fn parse(text: &str) -> BTreeMap<PrivateCache, Remembered> {
     caches
 }
 
+fn parse_own_paths(text: &str) -> HashSet<u64> {
+    text.split([' ', '\0', '\n'])
+        .filter_map(|word| u64::from_str_radix(word.strip_prefix(OWN)?, 16).ok())
+        .collect()
+}
+
 const ALL: &str = "all";
+const TENANT: &str = "tenant";
+const TEAM: &str = "team";
+const NO_CACHE: &str = "- -";
+const OWN: &str = "own:";
 const ILLEGIBLE: &str = "illegible";
 
 #[cfg(test)]
@@ -230,6 +295,7 @@ mod tests {
             paths: &[hash(1)],
             keys: std::slice::from_ref(&key),
             has_stored_paths: true,
+            is_tenants: None,
         };
         history.remember(&team(), contents).unwrap();
         let first_len = fs::read(dir.private_paths()).unwrap().len();

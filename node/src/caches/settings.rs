@@ -42,6 +42,9 @@ pub(crate) struct Settings {
     /// Whether a used path keeps its references alive. Only written if false.
     #[serde(skip_serializing_if = "bool::clone")]
     pub(crate) keep_references: bool,
+    /// Whether the cache is a tenant's. Only written if true, since older versions refuse the key.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) tenant: bool,
     /// Bytes of NAR that the cache may have on this node.
     pub(crate) quota: Option<u64>,
     /// When this node first saw the shared cache's retention period.
@@ -130,6 +133,7 @@ impl Default for Settings {
             left: None,
             retention_period: None,
             keep_references: true,
+            tenant: false,
             quota: None,
             period_seen: None,
             retiring: Vec::new(),

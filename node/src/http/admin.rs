@@ -20,9 +20,9 @@ use crate::api::pushers::{KnownNode, MemberPushes};
 use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
-    CacheCreate, CachePatch, CacheView, GcReply, GcStatus, KeyImport, KeyRotate, PATHS_PAGE_MAX,
-    PathPage, PathView, PinView, PushedByReply, PushedByRequest, REMOVE_MAX, RemoveReply,
-    RemoveRequest, Status, UsageReply, VerifyReply, VerifyRequest,
+    CacheCreate, CachePatch, CacheView, GcReply, GcStatus, KeyImport, KeyRotate, ONLY_ADMIN,
+    PATHS_PAGE_MAX, PathPage, PathView, PinView, PushedByReply, PushedByRequest, REMOVE_MAX,
+    RemoveReply, RemoveRequest, Status, UsageReply, VerifyReply, VerifyRequest,
 };
 use crate::auth::Caller;
 use crate::caches::CacheError;
@@ -31,7 +31,8 @@ use crate::http::request::{Created, Guest, Reply, Shared, caller, parse_name};
 use crate::http::state::Server;
 use crate::http::{attic_nar, bucket, builds, cluster, insight, members, push, sharing, tokens};
 use crate::service::caches::manage::{
-    create_cache, destroy_cache, older_writers, patch_cache, replace_key, shared_to_write,
+    create_cache, destroy_cache, may_not_mark, older_writers, patch_cache, replace_key,
+    shared_to_write,
 };
 use crate::service::caches::pinning::{self, pin_view};
 use crate::service::caches::remove::remove_paths;
@@ -82,11 +83,12 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
 
 async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
     let caller = caller(&server, request.headers());
-    let is_guest = request.extensions().get::<Guest>().is_some() && request.method() == Method::GET;
+    let method = request.method();
     let path = request.uri().path();
-    let is_allowed = (is_guest && is_open_to_guests(&server, path))
-        || may_ask(&server, &caller, request.method(), path);
-    if !is_allowed && let Err(failure) = server.services.admitted(&caller) {
+    let is_guest = request.extensions().get::<Guest>().is_some();
+    if !(is_guest && is_open_to_guests(&server, method, path))
+        && let Err(failure) = check_caller(&server, &caller, method, path)
+    {
         return failure.into_response();
     }
     request.extensions_mut().insert(caller);
@@ -94,7 +96,10 @@ async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
 }
 
 /// The handlers leave out what is private.
-fn is_open_to_guests(server: &Server, path: &str) -> bool {
+fn is_open_to_guests(server: &Server, method: &Method, path: &str) -> bool {
+    if method != Method::GET {
+        return path == "/nix-store/private";
+    }
     match path
         .strip_prefix("/caches/")
         .and_then(|below| below.split_once('/'))
@@ -108,22 +113,36 @@ fn is_for_doctor(route: &str) -> bool {
     route.starts_with("diagnosis/") || route.starts_with("namesakes/")
 }
 
-/// Whether a non-admin caller's rights on the cache allow this request.
-fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> bool {
-    // These show each caller only what it may see.
-    if matches!(path, "/about" | "/pushes") {
-        return true;
-    }
-    // The handlers go by the token's rights.
-    if matches!(path, "/caches" | "/tokens/pull-only") {
-        return matches!(caller, Caller::Token(token) if server.services.revocation_reason(token).is_none());
-    }
-    let Some(below) = path.strip_prefix("/caches/") else {
-        return false;
+/// Refuses a caller whose rights do not allow this request.
+fn check_caller(
+    server: &Server,
+    caller: &Caller,
+    method: &Method,
+    path: &str,
+) -> Result<(), Failure> {
+    let services = &server.services;
+    let has_token =
+        || matches!(caller, Caller::Token(token) if services.revocation_reason(token).is_none());
+    let is_allowed = match path {
+        // These show each caller only what it may see.
+        "/about" | "/pushes" => Some(true),
+        // The handlers go by the token's rights.
+        "/caches" | "/tokens/pull-only" => Some(has_token()),
+        _ => may_ask(server, caller, method, path),
     };
+    match is_allowed {
+        Some(true) => Ok(()),
+        None if has_token() => Err(Failure::new(ErrorKind::Forbidden, ONLY_ADMIN)),
+        Some(false) | None => services.admitted(caller),
+    }
+}
+
+/// Whether a caller's rights on the cache allow this request; `None` if no right would.
+fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> Option<bool> {
+    let below = path.strip_prefix("/caches/")?;
     let (name, what) = below.split_once('/').unwrap_or((below, ""));
     let rights = server.services.rights(caller, name);
-    match (method.as_str(), what) {
+    Some(match (method.as_str(), what) {
         // Anyone who may read a cache may see its settings.
         ("GET", "") | ("POST", "sample") => rights.pull || server.is_public(name),
         ("GET", "paths" | "search") => rights.pull,
@@ -133,8 +152,8 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> boo
         ("PUT" | "DELETE" | "POST", _) if what.starts_with("pins/") => rights.pin,
         ("PATCH", "") => rights.configure || rights.configure_retention,
         ("DELETE", "") => rights.destroy,
-        (_, _) => false,
-    }
+        (_, _) => return None,
+    })
 }
 
 /// Refuses settings that a token holder may not change. Quota and sharing are admin-only.
@@ -212,7 +231,8 @@ async fn create(server: Shared, caller: Extension<Caller>, request: Request) -> 
     // The right to create covers the initial settings.
     check_settings(&Rights::ALL, &caller, &settings)?;
     let secret = new.key.as_ref().map(parse_secret).transpose()?;
-    let view = try_blocking(move || create_cache(&server.services, &name, &settings, secret));
+    let view =
+        try_blocking(move || create_cache(&server.services, &caller, &name, settings, secret));
     Ok((StatusCode::CREATED, Json(view.await?)))
 }
 
@@ -228,6 +248,9 @@ async fn patch(
 ) -> Reply<CacheView> {
     let patch: CachePatch = server.json(request).await?;
     check_settings(&server.services.rights(&caller, &name), &caller, &patch)?;
+    if patch.tenant.is_some() && !caller.may_create_any_name() {
+        return Err(may_not_mark());
+    }
     let name = parse_name(&name)?;
     try_blocking(move || {
         let mut view = patch_cache(&server.services, &name, &patch)?.view();

@@ -455,7 +455,8 @@ impl Settings {
 }
 
 async fn create(server: Shared, name: Path<String>, request: Request) -> Result<(), Refusal> {
-    let rights = server.rights(request.headers(), &name);
+    let caller = caller(&server, request.headers());
+    let rights = server.services.rights(&caller, &name);
     if !rights.create {
         return Err(denial(&rights).into());
     }
@@ -463,8 +464,8 @@ async fn create(server: Shared, name: Path<String>, request: Request) -> Result<
     let name = name.parse().map_err(Failure::bad_request)?;
     let secret = settings.secret()?;
     let patch = settings.patch(&CacheSettings::default().skip_signed_by);
-    let created = try_blocking(move || create_cache(&server.services, &name, &patch, secret)).await;
-    match created {
+    let create = move || create_cache(&server.services, &caller, &name, patch, secret);
+    match try_blocking(create).await {
         Ok(_) => Ok(()),
         Err(failure) if failure.kind() == ErrorKind::Conflict => {
             Err(Failure::new(ErrorKind::CacheAlreadyExists, failure.message()).into())

@@ -21,7 +21,7 @@ use crate::http::state::Server;
 use crate::service::caches::browse;
 use crate::service::state::probes::Freshness;
 use crate::service::status::about;
-use crate::service::status::diagnosis::diagnose;
+use crate::service::status::diagnosis::{diagnose, is_outsider};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -103,11 +103,18 @@ async fn diagnosis(
 
 async fn namesakes(
     server: Shared,
+    caller: Extension<Caller>,
     Path((name, path)): Path<(String, StorePath)>,
 ) -> Reply<Vec<Namesake>> {
     let cache = server.cache(&name)?;
-    let found = blocking(move || browse::namesakes(&server.services, &cache, &path));
-    Ok(Json(found.await?))
+    let hides_pushers = is_outsider(&caller, &cache);
+    let mut found = blocking(move || browse::namesakes(&server.services, &cache, &path)).await?;
+    if hides_pushers {
+        for namesake in &mut found {
+            namesake.pushed_by = None;
+        }
+    }
+    Ok(Json(found))
 }
 
 async fn pushes(server: Shared, caller: Extension<Caller>) -> Json<Vec<RecentPush>> {

@@ -139,8 +139,9 @@ async fn private(
     check_count("query", query.paths.len())?;
     check(&server, &caller, &query.cache)?;
     let Extension(caller) = caller;
-    let report = find_private(&server.services, caller, query.paths).await;
-    if query.report_unknown {
+    let report_unknown = query.report_unknown;
+    let report = find_private(&server.services, caller, query).await;
+    if report_unknown {
         return Ok(Json(PrivateReply::Report(report)));
     }
     Ok(Json(PrivateReply::Paths(

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use attic_store::StorePath;
+use attic_store::{StorePath, StorePathHash};
 use axum::extract::{RawQuery, Request};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
+use hyper::StatusCode;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
@@ -24,6 +25,27 @@ pub(super) fn routes() -> Router<Arc<Server>> {
         .route("/nix-store", get(show).post(change))
         .route("/nix-store/paths", get(paths))
         .route("/nix-store/missing", get(missing))
+        .route("/nix-store/private", post(remember_private))
+}
+
+/// A guest may name only paths that the store has, so that it cannot fill the node's memory.
+async fn remember_private(
+    server: Shared,
+    caller: Extension<Caller>,
+    request: Request,
+) -> Result<StatusCode, Failure> {
+    let mut hashes: Vec<StorePathHash> = server.json(request).await?;
+    blocking(move || {
+        if *caller != Caller::Admin {
+            hashes = server.local.nix_store.valid_among(&hashes);
+        }
+        let history = &server.local.caches.private_history;
+        history
+            .remember_own_paths(&hashes)
+            .map_err(Failure::internal)?;
+        Ok(StatusCode::NO_CONTENT)
+    })
+    .await
 }
 
 async fn show(server: Shared, caller: Extension<Caller>) -> Json<SharingStatus> {

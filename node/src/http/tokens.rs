@@ -109,8 +109,18 @@ async fn pull_only(server: Shared, caller: Extension<Caller>) -> Reply<TokenDeri
             "no token is derived from the admin token: create one",
         ));
     };
-    let token = derive_pull_only(&server.local.identity(), parent).map_err(Failure::internal)?;
-    Ok(Json(TokenDerived { token }))
+    let services = &server.services;
+    let identity = server.local.identity();
+    for serial in 0..=u8::MAX {
+        let token = derive_pull_only(&identity, parent, serial).map_err(Failure::internal)?;
+        if let Caller::Token(derived) = services.authenticator.identify(token.as_bytes())
+            && (!services.seems_revoked(&derived) || services.seems_revoked(parent))
+        {
+            return Ok(Json(TokenDerived { token }));
+        }
+    }
+    let message = "all tokens that can be derived from this one were revoked";
+    Err(Failure::new(ErrorKind::WrongToken, message))
 }
 
 async fn inspect(server: Shared, request: Request) -> Reply<TokenReport> {

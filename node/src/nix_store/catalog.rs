@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use attic_store::{StoreDir, StorePath, StorePathHash};
+use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::Connection;
 
@@ -81,6 +81,11 @@ impl Catalog {
 
     pub(super) fn find(&self, hash: &StorePathHash) -> io::Result<Option<Details>> {
         Ok(self.find_all(&[*hash])?.pop())
+    }
+
+    /// `None` also if the store cannot be read.
+    pub(super) fn info(&self, hash: &StorePathHash) -> Option<PathInfo> {
+        self.find(hash).ok()??.parse()
     }
 
     /// The given paths that are valid. Opening the database costs more than a query.

@@ -28,8 +28,10 @@ impl NixStore {
         let knowledge = self.privacy.now();
         let mut newest = VecDeque::new();
         self.catalog.each(&mut |entry| {
-            if let Some((path, _)) =
-                rules.apply(entry, |hash, signers| knowledge.of_signers(hash, signers))
+            let offered = rules.apply(entry, |hash, signers| {
+                knowledge.of_signers(hash, signers, || self.catalog.info(hash))
+            });
+            if let Some((path, _)) = offered
                 && entry.built_here
             {
                 newest.push_back(path);

@@ -34,7 +34,7 @@ impl Inventory {
         let mut paths = Vec::new();
         let mut restricted = BTreeSet::new();
         let audience_of = |hash: &StorePathHash, signers: &[&str]| {
-            let audience = knowledge.of_signers(hash, signers);
+            let audience = knowledge.of_signers(hash, signers, || catalog.info(hash));
             if audience != Audience::Everybody {
                 restricted.insert(short_hash(hash));
             }

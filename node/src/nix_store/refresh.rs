@@ -47,7 +47,7 @@ impl NixStore {
         let inputs = ScanInputs {
             catalog: self.catalog.version(),
             rules: self.rules(caches),
-            privacy: knowledge.version,
+            privacy: knowledge.version.clone(),
         };
         let first = match scan.seen.as_ref().filter(|seen| seen.inputs == inputs) {
             Some(seen) if self.catalog.notices_signatures() || !seen.is_stale() => return,

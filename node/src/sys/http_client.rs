@@ -19,6 +19,7 @@ use url::Url;
 use crate::sys::decode::{Encoding, SmallError, decode_small};
 use crate::sys::redact::redact;
 
+use self::error::Elsewhere;
 pub(crate) use self::error::{FailureKind, FetchError};
 pub(crate) use self::login::{Login, LoginSource};
 pub(crate) use self::retry::Retries;
@@ -169,6 +170,7 @@ impl Client {
 
     /// The head of the answer, after redirects.
     async fn get(&self, url: &Url, resume: &Resume) -> Fetched<Response<Incoming>> {
+        let origin = url.origin();
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let began = Instant::now();
@@ -176,7 +178,11 @@ impl Client {
             if let Some(login) = &self.login {
                 login.apply(&url, &mut request).await?;
             }
-            let response = self.http.send(request).await?;
+            let mut response = self.http.send(request).await?;
+            if self.login.is_some() && url.origin() != origin {
+                let elsewhere = Elsewhere(url.origin().ascii_serialization());
+                response.extensions_mut().insert(elsewhere);
+            }
             if matches!(response.status().as_u16(), 400 | 401 | 403)
                 && let Some(login) = &self.login
                 && login.renew(began).await

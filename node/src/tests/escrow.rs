@@ -102,6 +102,7 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
         keep_references: true,
         history: Vec::new(),
         required: None,
+        tenant: None,
         destroyed: false,
     };
     let id = config.genesis.cache_id();

@@ -38,6 +38,7 @@ mod builder;
 mod events;
 mod nix_store;
 mod outsider;
+mod tenant;
 
 const VAULT: &str = "geheimfach-7q";
 const PIN: &str = "geheimnadel-3k";
@@ -344,6 +345,10 @@ async fn every_route_answers_the_same_with_and_without_private_data() {
     for (caller, before) in callers.iter().zip(before) {
         for (call, after) in caller.send_all(&calls).await {
             check_names_nothing(&call, &after, &secret);
+            if call.target.starts_with("/_") || call.target.ends_with("attic-cache-info") {
+                let is_unkept = after.contains("cache-control: no-store");
+                assert!(is_unkept, "a proxy may keep {call:?}: {after}");
+            }
             let before = comparable(&call, &before[&call]);
             let after = comparable(&call, &after);
             if before != after {

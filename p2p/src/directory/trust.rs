@@ -14,7 +14,7 @@ use crate::membership::revocation::{Revocation, Subject};
 use crate::membership::rights::MemberRights;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, PathRecord, RequiredKeys};
+use crate::record::{CacheConfig, PathRecord, RequiredKeys, TenantMark};
 use crate::signed::Signed;
 
 impl Directory {
@@ -208,6 +208,13 @@ impl Directory {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().required.as_ref())
             .max_by_key(|required| required.rank())
+    }
+
+    /// Whether a cache is a tenant's. Like its required keys, that may be in an earlier configuration.
+    pub fn tenant_mark(&self, cache: CacheId) -> Option<TenantMark> {
+        self.configs(cache)
+            .filter_map(|carried| carried.value.value().tenant)
+            .max()
     }
 
     /// The nodes that published the newest configuration of a cache.

@@ -63,6 +63,21 @@ pub struct CacheConfig {
     /// [`Directory::required_keys`]: crate::directory::Directory::required_keys
     #[serde(deserialize_with = "default_if_absent")]
     pub required: Option<RequiredKeys>,
+    /// `None` if the cache was never marked, or an older version wrote this configuration.
+    /// [`Directory::tenant_mark`] has the value in force.
+    ///
+    /// [`Directory::tenant_mark`]: crate::directory::Directory::tenant_mark
+    #[serde(deserialize_with = "default_if_absent")]
+    pub tenant: Option<TenantMark>,
+}
+
+/// Whether a cache is a tenant's. The greatest counts, so a mark outranks its concurrent lifting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TenantMark {
+    /// The version of the configuration that set or lifted it.
+    pub since: u64,
+    /// False if it was lifted.
+    pub is_set: bool,
 }
 
 /// The keys of which one must have signed a path before the cache signs it.
@@ -88,8 +103,12 @@ impl Serialize for CacheConfig {
         let identity = (&self.genesis, self.version, &self.public_keys);
         let settings = (self.priority, self.public, &self.store_dir, self.retention);
         let first = (identity, settings, self.destroyed);
+        let later = (self.keep_references, &self.history, &self.required);
+        if self.tenant.is_some() {
+            return (first, later, self.tenant).serialize(to);
+        }
         if self.required.is_some() {
-            return (first, self.keep_references, &self.history, &self.required).serialize(to);
+            return (first, later).serialize(to);
         }
         match (self.keep_references, self.history.is_empty()) {
             (true, true) => first.serialize(to),
@@ -122,6 +141,12 @@ impl CacheConfig {
     pub fn require_signed_by(&mut self, keys: Vec<PublicKey>) {
         let since = self.version;
         self.required = Some(RequiredKeys { since, keys });
+    }
+
+    /// From this version on, the cache is a tenant's, or no longer.
+    pub fn set_tenant_mark(&mut self, is_set: bool) {
+        let since = self.version;
+        self.tenant = Some(TenantMark { since, is_set });
     }
 
     /// Whether members would refuse to read it.
@@ -202,6 +227,7 @@ mod tests {
             keep_references,
             history: Vec::new(),
             required: None,
+            tenant: None,
         };
         let encode = |keep_references| Signed::new(config(keep_references), &owner).encode();
         let [keeping, not_keeping] = [true, false].map(encode);

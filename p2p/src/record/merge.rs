@@ -107,10 +107,11 @@ impl CacheConfig {
     }
 
     /// Adds what `other`, of a lower rank, knows: its keys, earlier ends, a destruction, and a later
-    /// change of the required keys. The newest key signs.
+    /// change of the required keys or the tenant's mark. The newest key signs.
     pub fn merge(&mut self, other: &CacheConfig) {
         let required = self.required.iter().chain(&other.required).cloned();
         self.required = required.max_by_key(RequiredKeys::rank);
+        self.tenant = self.tenant.max(other.tenant);
         if !self.has_history() || !other.has_history() {
             return;
         }

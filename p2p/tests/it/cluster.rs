@@ -130,6 +130,7 @@ impl Cluster {
             keep_references: true,
             history: Vec::new(),
             required: None,
+            tenant: None,
         };
         Record::Cache(Signed::new(config, &self.owner))
     }

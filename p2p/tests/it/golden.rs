@@ -335,6 +335,7 @@ fn golden_records() {
         keep_references: true,
         history: Vec::new(),
         required: None,
+        tenant: None,
     };
     let cache = CacheId::from_bytes([4; 16]);
     let grant = |right| {

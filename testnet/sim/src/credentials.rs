@@ -116,6 +116,7 @@ impl Credentials {
             keep_references: true,
             history: Vec::new(),
             required: None,
+            tenant: None,
         }
     }
 

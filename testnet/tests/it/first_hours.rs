@@ -66,7 +66,7 @@ fn use_reports_the_effective_configuration() {
     );
     let mut overruled = cli.command(&["use", "main"]);
     overruled.env("NIX_CONFIG", "substituters = https://cache.example");
-    let output = program::run(&mut overruled).succeeds();
+    let output = program::run(&mut overruled).exits_with(1);
     output
         .prints("warning: \"main\" is in ")
         .prints("hint: try it without the environment variable");

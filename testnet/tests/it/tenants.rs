@@ -3,10 +3,13 @@
 use std::fs;
 
 use testnet::cluster::Cluster;
+use testnet::nginx::Nginx;
 use testnet::node::TestNode;
 use testnet::program::until;
+use testnet::proxy::FaultProxy;
+use testnet::sys::temp_dir;
 
-use crate::workstation::Workstation;
+use crate::workstation::{Workstation, derivation};
 
 fn token_of(node: &TestNode, name: &str) -> String {
     let rights = [
@@ -210,4 +213,156 @@ fn use_warns_before_it_replaces_the_token_of_another_login() {
     user.run_ok("for cache in work:alice-app other:bob-app; do attic-node cache create $cache; attic-node use $cache; done")
         .prints("replaces that of \"alice\"")
         .prints("cannot read \"alice-app\"");
+}
+
+#[test]
+fn the_team_is_not_advised_to_use_a_tenants_cache_and_is_told_if_it_does() {
+    let cluster = Cluster::on_loopback(2, "").join_all();
+    let node = &cluster[0];
+    let alice = Workstation::logged_in(node, &token_of(node, "alice"));
+    let first = alice.run_ok("attic-node doctor work:").prints("no cache");
+    assert!(!first.stdout.contains("\"main\""), "{first}");
+    alice
+        .run_ok("attic-node cache create work:alice-app --public")
+        .prints("Tenant: true");
+    alice
+        .run("attic-node cache configure work:alice-app --tenant=false")
+        .exits_with(1);
+
+    let colleague = Workstation::new();
+    let run = |command: &str| {
+        let data = node.data_dir().display();
+        colleague.run_ok(&format!("attic-node --data-dir {data} {command}"))
+    };
+    run("use main");
+    let unused = run("doctor");
+    assert!(!unused.stdout.contains("alice-app"), "{unused}");
+    run("use alice-app");
+    run("doctor").prints("\"alice-app\", which is a tenant's cache");
+    run("cache configure alice-app --tenant=false").prints("Tenant: false");
+}
+
+#[test]
+fn a_path_that_this_machine_has_pushed_to_a_tenants_cache_stays_private_on_it() {
+    let node = TestNode::start();
+    let lead = Workstation::logged_in(&node, &token_of(&node, "lead"));
+    lead.run_ok("attic-node cache create work:lead-team");
+    let data = format!("ATTIC_NODE_DATA_DIR={}", node.data_dir().display());
+    for (name, variable, is_private) in [("far", "", false), ("near", data.as_str(), true)] {
+        lead.build(name, "echo secret > $out");
+        lead.run_ok(&format!("{variable} attic-node push work:lead-team result"));
+        let planned = lead.run_ok(&format!("{data} attic-node push main result --dry-run"));
+        let warns = planned.stderr.contains("comes from a private cache");
+        assert_eq!(warns, is_private, "{planned}");
+    }
+}
+
+#[test]
+fn a_tenant_is_told_what_only_the_owner_may_do_and_no_members_name() {
+    let cluster = Cluster::on_loopback(2, "[mesh]\nname = \"kellerrechner\"\n").join_all();
+    let alice = Workstation::logged_in(&cluster[0], &token_of(&cluster[0], "alice"));
+    alice.run_ok("attic-node login work --set-default; attic-node cache create alice-app");
+    for command in ["du", "key rotate alice-app --no-confirm"] {
+        let refused = alice.run(&format!("attic-node {command}")).exits_with(1);
+        refused.prints("ask the node's owner to do this");
+    }
+    alice
+        .run_ok("ATTIC_NODE_TOKEN=other attic-node ls alice-app")
+        .prints("ATTIC_NODE_TOKEN is ignored");
+    let path = alice.build("hello", "echo hello > $out");
+    alice.run_ok("attic-node use alice-app");
+    let missing = alice.run(&format!("attic-node doctor {path}"));
+    alice.run_ok("attic-node push alice-app result");
+    let served = alice.run_ok(&format!("attic-node doctor {path}"));
+    for told in [missing, served] {
+        assert!(!told.stdout.contains("kellerrechner"), "{told}");
+    }
+
+    let stranger = Workstation::new();
+    let endpoint = format!("--endpoint http://{}", cluster[0].address());
+    stranger.run_ok(&format!("attic-node use main {endpoint}"));
+    stranger
+        .run(&format!("attic-node doctor {path} {endpoint}"))
+        .prints("Nobody offers");
+}
+
+#[test]
+fn use_ends_nixs_memory_of_misses_and_replaces_a_revoked_token() {
+    let node = TestNode::start();
+    let alice = Workstation::logged_in(&node, &token_of(&node, "alice"));
+    let path = alice.build("hello", "echo hello > $out");
+    alice.run_ok("attic-node cache create work:alice-app; attic-node use work:alice-app");
+    alice.run_ok("attic-node push work:alice-app result; rm result; nix-store --gc");
+    let id = node
+        .cli()
+        .json(&["token", "inspect", &token_of_nix(&alice)])["id"]
+        .clone();
+    node.run_ok(&["token", "revoke", id.as_str().unwrap(), "--no-confirm"]);
+    let fetch = format!("nix-store --realise {path}");
+    alice.run(&fetch).fails();
+    alice.run_ok("attic-node use work:alice-app");
+    alice.run_ok(&fetch);
+    alice
+        .run_ok("attic-node use work:alice-app --nixos")
+        .prints("needs a token in its netrc-file");
+}
+
+#[test]
+fn a_token_follows_no_redirect_to_another_origin() {
+    let node = TestNode::start();
+    let token = token_of(&node, "alice");
+    let other = FaultProxy::clean(node.address());
+    let root = temp_dir();
+    let nginx =
+        |directives: String| Nginx::start([127, 0, 0, 1].into(), root.path(), None, &directives);
+    let target = format!("http://{}", other.address());
+    let away = nginx(format!("return 307 {target}$request_uri;"));
+    let alice = Workstation::new();
+    let login = |url: String| alice.run(&format!("attic-node login work {url} {token}"));
+    login(away.url())
+        .exits_with(1)
+        .prints(&format!("if the node is at {target}, use that address"));
+    alice
+        .run(&format!(
+            "attic-node token exchange secret --endpoint {}",
+            away.url()
+        ))
+        .exits_with(1)
+        .prints("redirects to");
+    assert!(other.log().is_empty());
+    alice.run_ok(&format!(
+        "attic-node cache info main --endpoint {}",
+        away.url()
+    ));
+
+    let pass = format!("proxy_pass http://{}/;", node.address());
+    let dropping = nginx(format!(
+        "location /node/ {{ {pass} proxy_set_header Authorization ''; }}"
+    ));
+    login(format!("{}/node", dropping.url()))
+        .exits_with(1)
+        .prints("does not reach the node");
+    let within = nginx(format!(
+        "location /node/ {{ {pass} }} location /old/ {{ rewrite ^/old/(.*) /node/$1 redirect; }}"
+    ));
+    login(format!("{}/old", within.url())).succeeds();
+}
+
+#[test]
+fn a_running_watch_store_takes_up_a_new_login() {
+    let node = TestNode::start();
+    let alice = Workstation::logged_in(&node, &node.issue_token("old", &["--push=main"]));
+    let next = node.issue_token("new", &["--push=main"]);
+    let owner = format!("attic-node --data-dir {}", node.data_dir().display());
+    alice.build("first", "echo > $out");
+    alice.run_ok(&format!(
+        "mkfifo log; attic-node watch-store work:main 2> log & exec 3< log; read started <&3
+         attic-node login work http://{} {next}
+         {owner} token revoke --sub old --no-confirm
+         nix-build --no-substitute -E '{}'
+         kill $!; wait $!",
+        node.address(),
+        derivation("later", "echo > $out")
+    ));
+    node.run_ok(&["ls", "main"]).prints("-later");
 }

@@ -9,6 +9,7 @@ use reqwest::Url;
 use serde::Deserialize;
 
 use crate::args::GlobalArgs;
+use crate::client::redirect;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::files::{self, Readers};
@@ -53,25 +54,26 @@ async fn identity_token(audience: &str) -> Result<String> {
     let request = async {
         let client = reqwest::Client::builder()
             .tls_backend_preconfigured(client_config(Vec::new()))
+            .redirect(redirect::within_origin())
             .timeout(TIMEOUT)
             .build()?;
-        client
-            .get(url)
-            .bearer_auth(bearer)
-            .send()
-            .await?
-            .error_for_status()?
-            .json()
-            .await
+        let response = client.get(url).bearer_auth(bearer).send().await?;
+        if let Some(target) = redirect::elsewhere(&response) {
+            return Ok(Err(redirect::endpoint_of(&target, "")));
+        }
+        response.error_for_status()?.json().await.map(Ok)
     };
-    let reply: reqwest::Result<Reply> = request.await;
-    let failed = |error: reqwest::Error| {
-        CliError::Incomplete(format!(
-            "ask GitHub for the job's identity: {}",
-            chain(&error.without_url())
-        ))
+    let reply: reqwest::Result<Result<Reply, String>> = request.await;
+    let cause = match reply {
+        Ok(Ok(reply)) => return Ok(reply.value),
+        Ok(Err(target)) => format!(
+            "it redirects to {target}, which gets no token; if that is right, set ACTIONS_ID_TOKEN_REQUEST_URL to it"
+        ),
+        Err(error) => chain(&error.without_url()),
     };
-    Ok(reply.map_err(failed)?.value)
+    Err(CliError::Incomplete(format!(
+        "ask GitHub for the job's identity: {cause}"
+    )))
 }
 
 #[derive(Deserialize)]

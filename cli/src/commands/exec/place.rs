@@ -9,12 +9,12 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use attic_node_core::sys::nix_conf::syntax::is_value;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::nix::LocalStore;
-use crate::nix_conf::syntax::is_value;
 use crate::queue::Queue;
 use crate::unattended::run::state_home;
 

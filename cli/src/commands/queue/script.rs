@@ -6,13 +6,14 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::syntax::is_value;
+
 use crate::args::unattended::QueueHookArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::machine::conf::{SystemConf, sudo_user};
 use crate::machine::hook::{self, script};
 use crate::nix::effect::Settings;
-use crate::nix_conf::syntax::is_value;
 use crate::queue::Queue;
 use crate::shell::quote;
 

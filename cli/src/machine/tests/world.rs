@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::syntax::lines;
 use attic_store::CacheName;
 
 use crate::machine::build_hook::DROP_IN;
@@ -18,7 +19,6 @@ use crate::machine::setup::Setup;
 use crate::machine::step::Step;
 use crate::machine::unit;
 use crate::nix_conf::Substituter;
-use crate::nix_conf::syntax::lines;
 
 pub(super) const CONF: &str = "/etc/nix/nix.conf";
 pub(super) const NETRC: &str = "/etc/nix/netrc";
@@ -71,6 +71,7 @@ impl World {
             substituter,
             is_public: true,
             is_shared: true,
+            is_tenants: false,
             store_dir: STORE.to_owned(),
             ended_keys: Vec::new(),
         });

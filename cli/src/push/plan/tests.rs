@@ -25,6 +25,7 @@ fn signed(number: u64, key: &SecretKey, message: Option<&[u8]>) -> LocalPath {
 
 fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
     PushSession {
+        is_private: false,
         wait_because: None,
         logs_stay_local: false,
         session: None,

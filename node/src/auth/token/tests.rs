@@ -205,7 +205,7 @@ fn a_derived_token_ends_with_its_parents_key_and_has_no_claim_for_older_members(
     let (new, _) = secret(&[2; 32]);
     let parent = signed(Algorithm::HS256, &key, &claims(json!({})));
     let parent = keys(&[&old]).verify(&parent).unwrap();
-    let text = super::derive_pull_only(&Identity::from_seed([1; 32]), &parent).unwrap();
+    let text = super::derive_pull_only(&Identity::from_seed([1; 32]), &parent, 0).unwrap();
     let derived = keys(&[&new, &old]).verify(&text).unwrap();
     assert!(derived.caches.of(&"a".parse().unwrap()).pull);
     assert_eq!(keys(&[&new]).verify(&text), Err(UnknownKey));

@@ -57,7 +57,8 @@ impl ClusterContext {
         member: NodeId,
         hashes: &[StorePathHash],
     ) -> Option<PrivateFacts> {
-        let knowledge = self.local.privacy.now();
+        // A member whose Nix uses a tenant's cache reads that cache's log itself.
+        let knowledge = self.local.privacy.for_client(&[]);
         // Without the member's certificate, the answer would be that nothing is private.
         let knows_rights = self.view.member(member).is_some();
         if !knows_rights || self.view.knowledge() == Knowledge::CatchingUp {

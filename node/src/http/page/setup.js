@@ -71,10 +71,17 @@ const office = () => card("Set up an office",
   snippet(RECIPE),
   prose("Members then learn which programs the others have, and can read all that they build. Anybody who can use Nix on one member can run code on all the others."));
 
+/**
+ * A tenant's cache is offered only to her, and on its own page.
+ * @param {About} about
+ * @param {CacheView} cache
+ */
+const isForeign = (about, cache) => cache.tenant && (about.admin || !cache.rights.r);
+
 /** @param {About} about */
 export function setup(about) {
   const named = decodeURIComponent(location.pathname.split("/").at(-1) ?? "");
-  const caches = about.caches.filter((cache) => !named || cache.name === named);
+  const caches = about.caches.filter((cache) => named ? cache.name === named : !isForeign(about, cache));
   if (caches.length === 0) {
     return [title(named ? `No public cache is called “${named}”` : "This node has no public cache"), note("Sign in to see private caches.")];
   }

@@ -11,6 +11,7 @@ type SizedPath = { path: string; nar_size: number; from_nix_store?: boolean };
 interface CacheView {
   name: string;
   public: boolean;
+  tenant: boolean;
   store_dir: string;
   public_key: string;
   old_public_keys: string[];

@@ -9,6 +9,7 @@ use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::api::failure::Failure;
 use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
+use crate::auth::Caller;
 use crate::caches::announce::Announce;
 use crate::caches::{Cache, CacheError, SharedCache, fresh_key, patched};
 use crate::jobs::keys::retire::{IfUnreachable, retire};
@@ -25,10 +26,17 @@ pub(crate) fn find_cache(services: &Services, name: &CacheName) -> Result<Arc<Ca
 /// Creates a cache, and shares it if wanted and allowed. Blocks on the disk.
 pub(crate) fn create_cache(
     services: &Services,
+    caller: &Caller,
     name: &CacheName,
-    settings: &CachePatch,
+    mut settings: CachePatch,
     secret: Option<SecretKey>,
 ) -> Result<CacheView, Failure> {
+    if !caller.may_create_any_name() {
+        if settings.tenant == Some(false) {
+            return Err(may_not_mark());
+        }
+        settings.tenant = Some(true);
+    }
     if let Some(secret) = &secret {
         refuse_ended(services, &secret.public())?;
     }
@@ -41,7 +49,7 @@ pub(crate) fn create_cache(
             unshared_because.is_none().then_some(cluster)
         }
     };
-    let mut cache = services.local.caches.create(name, settings, secret)?;
+    let mut cache = services.local.caches.create(name, &settings, secret)?;
     if let Some(cluster) = cluster {
         cache = share(services, &cluster, &cache)?;
     }
@@ -50,6 +58,12 @@ pub(crate) fn create_cache(
         older_writers: older_writers(services, name),
         ..cache.view()
     })
+}
+
+/// Refuses a caller that asks to set or lift the mark of a tenant's cache.
+pub(crate) fn may_not_mark() -> Failure {
+    let message = "only the node's owner decides whether a cache is a tenant's";
+    Failure::new(ErrorKind::Forbidden, message)
 }
 
 /// The reason why this node may not share a cache of this name.
@@ -82,7 +96,8 @@ pub(crate) fn patch_cache(
         || patch.store_dir.is_some()
         || patch.retention_period.is_some()
         || patch.keep_references.is_some()
-        || patch.require_signed_by.is_some();
+        || patch.require_signed_by.is_some()
+        || patch.tenant.is_some();
     // The other settings are this node's.
     let cluster = if !is_for_all && patch.public.is_none() && patch.shared.is_none() {
         None
@@ -102,6 +117,9 @@ pub(crate) fn patch_cache(
                 local.copy_settings(&settings, config);
                 if patch.require_signed_by.is_some() {
                     config.require_signed_by(settings.require_signed_by.clone());
+                }
+                if let Some(is_set) = patch.tenant {
+                    config.set_tenant_mark(is_set);
                 }
             };
             let _editing = cluster.owners.configs.editing.lock();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use attic_store::SecretKey;
 
 use crate::api::{CachePatch, RetentionPeriod};
+use crate::auth::Caller;
 use crate::caches::CacheError;
 use crate::config::CacheConfig;
 use crate::local::Local;
@@ -179,7 +180,7 @@ fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> 
         ..CachePatch::default()
     };
     let Some(cache) = services.local.caches.find(wanted.name.as_str()) else {
-        return create_cache(services, &wanted.name, &patch, secret()?)
+        return create_cache(services, &Caller::Admin, &wanted.name, patch, secret()?)
             .map(drop)
             .map_err(|failure| failure.message);
     };

@@ -113,6 +113,7 @@ pub(crate) fn plan(
         full_because: full_because(services, &cache.name),
         quota_left,
         check_private: private::needs_check(services, caller, cache),
+        is_private: !cache.settings.public,
         wait_because: Hindrance::of(services, cache).map(|hindrance| hindrance.cause().to_owned()),
         logs_stay_local: services
             .shared(cache)

@@ -4,11 +4,12 @@
 //! learns only of paths for which it shows the cache's signature.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 
 use attic_store::{PathInfo, StorePathHash};
 
-use crate::api::PrivateReport;
+use crate::api::{PrivateQuery, PrivateReport};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::audience::{Audience, Missing, PathFacts, PrivateCache, audience};
@@ -24,21 +25,21 @@ pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -
     cache.settings.public && (may_have_private || *caller != Caller::Admin)
 }
 
-/// Which of `paths` are private, and which may be. Asks members where this node cannot tell.
+/// Which paths are private, and which may be. Asks members where this node cannot tell.
 pub(crate) async fn find_private(
     services: &Arc<Services>,
     caller: Caller,
-    paths: Vec<PathInfo>,
+    query: PrivateQuery,
 ) -> PrivateReport {
     // Until then, the paths of other members are unknown.
     services.cluster.started().await;
-    let paths = Arc::new(paths);
+    let query = Arc::new(query);
     let mut told = None;
     if let Some(cluster) = services.cluster.get() {
         let asking = Arc::clone(&cluster);
-        let asked = Arc::clone(&paths);
+        let asked = Arc::clone(&query);
         let hashes = services
-            .blocking(move |_| to_ask_about(&asking, &asked))
+            .blocking(move |_| to_ask_about(&asking, &asked.paths))
             .await;
         if !hashes.is_empty() {
             cluster.finder.sync.wait().await;
@@ -46,7 +47,7 @@ pub(crate) async fn find_private(
         }
     }
     services
-        .blocking(move |services| report(services, &caller, &paths, told.as_ref()))
+        .blocking(move |services| report(services, &caller, &query, told.as_ref()))
         .await
 }
 
@@ -71,24 +72,34 @@ fn to_ask_about(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
 fn report(
     services: &Services,
     caller: &Caller,
-    paths: &[PathInfo],
+    query: &PrivateQuery,
     told: Option<&PrivateFacts>,
 ) -> PrivateReport {
-    let knowledge = services.local.privacy.now();
+    let privacy = &services.local.privacy;
+    let knowledge = match &query.trusted_keys {
+        Some(keys) => privacy.for_client(keys),
+        None => privacy.now(),
+    };
     let mut holders = BTreeMap::<StorePathHash, Vec<PrivateCache>>::new();
     for (hash, cache) in told.iter().flat_map(|told| &told.paths) {
         holders.entry(*hash).or_default().push(cache.clone());
     }
     let mut report = PrivateReport::default();
-    for info in paths {
+    for info in &query.paths {
         let hash = *info.path.hash();
         let mut facts = knowledge.facts(info);
         if let Some(told) = told {
-            facts
-                .held_by
-                .extend(holders.get(&hash).into_iter().flatten().cloned());
+            for cache in holders.remove(&hash).unwrap_or_default() {
+                knowledge.add_holder(&mut facts, &hash, cache);
+            }
             complete(&mut facts, &knowledge, told, info);
         }
+        for cache in mem::take(&mut facts.held_by_tenants) {
+            if has_pushed(services, caller, &cache, info) {
+                facts.held_by.push(cache);
+            }
+        }
+        knowledge.add_publication(&mut facts, info);
         facts
             .held_by
             .retain(|cache| may_ask(services, caller, cache));
@@ -108,8 +119,22 @@ fn complete(facts: &mut PathFacts, knowledge: &Knowledge, told: &PrivateFacts, i
             facts.signed_by.push(cache.clone());
         }
     }
-    facts.is_published = knowledge.is_published(info);
     facts.missing.take_if(|missing| *missing == Missing::Key);
+}
+
+/// A machine without a node keeps no record of its pushes, so the subject of its token stands for it.
+fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCache, info: &PathInfo) -> bool {
+    let Caller::Token(token) = caller else {
+        return false;
+    };
+    let caches = services.local.caches.snapshot();
+    let Some(cache) = caches.values().find(|cache| cache.is_or_was(to)) else {
+        return false;
+    };
+    let pushers = services.pushers_of(cache, info).unwrap_or_default();
+    pushers
+        .iter()
+        .any(|pusher| token.subject.as_ref() == Some(&pusher.subject))
 }
 
 /// Whether the caller may find out what a cache has. The plan of a push tells that too.

@@ -174,7 +174,8 @@ fn refuse_private(
         return Ok(());
     }
     let context = &cluster.context;
-    let mut facts = context.local.privacy.now().facts(info);
+    // Only the job knows which tenants' caches its Nix uses.
+    let mut facts = context.local.privacy.for_client(&[]).facts(info);
     facts
         .held_by
         .retain(|private| context.may_read(job, private));

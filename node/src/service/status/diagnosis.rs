@@ -61,6 +61,12 @@ pub(crate) async fn diagnose(
             })
         }
     };
+    if is_outsider(caller, &cache) {
+        return Ok(Diagnosis {
+            served,
+            ..Diagnosis::default()
+        });
+    }
     if let Some(served) = served.as_mut().filter(|served| served.is_in_cache) {
         let cache = Arc::clone(&cache);
         let info = served.info.clone();
@@ -90,6 +96,12 @@ pub(crate) async fn diagnose(
         diagnosis.quarantined = reason.await == Some(DelReason::Quarantine);
     }
     Ok(diagnosis)
+}
+
+/// Whether the caller is not of the team, and so learns nothing of members and their Nix stores.
+pub(crate) fn is_outsider(caller: &Caller, cache: &Cache) -> bool {
+    let is_limited = matches!(caller, Caller::Token(_)) && !caller.may_create_any_name();
+    caller.is_tenant() || (is_limited && cache.settings.tenant)
 }
 
 async fn ask_members(

@@ -1,7 +1,7 @@
 //! Why a download failed, and whether it is worth another attempt.
 
-use std::io;
 use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 
 use attic_store::http_client::HttpError;
 use httpdate::parse_http_date;
@@ -21,9 +21,10 @@ pub(crate) enum FetchError {
     Send(#[from] HttpError),
     #[error("the answer broke off")]
     Broken(#[source] hyper::Error),
-    #[error("answered {status}")]
+    #[error("answered {status}{}", elsewhere.as_ref().map(Elsewhere::to_string).unwrap_or_default())]
     Status {
         status: StatusCode,
+        elsewhere: Option<Elsewhere>,
         retry_after: Option<Duration>,
     },
     #[error("the answer is longer than {0} bytes")]
@@ -43,6 +44,20 @@ pub(crate) enum FetchError {
     Changed,
 }
 
+/// The origin that has answered a request without its login, after a redirect.
+#[derive(Clone, Debug)]
+pub(crate) struct Elsewhere(pub(super) String);
+
+impl fmt::Display for Elsewhere {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let origin = &self.0;
+        write!(
+            f,
+            " after a redirect to {origin}, which gets no login: if it needs one, name that address instead"
+        )
+    }
+}
+
 impl FetchError {
     /// Classifies the error for the circuit breaker.
     pub(crate) fn kind(&self) -> FailureKind {
@@ -60,6 +75,7 @@ impl FetchError {
         let header = response.headers().get(RETRY_AFTER);
         FetchError::Status {
             status: response.status(),
+            elsewhere: response.extensions().get().cloned(),
             retry_after: header.and_then(|value| retry_after(value, SystemTime::now())),
         }
     }

@@ -65,6 +65,7 @@ mod tests {
     /// All pauses, in milliseconds, if each attempt gets this answer at once.
     fn pauses(status: u16, retry_after: Option<u64>) -> Vec<u128> {
         let error = FetchError::Status {
+            elsewhere: None,
             status: status.try_into().unwrap(),
             retry_after: retry_after.map(Duration::from_secs),
         };

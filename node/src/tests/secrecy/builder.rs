@@ -60,6 +60,14 @@ impl Builder {
         info.add_signature(signature);
     }
 
+    /// Has this store's Nix trust a key, as `use` does.
+    pub(super) fn trust(&self, key: &SecretKey) {
+        let dir = self.root.path().join("etc/nix");
+        fs::create_dir_all(&dir).unwrap();
+        let line = format!("extra-trusted-public-keys = {}\n", key.public());
+        fs::write(dir.join("nix.conf"), line).unwrap();
+    }
+
     pub(super) fn refer(&self, referrer: StorePathHash, reference: StorePathHash) {
         let insert = "INSERT INTO Refs SELECT a.id, b.id FROM ValidPaths a, ValidPaths b \
             WHERE a.path = ? AND b.path = ?";

@@ -67,9 +67,11 @@ fn use_reports_whether_the_daemon_applies_the_setting() {
     let node = TestNode::start();
     let mut daemon = Daemon::start();
     let use_main = |daemon: &Daemon| -> Outcome {
-        program::run(daemon.reach(&mut node.cli().command(&["use", "main"]))).succeeds()
+        program::run(daemon.reach(&mut node.cli().command(&["use", "main"])))
     };
-    let untrusted = use_main(&daemon).prints("its daemon ignores such settings of users");
+    let untrusted = use_main(&daemon)
+        .exits_with(1)
+        .prints("its daemon ignores such settings of users");
     assert!(!untrusted.stderr.contains('✅'), "{untrusted}");
     let mut lines = untrusted.stderr.lines();
     let hint = lines.find_map(|line| line.strip_prefix("hint: set it for all users: "));
@@ -78,10 +80,14 @@ fn use_reports_whether_the_daemon_applies_the_setting() {
     let add = hint.split(" && ").next().unwrap_or(hint);
     let add = add.split("; then ").next().unwrap_or(add);
     program::run(Command::new("sh").args(["-c", add])).succeeds();
-    let outdated = use_main(&daemon).prints("its daemon was started before that was set");
+    let outdated = use_main(&daemon)
+        .exits_with(1)
+        .prints("its daemon was started before that was set");
     outdated.prints("hint: start it again: ");
     daemon.start_again();
-    use_main(&daemon).prints("✅ Nix substitutes from \"main\"");
+    use_main(&daemon)
+        .succeeds()
+        .prints("✅ Nix substitutes from \"main\"");
 }
 
 #[test]

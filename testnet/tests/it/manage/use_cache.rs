@@ -243,7 +243,7 @@ fn substituters_that_are_switched_off_are_named() {
     let node = TestNode::start();
     let file = write_nix_conf(node.cli(), "substitute = false\n");
     let remedy = format!("`substitute = false` from {}:1", file.display());
-    let used = node.run_ok(&["use", "main"]).prints(&remedy);
+    let used = node.run(&["use", "main"]).exits_with(1).prints(&remedy);
     assert!(!used.stderr.contains('✅'), "{used}");
     node.run(&["doctor"]).exits_with(1).prints(&remedy);
 }

@@ -65,6 +65,7 @@ impl Applier {
             return Ok(());
         };
         config.required = self.view.directory().required_keys(id).cloned();
+        config.tenant = self.view.directory().tenant_mark(id);
         let known = self.local.caches.find_shared(&id);
         let is_left_alone = match &known {
             Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
@@ -226,6 +227,9 @@ fn follow_config(settings: &mut Settings, config: &CacheConfig) {
     // Otherwise a limit that an older version has set on this node stays.
     if let Some(required) = &config.required {
         settings.require_signed_by = required.keys.clone();
+    }
+    if let Some(mark) = config.tenant {
+        settings.tenant = mark.is_set;
     }
     let mut keys = config.public_keys.iter().cloned();
     settings.public_key = keys.next();

@@ -40,15 +40,16 @@ impl Applier {
         let directory = self.view.directory();
         let private: Vec<_> = directory
             .private_caches()
-            .map(|(id, config)| (id, config.clone()))
+            .map(|(id, config)| (id, config.clone(), directory.tenant_mark(id)))
             .collect();
         drop(directory);
         let mut written = Ok(());
-        for (id, config) in private {
+        for (id, config, mark) in private {
             let contents = Contents {
                 paths: &paths_of(id),
                 keys: &config.public_keys,
                 has_stored_paths: false,
+                is_tenants: mark.map(|mark| mark.is_set),
             };
             let history = &self.local.caches.private_history;
             // A write that succeeds includes those that have failed before.

@@ -147,6 +147,9 @@ impl CacheConfigs {
         {
             config.require_signed_by(settings.require_signed_by.clone());
         }
+        if config.tenant.is_some_and(|mark| mark.is_set) != settings.tenant {
+            config.set_tenant_mark(settings.tenant);
+        }
         let current = cache.public_key();
         let old = &settings.old_public_keys;
         if !config.has_history() {

@@ -147,6 +147,7 @@ impl CacheConfigs {
             keep_references: true,
             history: Vec::new(),
             required: None,
+            tenant: None,
         };
         if !cache.settings.require_signed_by.is_empty() {
             config.require_signed_by(cache.settings.require_signed_by.clone());

@@ -3,6 +3,7 @@
 use std::io;
 
 use attic_p2p::ids::CacheId;
+use attic_p2p::record::NarTag;
 use attic_store::pusher::Pushers;
 use attic_store::{PathInfo, StorePathHash};
 
@@ -45,15 +46,22 @@ impl Announce for PathAnnouncer {
         self.view.is_announced(id, hash)
     }
 
+    fn has_build(&self, id: CacheId, info: &PathInfo) -> bool {
+        self.view
+            .build(id, info.path.hash(), NarTag::of(&info.nar_hash))
+            .is_some_and(|record| record.info.nar_hash == info.nar_hash)
+    }
+
     fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool {
         self.view.directory().has_or_had(id, *hash)
     }
 
-    fn private_caches(&self) -> Vec<PrivateCache> {
+    fn private_caches(&self) -> Vec<(PrivateCache, bool)> {
         let directory = self.view.directory();
+        let is_tenants = |id| directory.tenant_mark(id).is_some_and(|mark| mark.is_set);
         directory
             .private_caches()
-            .map(|(id, config)| PrivateCache::logged(id, config))
+            .map(|(id, config)| (PrivateCache::logged(id, config), is_tenants(id)))
             .collect()
     }
 

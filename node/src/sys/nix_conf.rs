@@ -1,4 +1,4 @@
-//! The files from which Nix takes its settings, to tell a person where one is set.
+//! The files from which Nix takes its settings, and the lines in them. Does not run Nix.
 //!
 //! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in
 //! `users.cc`.
@@ -6,26 +6,32 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use super::syntax::lines;
+use attic_store::PublicKey;
+
+use self::syntax::lines;
+
+pub mod syntax;
 
 /// One line that sets something.
-pub(crate) struct Assignment {
+pub struct Assignment {
     /// `FILE:LINE`, or the name of a variable.
-    pub(crate) place: String,
+    pub place: String,
     /// Without the prefix `extra-`.
-    pub(crate) name: String,
+    pub name: String,
     /// Whether it has that prefix, and so adds to the earlier value.
-    pub(crate) is_extra: bool,
-    pub(crate) value: Vec<String>,
+    pub is_extra: bool,
+    /// The words after `=`.
+    pub value: Vec<String>,
 }
 
-pub(crate) fn system_conf_dir() -> PathBuf {
+/// The directory of the nix.conf for all users.
+pub fn system_conf_dir() -> PathBuf {
     let set = env::var_os("NIX_CONF_DIR").filter(|dir| !dir.is_empty());
     set.map_or_else(|| "/etc/nix".into(), PathBuf::from)
 }
 
 /// The user's files, the one with the highest precedence first.
-pub(crate) fn user_files() -> Vec<PathBuf> {
+pub fn user_files() -> Vec<PathBuf> {
     let absolute = |name| {
         let paths = env::var_os(name).unwrap_or_default();
         env::split_paths(&paths)
@@ -56,7 +62,7 @@ pub(crate) fn user_files() -> Vec<PathBuf> {
 }
 
 /// The lines that set one of `names`, in the order in which Nix applies them.
-pub(crate) fn assignments(names: &[&str]) -> Vec<Assignment> {
+pub fn assignments(names: &[&str]) -> Vec<Assignment> {
     let mut all = Vec::new();
     read(&system_conf_dir().join("nix.conf"), 0, &mut all);
     for file in user_files().iter().rev() {
@@ -66,6 +72,19 @@ pub(crate) fn assignments(names: &[&str]) -> Vec<Assignment> {
     parse(variable.as_bytes(), None, 0, &mut all);
     all.retain(|found| names.contains(&found.name.as_str()));
     all
+}
+
+/// The keys that any line has this user's Nix trust. `root` is `/`, or where a container has its host's files.
+pub fn trusted_keys(root: &Path) -> Vec<PublicKey> {
+    let mut all = assignments(&KEY_SETTINGS);
+    if root != Path::new("/") {
+        read(&root.join("etc/nix/nix.conf"), 0, &mut all);
+    }
+    all.iter()
+        .filter(|found| KEY_SETTINGS.contains(&found.name.as_str()))
+        .flat_map(|found| &found.value)
+        .filter_map(|key| key.parse().ok())
+        .collect()
 }
 
 fn read(file: &Path, depth: usize, all: &mut Vec<Assignment>) {
@@ -91,5 +110,6 @@ fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignmen
     }
 }
 
+const KEY_SETTINGS: [&str; 2] = ["trusted-public-keys", "binary-cache-public-keys"];
 /// Ends a circle of includes.
 const INCLUDE_DEPTH_MAX: usize = 8;

@@ -4,30 +4,32 @@
 //! comment, and white space separates words.
 
 /// A line, which need not be UTF-8.
-pub(crate) struct Line<'a> {
+pub struct Line<'a> {
     /// The whole line, with its line break.
-    pub(crate) raw: &'a [u8],
-    pub(crate) words: Vec<String>,
+    pub raw: &'a [u8],
+    /// The words before the comment.
+    pub words: Vec<String>,
     /// From `#` on, without the line break; empty if there is none.
-    pub(crate) comment: &'a [u8],
+    pub comment: &'a [u8],
 }
 
 impl Line<'_> {
     /// The name and the words of the value, if the line is a setting.
-    pub(crate) fn setting(&self) -> Option<(&str, &[String])> {
+    pub fn setting(&self) -> Option<(&str, &[String])> {
         match self.words.as_slice() {
             [name, equals, value @ ..] if equals == "=" => Some((name, value)),
             _ => None,
         }
     }
 
-    pub(crate) fn sets(&self, name: &str, value: &str) -> bool {
+    /// Whether the line gives this setting exactly this value.
+    pub fn sets(&self, name: &str, value: &str) -> bool {
         self.setting()
             .is_some_and(|(found, words)| found == name && words.join(" ") == value)
     }
 
     /// The file that the line includes.
-    pub(crate) fn included(&self) -> Option<&str> {
+    pub fn included(&self) -> Option<&str> {
         match self.words.as_slice() {
             [verb, file] if verb == "include" || verb == "!include" => Some(file),
             _ => None,
@@ -36,7 +38,7 @@ impl Line<'_> {
 
     /// The line without the differences that editors make: indentation, spacing, line break and
     /// byte order mark.
-    pub(crate) fn normalised(&self) -> String {
+    pub fn normalised(&self) -> String {
         let text = String::from_utf8_lossy(self.raw);
         text.trim_start_matches('\u{feff}')
             .split_ascii_whitespace()
@@ -45,7 +47,8 @@ impl Line<'_> {
     }
 }
 
-pub(crate) fn lines(text: &[u8]) -> impl Iterator<Item = Line<'_>> {
+/// The lines of a file's contents.
+pub fn lines(text: &[u8]) -> impl Iterator<Item = Line<'_>> {
     text.split_inclusive(|byte| *byte == b'\n').map(|raw| {
         let hash = raw.iter().position(|byte| *byte == b'#');
         let (code, comment) = raw.split_at(hash.unwrap_or(raw.len()));
@@ -59,11 +62,11 @@ pub(crate) fn lines(text: &[u8]) -> impl Iterator<Item = Line<'_>> {
 }
 
 /// Whether Nix reads `text` back as the whole value of a setting.
-pub(crate) fn is_value(text: &str) -> bool {
+pub fn is_value(text: &str) -> bool {
     text.split(' ').all(is_word)
 }
 
 /// Whether Nix reads `text` back as one item of a list.
-pub(crate) fn is_word(text: &str) -> bool {
+pub fn is_word(text: &str) -> bool {
     !text.is_empty() && !text.contains(|c: char| c == '#' || c == ' ' || c.is_ascii_control())
 }

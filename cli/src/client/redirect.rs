@@ -1,0 +1,40 @@
+//! Keeps secrets from following a redirect to another origin.
+//!
+//! reqwest drops the header `Authorization` only for one hop, and repeats a body anywhere.
+
+use reqwest::header::LOCATION;
+use reqwest::redirect::Policy;
+use reqwest::{Response, Url};
+
+/// Follows redirects within the origin of the request, and returns any other as the response.
+pub(crate) fn within_origin() -> Policy {
+    Policy::custom(|attempt| {
+        let first = attempt.previous().first();
+        if first.is_none_or(|first| first.origin() != attempt.url().origin()) {
+            attempt.stop()
+        } else {
+            Policy::default().redirect(attempt)
+        }
+    })
+}
+
+/// The target, if the response redirects to another origin.
+pub(crate) fn elsewhere(response: &Response) -> Option<Url> {
+    if !response.status().is_redirection() {
+        return None;
+    }
+    let location = response.headers().get(LOCATION)?.to_str().ok()?;
+    let target = response.url().join(location).ok()?;
+    (target.origin() != response.url().origin()).then_some(target)
+}
+
+/// The endpoint that `target` stands for, if a request for `route` was sent there. The query is
+/// left out, since it may hold a secret.
+pub(crate) fn endpoint_of(target: &Url, route: &str) -> String {
+    let route = route.split('?').next().unwrap_or(route);
+    let path = target.path().strip_suffix(route).unwrap_or(target.path());
+    format!("{}{path}", target.origin().ascii_serialization())
+}
+
+/// As many as reqwest follows.
+pub(super) const HOPS_MAX: usize = 10;
