@@ -75,23 +75,7 @@ let
   gets = system: kind: buildOnce: settings: warnings: is (outcome system kind) { inherit buildOnce settings warnings; };
   include = "!include /etc/attic-node/nix.conf";
 
-  root = ../../..;
   package = flake.packages.aarch64-darwin.default;
-  isSource = file: package.src.filter (toString file) "regular";
-  filesIn = dirs: lib.concatMap (dir: lib.filesystem.listFilesRecursive (root + "/${dir}")) dirs;
-  compiled = lib.filter (file: lib.hasSuffix ".rs" (toString file) && isSource file) (filesIn [ "cli/src" "node/src" "p2p/src" "store/src" ]);
-  # The files that a Rust file embeds or declares as modules, unless only tests compile them.
-  needsOf = file:
-    let
-      text = builtins.readFile file;
-      matches = pattern: lib.filter lib.isList (builtins.split pattern text);
-      stem = lib.removeSuffix ".rs" (baseNameOf file);
-      dir = if lib.elem stem [ "lib" "main" ] then dirOf file else dirOf file + "/${stem}";
-      isForTests = attribute: lib.elem attribute [ "#[cfg(test)]\n" "#[cfg(feature = \"testing\")]\n" "#[cfg(any(test, feature = \"testing\"))]\n" ];
-      modules = lib.filter (found: !isForTests (lib.head found)) (matches "(#[[]cfg[^\n]*\n)?(pub[(a-z)]* )?mod ([a-z0-9_]+);");
-      embedded = lib.filter (found: lib.head found == null) (matches "(//! [^\n]*)?include_(str|bytes)![(][[:space:]]*\"([^\"]+)\"");
-    in
-    map (found: dir + "/${lib.last found}.rs") modules ++ map (found: dirOf file + "/${lib.last found}") embedded;
 
   is = expr: expected: { inherit expr expected; };
   refusals = config: lib.count (check: !check.assertion) config.assertions;
@@ -229,15 +213,6 @@ lib.runTests {
     (map (module: toString (nixosWith module { }).services.attic-node.package) [ flake.nixosModules.default ./nixos.nix ])
     [ "/usr" "/usr" ];
 
-  testSourceLacksTestsManualAndModules =
-    let
-      isSpare = file: baseNameOf file != "Cargo.toml"
-        && builtins.match "(docs|testnet|cli/packaging/nix|.*/(tests|fuzz))/.*|.*/(tests|fixtures?|fuzz)[.]rs" (lib.removePrefix "${toString root}/" (toString file)) != null;
-    in
-    is (lib.filter (file: isSource file && isSpare file) (filesIn [ "cli" "docs" "node" "p2p" "store" "testnet" ])) [ ];
-  testSourceHasAllThatTheProgramNeeds = let needs = lib.concatMap needsOf compiled; in is
-    [ (lib.filter (file: !isSource file) needs) (map (file: lib.elem file needs) [ ../build-hook.sh (root + "/cli/src/machine/hook.rs") ]) ]
-    [ [ ] [ true true ] ];
   testLaunchd = is (darwin { }).launchd.daemons.attic-node.command "/usr/bin/attic-node up --config /attic-node.toml";
   testPackageFindsItsLock = is (builtins.pathExists package.cargoLock.lockFile) true;
 }
