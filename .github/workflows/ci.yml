@@ -9,13 +9,17 @@ on:
 permissions:
   contents: read
 
+env:
+  # A check that lacks its tool fails the job.
+  ATTIC_NODE_TEST_STRICT: "1"
+
 jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
       # The tests install Debian 12's packages, and boot machines in network namespaces.
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged --init --shm-size 8g
     steps:
       - uses: actions/checkout@v4
@@ -24,14 +28,25 @@ jobs:
       - uses: actions/checkout@v4
         with:
           repository: nix-community/nixpkgs.lib
+          ref: de42d44212d207476489bce163375d8306a26d59
           path: nixpkgs-lib
+      # The scripts take actionlint, cargo-deny and Garage from conda-forge.
+      - uses: mamba-org/setup-micromamba@v3.0.0
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
+      - run: |
+          cd attic-node
+          rustup toolchain install
+          testnet/scripts/attic-client.sh /opt/attic
+          echo /opt/attic/bin >>"$GITHUB_PATH"
       - run: ATTIC_NODE_TEST_NIXPKGS="$PWD/nixpkgs-lib" attic-node/.ci/run
 
   long:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged --init --shm-size 8g
     steps:
       - uses: actions/checkout@v4
@@ -40,7 +55,18 @@ jobs:
       - uses: actions/checkout@v4
         with:
           repository: nix-community/nixpkgs.lib
+          ref: de42d44212d207476489bce163375d8306a26d59
           path: nixpkgs-lib
+      # The scripts take actionlint, cargo-deny and Garage from conda-forge.
+      - uses: mamba-org/setup-micromamba@v3.0.0
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
+      - run: |
+          cd attic-node
+          rustup toolchain install
+          testnet/scripts/attic-client.sh /opt/attic
+          echo /opt/attic/bin >>"$GITHUB_PATH"
       - run: ATTIC_NODE_TEST_NIXPKGS="$PWD/nixpkgs-lib" attic-node/testnet/scripts/long-tests.sh
 
   deep:
@@ -60,30 +86,44 @@ jobs:
             p2p/tests/models testnet/scripts/deep-tests.sh; then
             echo "The collector and the handover are unchanged."
           else
+            rustup toolchain install
             testnet/scripts/deep-tests.sh
           fi
 
   nix:
-    strategy:
-      fail-fast: false
-      matrix:
-        os: [ubuntu-latest, macos-latest]
-    runs-on: ${{ matrix.os }}
+    runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - uses: cachix/install-nix-action@v31
+      # Each release of this action installs one version of Nix: here 2.35.1.
+      - uses: cachix/install-nix-action@v31.11.0
       - run: nix build --print-build-logs
+
+  # Jobs of their own, so that `release` does not wait for them.
+  nixos:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: cachix/install-nix-action@v31.11.0
       - name: Boot two NixOS machines
-        if: runner.os == 'Linux'
         run: nix flake check --print-build-logs
+
+  nix-macos:
+    runs-on: macos-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: cachix/install-nix-action@v31.11.0
+      - run: nix build --print-build-logs
 
   macos:
     runs-on: macos-latest
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - uses: cachix/install-nix-action@v31
+      - uses: cachix/install-nix-action@v31.11.0
+      - run: rustup toolchain install
       - run: cargo build --release
       - name: Install, fetch a path as a user, and uninstall
         run: |
@@ -95,7 +135,7 @@ jobs:
 
   release:
     if: github.ref_type == 'tag'
-    needs: [test, long]
+    needs: [test, long, nix]
     runs-on: ubuntu-latest
     permissions:
       contents: write
@@ -115,6 +155,7 @@ jobs:
       contents: write
     steps:
       - uses: actions/checkout@v4
+      - run: rustup toolchain install
       - run: cargo build --locked --profile dist --target aarch64-apple-darwin
       - run: |
           program=attic-node-aarch64-darwin

@@ -22,6 +22,7 @@ for cpu in x86_64 aarch64; do
     cp "${CARGO_TARGET_DIR:-target}/cross/static/$cpu-unknown-linux-gnu/dist/attic-node" $dist/attic-node-$cpu-linux-static
   else
     echo "NOT BUILT: attic-node-$cpu-linux-static" >&2
+    [ -z "${ATTIC_NODE_TEST_STRICT:-}" ] || exit 1
   fi
 done
 

@@ -6,6 +6,6 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-cargo nextest --version >/dev/null 2>&1 || cargo install --locked --debug cargo-nextest
+testnet/scripts/nextest.sh
 # The same crates as in test.sh: fewer have other features, and would be compiled again.
 exec cargo nextest run --workspace --no-default-features --exclude testnet-sim --profile deep --run-ignored all "$@"

@@ -67,7 +67,7 @@ moto() {
   rm -rf "$made" &&
     python3 -m venv "$made" &&
     "$made/bin/pip" install --quiet --disable-pip-version-check \
-      "moto[s3]==$moto_version" flask flask-cors &&
+      "moto[s3]==$moto_version" flask==3.1.3 flask-cors==6.1.0 &&
     "$made/bin/python" -c 'import moto.server' || return
   trap - EXIT
   echo "moto: $moto_version in $root"

@@ -10,7 +10,7 @@
 # Packages come from the mirror that apt is configured with (else deb.debian.org) and are verified
 # by apt, against Debian's signature; apt uses a private state. Installed clients are reused
 # (remove the suite's link to look for a newer one). Prints the versions. Prints "not available", and
-# succeeds, when a suite cannot be fetched. Needs no root.
+# succeeds unless ATTIC_NODE_TEST_STRICT is set, when a suite cannot be fetched. Needs no root.
 set -euo pipefail
 export LC_ALL=C
 
@@ -127,6 +127,7 @@ version_of() {
 # not_available SUITE REASON
 not_available() {
   echo "newer-nix: $1: not available: $2"
+  [ -z "${ATTIC_NODE_TEST_STRICT:-}" ] || exit 1
 }
 
 # attempt COMMAND...: runs the command with its output in $state/log.

@@ -5,7 +5,8 @@
 #
 # Run as root, or as a user who may use sudo: then the end-to-end tests (real Nix writing to
 # /nix/store, a small tmpfs) run as root, and nothing else does. Tests that lack root or another
-# tool are skipped, and the last line names what is missing.
+# tool are skipped, and the last line names what is missing. With ATTIC_NODE_TEST_STRICT set, that
+# fails the run.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -45,7 +46,7 @@ if [ "$(id -u)" = 0 ] || sudo true; then
   fi
 fi
 # nextest runs the tests of all crates side by side, each in a process of its own.
-cargo nextest --version >/dev/null 2>&1 || cargo install --locked --debug cargo-nextest
+testnet/scripts/nextest.sh
 end_phase preparing
 
 # A smaller part of the workspace has other features, and every dependency would be compiled again.
@@ -103,6 +104,7 @@ testnet/scripts/with-temp-dir.sh cargo nextest run "${crates[@]}" --profile "$pr
 echo "Times: $times, testing $SECONDS s."
 if [ -n "$left_out" ]; then
   echo "SKIPPED: the tests that need $left_out"
+  [ -z "${ATTIC_NODE_TEST_STRICT:-}" ] || status=1
 else
   echo "No test was skipped for lack of a tool."
 fi
