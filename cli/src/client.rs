@@ -281,7 +281,7 @@ impl Client {
             };
             if call.method != Method::GET || !needs_no_token {
                 return Err(ClientError::Redirected {
-                    endpoint: self.endpoint.clone(),
+                    endpoint: self.endpoint.to_string(),
                     to: redirect::endpoint_of(&target, &format!("{}{}", call.prefix, call.path)),
                 });
             }

@@ -49,7 +49,7 @@ pub enum ClientError {
     #[error(
         "{endpoint} redirects to {to}, and a token goes to no other address than the one given"
     )]
-    Redirected { endpoint: Endpoint, to: String },
+    Redirected { endpoint: String, to: String },
     #[error("a path of this push was quarantined meanwhile")]
     Quarantined,
     /// The response is too long, or does not match this API version.

@@ -139,7 +139,7 @@ fn warn_of_unshared(ui: &Ui, request: &InviteRequest, caches: &[CacheView]) {
             ));
             ui.hint(format_args!(
                 "share it with: {}",
-                ui.command(&format!("cache configure {name} --share"))
+                ui.command(format_args!("cache configure {name} --share"))
             ));
         }
     }

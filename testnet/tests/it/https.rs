@@ -301,3 +301,17 @@ fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
     let import = ["import", "nix-cache", &source, &path, "--to=copy", &ca_file];
     node.user_with(&[]).run_ok(&import);
 }
+
+#[test]
+fn use_fails_and_names_the_certificate_if_only_this_program_trusts_it() {
+    let site = Site::without_proxy();
+    let mut command = site
+        .node
+        .cli()
+        .command(&["use", "main", "--endpoint", site.url]);
+    command.arg("--ca-file").arg(site.dir.path().join("ca.pem"));
+    command.env("NIX_CONFIG", "substitute = true\ndownload-attempts = 1");
+    program::run(&mut command)
+        .exits_with(1)
+        .prints("Nix does not trust the node's certificate");
+}

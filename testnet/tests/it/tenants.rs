@@ -349,6 +349,28 @@ fn a_token_follows_no_redirect_to_another_origin() {
 }
 
 #[test]
+fn a_push_through_a_balancer_that_changes_nodes_names_it() {
+    let cluster = Cluster::on_loopback(2, "").join_all();
+    let token = cluster[0].issue_token("ci", &["--push", "main"]);
+    let root = temp_dir();
+    let [one, other] = [0, 1].map(|node| cluster[node].address());
+    let directives = format!(
+        "location /_node/v1/push/ {{ proxy_pass http://{other}; }} \
+         location = /_node/v1/push {{ proxy_pass http://{one}; }} \
+         location /_ {{ proxy_pass http://{one}; }}"
+    );
+    let balancer = Nginx::start([127, 0, 0, 1].into(), root.path(), None, &directives);
+    let job = Workstation::new();
+    job.build("hello", "echo hello > $out");
+    job.run(&format!(
+        "ATTIC_NODE_TOKEN={token} attic-node push main result --endpoint {}",
+        balancer.url()
+    ))
+    .exits_with(1)
+    .prints("load balancer");
+}
+
+#[test]
 fn a_running_watch_store_takes_up_a_new_login() {
     let node = TestNode::start();
     let alice = Workstation::logged_in(&node, &node.issue_token("old", &["--push=main"]));
