@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use attic_node_core::sys::data_dir::read_secret;
+use attic_node_core::sys::text::odd_space;
 use serde::{Deserialize, Serialize};
 
 use crate::client::Endpoint;
@@ -51,12 +52,13 @@ impl Logins {
         let text = read_secret(&file)?;
         // The error's own text would quote the line, and so the token.
         toml::from_str(&text).map_err(|error| {
-            let before = text.bytes().take(error.span().unwrap_or_default().start);
+            let offset = error.span().unwrap_or_default().start;
+            let before = text.bytes().take(offset);
             let line = 1 + before.filter(|byte| *byte == b'\n').count();
             CliError::Usage(format!(
                 "{}:{line}: {}; correct that line, or delete the file and log in again",
                 file.display(),
-                error.message()
+                odd_space(&text, offset).unwrap_or(error.message())
             ))
         })
     }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use attic_p2p::record::CopyPolicy;
 use attic_store::CacheName;
-use attic_store::bucket::s3::Credentials;
+use attic_store::bucket::s3::{Credentials, S3OptionsError};
 use attic_store::http_client::Proxies;
 use url::Url;
 
@@ -469,10 +469,16 @@ fn bucket(table: &Table) -> Result<Option<S3Config>, ConfigError> {
     } else {
         None
     };
-    match s3::options(&config, Credentials::new("", "")).check() {
-        Ok(()) => Ok(Some(config)),
-        Err(error) => Err(table.bad_value("s3.bucket", &config.bucket, &error.to_string())),
-    }
+    let Err(error) = s3::options(&config, Credentials::new("", "")).check() else {
+        return Ok(Some(config));
+    };
+    let (key, value) = match &error {
+        S3OptionsError::Endpoint(value) => ("s3.endpoint", value),
+        S3OptionsError::Bucket(value) => ("s3.bucket", value),
+        S3OptionsError::Prefix(value) => ("s3.prefix", value),
+        S3OptionsError::Region(value) => ("s3.region", value),
+    };
+    Err(table.bad_value(key, value, &error.to_string()))
 }
 
 fn oidc(table: &Table) -> Result<OidcConfig, ConfigError> {

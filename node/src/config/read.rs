@@ -11,7 +11,7 @@ use crate::config::error::{ConfigError, Origin};
 use crate::config::keys::{KEYS, LISTS, single_keys};
 use crate::config::table::{ENV_PREFIX, Key, Preset, Setting, Table, full_name};
 use crate::config::{Layers, Sources};
-use crate::sys::text::decode;
+use crate::sys::text::{decode, odd_space};
 
 /// Finds the line of a span of the file.
 type Locate<'a> = &'a dyn Fn(Range<usize>) -> Origin;
@@ -64,10 +64,10 @@ impl Layers {
         let table = DeTable::parse(&text).map_err(|error| {
             let span = error.span().unwrap_or_default();
             let message = match error.message() {
-                _ if has_odd_space(&text, span.start) => ODD_SPACE,
                 "duplicate key" => "duplicate key or [section]: merge it with the earlier one",
                 message => message,
             };
+            let message = odd_space(&text, span.start).unwrap_or(message);
             locate(span).error(message)
         })?;
         self.read_table("", table.get_ref(), &locate);
@@ -132,21 +132,6 @@ impl Layers {
         }
     }
 }
-
-/// Whether the line around `offset` has white space that TOML does not know, as from a web page.
-fn has_odd_space(text: &str, offset: usize) -> bool {
-    let number = text
-        .bytes()
-        .take(offset)
-        .filter(|byte| *byte == b'\n')
-        .count();
-    let line = text.lines().nth(number).unwrap_or_default();
-    let setting = line.split('#').next().unwrap_or_default();
-    setting.contains(|c: char| !c.is_ascii() && (c.is_whitespace() || c == '\u{200B}'))
-}
-
-const ODD_SPACE: &str =
-    "this line has a no-break space or another invisible character: type its spaces again";
 
 fn from_toml(key: &Key, value: &DeValue<'_>, origin: &Origin) -> Result<Setting, ConfigError> {
     let refuse = |wanted| origin.refuse(&key.name(), value.type_str(), wanted);

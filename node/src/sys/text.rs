@@ -34,6 +34,20 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     }
 }
 
+/// The complaint about the line of TOML around `offset`, if it has white space as from a web page.
+pub fn odd_space(text: &str, offset: usize) -> Option<&'static str> {
+    let before = text.bytes().take(offset);
+    let line = text
+        .lines()
+        .nth(before.filter(|byte| *byte == b'\n').count())?;
+    let setting = line.split('#').next()?;
+    setting
+        .contains(|c: char| !c.is_ascii() && (c.is_whitespace() || c == '\u{200B}'))
+        .then_some(
+            "this line has a no-break space or another invisible character: type its spaces again",
+        )
+}
+
 fn utf8(bytes: &[u8]) -> Result<String, NotText> {
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
