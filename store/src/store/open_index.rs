@@ -97,8 +97,14 @@ fn is_damage(error: &StoreError) -> bool {
         StoreError::IndexRow(_) | StoreError::IndexDamaged(_) => true,
         StoreError::Index(error) if is_in_use(error) => false,
         StoreError::Index(sled::Error::Io(error)) => {
-            use ErrorKind::{OutOfMemory, PermissionDenied, ReadOnlyFilesystem};
-            ![PermissionDenied, ReadOnlyFilesystem, OutOfMemory].contains(&error.kind())
+            let of_system = [
+                ErrorKind::PermissionDenied,
+                ErrorKind::ReadOnlyFilesystem,
+                ErrorKind::OutOfMemory,
+                ErrorKind::StorageFull,
+                ErrorKind::QuotaExceeded,
+            ];
+            !of_system.contains(&error.kind())
                 && !OUT_OF_FILES.contains(&error.raw_os_error().unwrap_or(0))
         }
         StoreError::Index(_) => true,
@@ -127,6 +133,13 @@ mod tests {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
     use super::*;
+
+    #[test]
+    fn a_full_disk_is_no_damage() {
+        let error = |kind: ErrorKind| StoreError::Index(sled::Error::Io(kind.into()));
+        assert!(!is_damage(&error(ErrorKind::StorageFull)));
+        assert!(is_damage(&error(ErrorKind::UnexpectedEof)));
+    }
     use crate::cache_name::CacheName;
     use crate::record::{Change, Pin, Row};
     use crate::store::Store;

@@ -17,6 +17,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::with_admins;
 use crate::sys::clock::unix_now;
+use crate::sys::log::chain;
 
 pub(crate) fn find_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = services.local.caches.find(name.as_str());
@@ -249,7 +250,22 @@ pub(crate) fn replace_key(
         }
         None => services.local.caches.replace_key(name, secret, old_until)?,
     };
-    let signed = services.local.publisher.sign_all(&cache)?;
+    // The key is replaced by now, and a caller that saw a failure would replace it again.
+    let signed = match services.local.publisher.sign_all(&cache) {
+        Ok(signed) => signed,
+        Err(error) if shared.is_some() => {
+            tracing::warn!(cache = %cache.name, cause = chain(&error), "stored paths get the new signature in the background");
+            0
+        }
+        Err(error) => {
+            let mut failure = Failure::from(error);
+            failure.message = format!(
+                "the key is replaced, but some paths have only the signature of the old one, so keep that: {}",
+                failure.message
+            );
+            return Err(failure);
+        }
+    };
     tracing::info!(cache = %cache.name, key = cache.public_key().as_ref().map(PublicKey::name), signed, "key replaced");
     Ok(cache)
 }
