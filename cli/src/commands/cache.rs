@@ -182,6 +182,7 @@ fn show(ui: &Ui, view: &CacheView) -> Result<()> {
     let mut lines = vec![
         ("Name", view.name.to_string()),
         ("Visibility", visibility(view).to_owned()),
+        ("Readers", readers(view).to_owned()),
         ("Tenant", view.tenant.to_string()),
         ("Cluster", sharing(view)),
         ("Priority", view.priority.to_string()),
@@ -207,6 +208,15 @@ fn show(ui: &Ui, view: &CacheView) -> Result<()> {
 
 fn visibility(view: &CacheView) -> &'static str {
     if view.public { "public" } else { "private" }
+}
+
+/// "Public" is attic's word, and sounds like the internet.
+fn readers(view: &CacheView) -> &'static str {
+    if view.public {
+        "whoever can reach a node that has it, without a token"
+    } else {
+        "only those with a token for it"
+    }
 }
 
 fn sharing(view: &CacheView) -> String {

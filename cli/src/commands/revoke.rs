@@ -79,7 +79,7 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     advise_rotation(ui, node, &reply.keys_to_rotate);
     if reply.keys_to_rotate.is_empty() && peers.iter().any(|peer| peer.node == node && peer.no_key)
     {
-        ui.hint(format_args!("it never had a signing key; remove what it may have pushed with `attic-node quarantine CACHE --by-member {node}`"));
+        ui.hint(format_args!("it never had a signing key, and its builds stay; only if you distrust them, as after a theft, remove them with `attic-node quarantine CACHE --by-member {node}`"));
     }
     Ok(())
 }

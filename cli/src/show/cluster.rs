@@ -108,8 +108,11 @@ pub(crate) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {
 pub(crate) fn advise_rotation(ui: &Ui, node: impl Display, caches: &[impl Display]) {
     for cache in caches {
         ui.hint(format_args!(
-            "it may know the signing key of \"{cache}\": remove what it may have pushed with `attic-node quarantine {cache} --by-member {node}`, then run \
-             `attic-node key rotate {cache}`, and `attic-node key retire {cache} KEY` for each old key"
+            "it may know the signing key of \"{cache}\": run `attic-node key rotate {cache}`, and \
+             `attic-node key retire {cache} KEY` for each old key; its builds stay"
+        ));
+        ui.hint(format_args!(
+            "only if you distrust its builds, as after a theft, remove them first: `attic-node quarantine {cache} --by-member {node}`"
         ));
     }
 }
