@@ -6,11 +6,13 @@ import { headline } from "./headline.js";
 import { mesh } from "./mesh.js";
 import { pathLink } from "./paths.js";
 import { SOURCES, plot } from "./plot.js";
-import { asAdmin, bytes, count, date, pusherName, span } from "./words.js";
+import { asAdmin, bytes, count, date, pusherName, span, sum } from "./words.js";
 
 /** A figure that is zero or not in use is left out. */
 async function numbers() {
   const { sent, store, cluster, bucket, nix_store: shared, delta_saved_bytes, counted_since } = await call("GET status?recent=true");
+  const peers = cluster ? await call("GET peers?all=true") : [];
+  const toMembers = sum(peers.map(({ sent_bytes }) => sent_bytes));
   const served = [...SOURCES.map(([source, label]) => ({ label, size: sent[source] })), { label: "Saved by deltas", size: delta_saved_bytes }]
     .filter(({ size }) => size > 0);
   return [
@@ -20,7 +22,8 @@ async function numbers() {
       "Waiting for the bucket": bucket && cluster ? count(bucket.waiting, "path") : undefined,
       "Nix store shared": shared.state === "on" ? count(shared.paths, "path") : shared.state.startsWith("paused") ? "paused" : undefined,
     }),
-    served.length > 0 && note(`Served since ${date(counted_since)}. ${served.map(({ label, size }) => `${label}: ${bytes(size)}.`).join(" ")}`),
+    served.length > 0 && note(`Served to Nix since ${date(counted_since)}. ${served.map(({ label, size }) => `${label}: ${bytes(size)}.`).join(" ")}`),
+    toMembers > 0 && note(`Sent to other members since the node started: ${bytes(toMembers)}.`),
   ];
 }
 
@@ -62,7 +65,7 @@ async function pushes() {
 /** @param {About} about */
 async function collection(about) {
   const [status, next] = await Promise.all([call("GET status?recent=true"), call("GET gc/next")]);
-  const paths = next.expired.reduce((sum, { paths }) => sum + paths, next.evicted_paths);
+  const paths = next.expired.reduce((total, { paths }) => total + paths, next.evicted_paths);
   const rows = next.expired.flatMap(({ cache, named = [] }) =>
     named.slice(0, 10).map((path) => ({ Path: pathLink(cache, path), Cache: cache })));
   return [
@@ -78,7 +81,7 @@ export const overview = (about) => [
   about.admin ? live(5, headline) : note("The admin token also shows savings, traffic, sizes, machines and tokens."),
   about.admin && card("Cluster", mesh()),
   about.admin && live(2, builds),
-  about.admin && card("Served in the last 24 hours", live(5, plot)),
+  about.admin && card("Served to Nix in the last 24 hours", live(5, plot)),
   card("Recent pushes", live(2, pushes)),
   about.admin && card("This machine", live(3, numbers)),
   card("Caches", live(2, () => caches(about))),
