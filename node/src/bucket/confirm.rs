@@ -1,6 +1,6 @@
-//! Confirms that the bucket has whole NARs: the packs with their manifests and chunks still exist.
+//! Confirms that the bucket has whole NARs: the packs with their manifests and chunks can be read.
 //!
-//! The index may be stale, and a keeper's word is old. A confirmation takes one request for each
+//! The index may be stale, and a keeper's word is old. A confirmation takes two requests for each
 //! pack, and reads the manifests that this node lacks together where they lie together.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,7 @@ impl SharedBucket {
         if seen.is_empty() {
             self.read_marks().await?;
         }
+        let mut undelivered = BTreeSet::new();
         // Each round drops a pack from the index, and a collection may have moved its chunks.
         let needs = loop {
             let manifests = Arc::clone(&manifests);
@@ -41,11 +42,13 @@ impl SharedBucket {
             let unseen: BTreeSet<PackId> = needs
                 .values()
                 .flatten()
-                .filter(|pack| !seen.contains(pack))
+                .filter(|pack| !seen.contains(pack) && !undelivered.contains(*pack))
                 .copied()
                 .collect();
             let existing = self.existing(&unseen).await?;
-            seen.extend(&existing);
+            let delivered = self.delivered(&existing).await?;
+            undelivered.extend(existing.difference(&delivered));
+            seen.extend(delivered);
             if existing == unseen {
                 break needs;
             }
@@ -53,7 +56,7 @@ impl SharedBucket {
         let damaged = self.damaged_packs();
         let whole: BTreeSet<ManifestId> = needs
             .into_iter()
-            .filter(|(_, packs)| packs.is_disjoint(&damaged))
+            .filter(|(_, packs)| packs.is_disjoint(&damaged) && packs.is_disjoint(&undelivered))
             .map(|(id, _)| id)
             .collect();
         if whole.len() < count {
@@ -81,6 +84,30 @@ impl SharedBucket {
             }
         }
         Ok(existing)
+    }
+
+    /// The packs among `packs` of which a byte can be read. A server may list an object whose data it
+    /// has lost, or has moved to cold storage.
+    async fn delivered(
+        self: &Arc<Self>,
+        packs: &BTreeSet<PackId>,
+    ) -> Result<BTreeSet<PackId>, BucketError> {
+        let mut reads = at_once(self, packs.clone(), |shared, pack| async move {
+            shared.read(&pack, 0..1).await
+        });
+        let mut delivered = BTreeSet::new();
+        while let Some((pack, byte)) = reads.next().await {
+            match byte {
+                Ok(Some(_)) => {
+                    delivered.insert(pack);
+                }
+                Ok(None) | Err(BucketError::InvalidResponse { .. }) => {
+                    self.suspect(pack);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(delivered)
     }
 
     /// The packs that each NAR needs. Leaves out a NAR of which the index lacks a part. Blocks.
