@@ -6,8 +6,8 @@
 //! observe: files and facts -> Setup      plan: what differs -> steps      apply: takes the steps
 //! ```
 //!
-//! The files are the only state. So a second run plans nothing, a run that was killed is finished by
-//! the next, and a line that the owner took out stays out.
+//! The files are the only state. So a second run plans nothing, and a run that was killed is finished by
+//! the next. A line that something else took out stays out until `install` restores it from a record.
 
 use attic_node_core::api::RenamedCache;
 use attic_node_core::sys::nix_conf::user_files;

@@ -381,6 +381,26 @@ impl Plan {
         self.reply.wait_because.as_deref()
     }
 
+    /// Whether the node needs a member with the cache's key, and none is connected.
+    pub(crate) fn lacks_signer(&self) -> bool {
+        self.reply.lacks_signer
+    }
+
+    /// Whether a path to send has no signature by the cache's key.
+    pub(crate) fn needs_signer(&self) -> bool {
+        let key = self.reply.public_key.split(':').next();
+        self.to_send().any(|path| {
+            let mut signatures = path.info.signatures.iter();
+            signatures.all(|signature| Some(signature.key_name()) != key)
+        })
+    }
+
+    /// Whether any of these paths is neither with another member nor in the bucket, and should be.
+    pub(crate) fn is_any_only_here(&self, paths: &[StorePath]) -> bool {
+        let only_here: BTreeSet<_> = self.reply.only_here.iter().collect();
+        paths.iter().any(|path| only_here.contains(path.hash()))
+    }
+
     /// Whether build logs that this push sends would reach no other member.
     pub(crate) fn keeps_logs_local(&self) -> bool {
         self.reply.logs_stay_local && self.to_send().any(|path| path.info.deriver.is_some())

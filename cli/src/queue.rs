@@ -5,7 +5,9 @@
 //! taken      the same, while a worker reads it
 //! pending    all other waiting paths, written by workers
 //! lock       held by the worker whose turn it is
-//! roots/     links that keep paths from Nix's collector; only `exec` and `ci` make them
+//! target     the cache and the filter of the last worker, for `status`
+//! roots/     links that keep paths from Nix's collector; running workers share a lock on it
+//! dropped/   counts of the paths that were never pushed
 //! ```
 //!
 //! A hook never waits. Hooks take a shared lock on `incoming`; a worker renames the file, then
@@ -23,16 +25,22 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use attic_node_core::api::own_builds::QueueTarget;
 pub(crate) use attic_node_core::sys::push_queue::INCOMING;
-use attic_node_core::sys::push_queue::{LOCK, PENDING, RECORD_FILES, Record, TAKEN, visit_records};
+use attic_node_core::sys::push_queue::dropped::{DropCause, Dropped};
+use attic_node_core::sys::push_queue::{
+    LOCK, PENDING, RECORD_FILES, Record, TAKEN, TARGET, visit_records,
+};
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
-use attic_store::store_path::StorePath;
 use thiserror::Error;
 
+use crate::files;
 use crate::queue::backlog::{Backlog, Batch};
+use crate::ui::unix_now;
 
 pub(crate) mod backlog;
 pub(crate) mod claims;
+mod roots;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Queue {
@@ -168,13 +176,15 @@ impl Queue {
         self.add(&batch)
     }
 
-    /// The place of the link that keeps a queued path in the store.
-    pub(crate) fn root_of(&self, path: &StorePath) -> PathBuf {
-        self.dir.join("roots").join(path.to_string())
+    /// Counts paths for `status`. Whoever drops a path also names it, so a failure loses only the count.
+    pub(crate) fn count_dropped(&self, cause: DropCause, paths: usize) {
+        let _ = Dropped::add(&self.dir, cause, paths, unix_now());
     }
 
-    pub(crate) fn remove_root(&self, path: &StorePath) {
-        let _ = fs::remove_file(self.root_of(path));
+    pub(crate) fn set_target(&self, target: &QueueTarget) -> Result<(), QueueError> {
+        let file = self.dir.join(TARGET);
+        let text = serde_json::to_vec(target).expect("plain data");
+        files::write(&file, &text, PRIVATE_MODE).map_err(failed("write", &file))
     }
 
     /// All queued paths, including those a worker is pushing.

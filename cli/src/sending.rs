@@ -370,8 +370,15 @@ impl<'a> BatchPusher<'a> {
         self.warn_once(error);
     }
 
-    /// Records the outcome of `batch` in the `backlog` it was taken from.
-    pub(crate) fn settle(&mut self, backlog: &mut Backlog, batch: Batch, outcome: Outcome) {
+    /// Records the outcome of `batch` in the `backlog` it was taken from. Returns the paths that
+    /// are given up.
+    pub(crate) fn settle(
+        &mut self,
+        backlog: &mut Backlog,
+        batch: Batch,
+        outcome: Outcome,
+    ) -> Vec<StorePath> {
+        let mut dropped = Vec::new();
         match outcome {
             Outcome::Pushed { failed, .. } => {
                 for (path, reason) in backlog.settle(batch, failed, unix_now()) {
@@ -379,6 +386,7 @@ impl<'a> BatchPusher<'a> {
                     ui.warn(format_args!(
                         "dropped after failing for a week: {path}: {reason}"
                     ));
+                    dropped.push(path);
                 }
             }
             Outcome::SplitBatch => backlog.put_back(batch),
@@ -390,6 +398,7 @@ impl<'a> BatchPusher<'a> {
                 backlog.put_back_because(others, &chain(&error));
             }
         }
+        dropped
     }
 
     async fn try_push(&mut self, batch: &Batch) -> Result<Outcome> {
@@ -609,7 +618,7 @@ fn split_held_back(batch: Batch) -> (Batch, Batch) {
 }
 
 /// Whether the node is unavailable, regardless of the request.
-fn is_unavailable(error: &CliError) -> bool {
+pub(crate) fn is_unavailable(error: &CliError) -> bool {
     match error {
         CliError::Client(error) | CliError::Push(PushError::Client(error)) => {
             matches!(error.status(), None | Some(500..600))

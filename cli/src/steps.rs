@@ -1,6 +1,7 @@
 //! Steps that several commands share.
 
 pub(crate) mod build_once;
+pub(crate) mod copies;
 pub(crate) mod joining;
 pub(crate) mod pushing;
 pub(crate) mod sharing;

@@ -38,7 +38,8 @@
 //! DELETE push/{session}            -> 204; releases what the session held
 //! ```
 //!
-//! The routes below `cluster` and `peers` are in [`cluster`]; see also [`insight`] and [`sharing`].
+//! The routes below `cluster` and `peers` are in [`cluster`]; see also [`insight`], [`own_builds`] and
+//! [`sharing`].
 //!
 //! All times are seconds since the Unix epoch, all sizes bytes.
 
@@ -71,6 +72,7 @@ pub(crate) mod failure;
 pub mod health;
 pub mod insight;
 pub mod name_pattern;
+pub mod own_builds;
 pub mod path_filter;
 pub mod pushers;
 pub(crate) mod report;
@@ -149,6 +151,12 @@ pub struct Status {
     /// The work that this node has spared its clients lately; `None` from an older node.
     #[serde(default)]
     pub savings: Option<health::Savings>,
+    /// Whether this node's builds are with the team; `None` if it pushes none, or no copies are wanted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_builds: Option<own_builds::OwnBuilds>,
+    /// The builds that were dropped from the queue in the last seven days.
+    #[serde(default)]
+    pub dropped_builds: crate::sys::push_queue::dropped::Dropped,
 }
 
 /// Health of an upstream as seen by this node. Counts are since startup.
@@ -852,6 +860,12 @@ pub struct PushSession {
     /// The reason why a push would not reach the team now. Unattended pushes wait until it is gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_because: Option<String>,
+    /// Whether that reason is that no member with the cache's key is connected.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lacks_signer: bool,
+    /// The paths of the plan that no other member and no bucket has yet. Empty if no copies are wanted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub only_here: Vec<StorePathHash>,
     /// Whether build logs and realisations stay on this node, since it may not write the cache.
     #[serde(default, skip_serializing_if = "is_default")]
     pub logs_stay_local: bool,

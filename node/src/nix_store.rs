@@ -318,12 +318,9 @@ impl NixStore {
     }
 
     /// The paths among these that are valid. None if the store cannot be read.
-    pub(crate) fn valid_among(&self, hashes: &[StorePathHash]) -> Vec<StorePathHash> {
+    pub(crate) fn valid_among(&self, hashes: &[StorePathHash]) -> Vec<PathInfo> {
         let valid = self.catalog.find_all(hashes).unwrap_or_default();
-        valid
-            .iter()
-            .filter_map(|details| Some(*details.parse()?.path.hash()))
-            .collect()
+        valid.iter().filter_map(Details::parse).collect()
     }
 
     /// The paths and all that they need. `None` unless they are valid.

@@ -32,6 +32,7 @@ mod long_paths;
 mod losses;
 mod member;
 mod names;
+mod own_builds;
 mod parsers;
 mod pass_through;
 mod pause;

@@ -13,7 +13,7 @@ as_root=()
 [ "$(id -u)" = 0 ] || as_root=(sudo --non-interactive --)
 
 remove() {
-  local roots=${NIX_STATE_DIR:-/nix/var/nix}/gcroots/auto
+  local roots=${NIX_STATE_DIR:-/nix/var/nix}/gcroots
   ! mountpoint --quiet "$dir" || "${as_root[@]}" umount --lazy "$dir" || true
   "${as_root[@]}" rm -rf --one-file-system "$dir" || true
   [ ! -d "$roots" ] || "${as_root[@]}" find "$roots" -lname "$dir/*" -delete || true

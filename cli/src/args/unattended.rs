@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use attic_store::cache_name::CacheName;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 
 use crate::args::Expiry;
 use crate::args::file::file;
@@ -160,9 +160,15 @@ pub(crate) struct QueueFlushArgs {
     #[command(flatten)]
     pub(crate) run: QueueRunArgs,
     /// Retry failures a few times, and wait for an unreachable node
-    #[arg(long)]
-    pub(crate) wait: bool,
+    #[arg(long, value_enum, value_name = "WHAT", num_args = 0..=1, require_equals = true)]
+    pub(crate) wait: Option<Option<FlushWait>>,
     /// Overall time limit
     #[arg(long, value_name = "TIME", default_value = "1h", requires = "wait")]
     pub(crate) wait_timeout: Expiry,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum FlushWait {
+    /// Also wait until another member or the bucket has all that was pushed to the node
+    Copied,
 }

@@ -13,6 +13,7 @@ use attic_node_core::api::builds::{BuildAdvice, BuildRequest, HookReport, Offer}
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
 use attic_node_core::api::diagnosis::Diagnosis;
 use attic_node_core::api::insight::{About, Progress};
+use attic_node_core::api::own_builds::{CopiesQuery, OwnBuilds};
 use attic_node_core::api::pushers::{KnownNode, MemberPushes, Namesake};
 use attic_node_core::api::sharing::{MissingReference, ShareChange, SharingStatus};
 use attic_node_core::api::tickets::{TicketRevoke, TicketRevoked, TicketView};
@@ -288,6 +289,10 @@ impl Client {
     pub(crate) async fn remember_private(&self, paths: &[StorePathHash]) -> Result<()> {
         let call = Call::post("nix-store/private", &paths).fail_fast();
         self.call(call).await.map(drop)
+    }
+
+    pub(crate) async fn copies(&self, query: &CopiesQuery) -> Result<OwnBuilds> {
+        self.post("push/copies", query).await?.json()
     }
 
     pub(crate) async fn note_uses(&self, uses: &PushUses) -> Result<()> {

@@ -76,7 +76,7 @@ fn parse_subject(text: &str) -> Result<Subject> {
         let wanted = derivations.map(|(path, outputs)| Wanted {
             path,
             outputs,
-            flake: Some(text.to_owned()),
+            flake: (!output.is_shell()).then(|| text.to_owned()),
         });
         return Ok(Subject::Paths(wanted.collect()));
     }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, panic, process, thread};
 
+use attic_node_core::sys::push_queue::dropped::DropCause;
 use attic_store::store_path::StorePath;
 use clap::Parser;
 use thiserror::Error;
@@ -19,7 +20,7 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::nix::build_log::BuildLogs;
-use crate::nix::roots::add_root;
+use crate::nix::roots::{add_indirect_root, add_queue_root, ensure_link};
 use crate::nix::{LocalStore, build_time};
 use crate::queue::backlog::{Batch, QueueEntry};
 use crate::queue::claims::ExecClaims;
@@ -112,26 +113,56 @@ enum HookError {
 fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
     let batch = built()?;
     let queue = Queue::new(context.queue_dir(&args.queue)?);
-    if rustix::process::geteuid().is_root()
-        && let Some((user, group)) = queue.owner()?
-    {
-        become_user(user, group).map_err(|error| HookError::Become(user, error))?;
+    let store = LocalStore::assumed();
+    as_owner(&queue, || match args.gcroots {
+        Some(_) => add_to_run(&queue, &batch, &args.claims),
+        None => add_to_queue(&queue, &batch, &store),
+    })?;
+    // Only root may write below `gcroots`. Nix spares the outputs until its hook has returned.
+    for path in batch.keys() {
+        let link = std::path::absolute(queue.root_of(path)).unwrap_or_default();
+        let is_in_store = || {
+            store
+                .physical_dir
+                .join(path.to_string())
+                .symlink_metadata()
+                .is_ok()
+        };
+        // A path that is collected for want of a root is named at the end of a run, or in `status`.
+        let _ = match &args.gcroots {
+            Some(gcroots) => add_indirect_root(gcroots, &link),
+            None if link.is_symlink() && is_in_store() => add_queue_root(&store.gcroots(), &link),
+            None => Ok(()),
+        };
     }
+    Ok(())
+}
+
+/// The links come first, or a quick worker would leave them behind.
+fn add_to_queue(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), HookError> {
     queue.create()?;
-    let Some(gcroots) = &args.gcroots else {
-        return Ok(queue.add(&batch)?);
-    };
+    for path in batch.keys() {
+        queue.link(store.store_dir.as_str().as_ref(), path);
+    }
+    let added = queue.add(batch);
+    if added.is_err() {
+        queue.count_dropped(DropCause::QueueFull, batch.len());
+        for path in batch.keys() {
+            queue.remove_root(path);
+        }
+    }
+    Ok(added?)
+}
+
+fn add_to_run(queue: &Queue, batch: &Batch, claims: &[PathBuf]) -> Result<(), HookError> {
+    queue.create()?;
     let derivation = PathBuf::from(env::var_os("DRV_PATH").unwrap_or_default());
     for path in batch.keys() {
-        // A path that is collected for want of a root is named at the end of the run.
-        let _ = add_root(
-            gcroots,
-            &queue.root_of(path),
-            &derivation.with_file_name(path.to_string()),
-        );
+        let target = derivation.with_file_name(path.to_string());
+        let _ = ensure_link(&target, &queue.root_of(path));
     }
-    Run::at(queue.dir()).add_rooted(&batch)?;
-    for dir in &args.claims {
+    Run::at(queue.dir()).add_rooted(batch)?;
+    for dir in claims {
         for path in batch.keys() {
             ExecClaims(dir.clone()).add(path);
         }
@@ -139,33 +170,56 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
     Ok(())
 }
 
-/// Permanently switches this thread, which does all remaining work, to `user`. Nix runs its hook as
-/// root, but the queue usually belongs to the node's user. Root must not write in another user's
-/// directory, where any name may be a symlink.
-///
-/// **Errors**: the switch failed, possibly partway through.
+/// Does `work` as the owner of the queue. Nix runs its hook as root, but the queue usually belongs to
+/// the node's user. Root must not write in another user's directory, where any name may be a symlink.
+fn as_owner(
+    queue: &Queue,
+    work: impl FnOnce() -> Result<(), HookError> + Send,
+) -> Result<(), HookError> {
+    if rustix::process::geteuid().is_root()
+        && let Some((user, group)) = queue.owner()?
+    {
+        return as_user(user, group, work).map_err(|error| HookError::Become(user, error))?;
+    }
+    work()
+}
+
 #[cfg(target_os = "linux")]
-fn become_user(user: u32, group: u32) -> io::Result<()> {
+fn as_user(
+    user: u32,
+    group: u32,
+    work: impl FnOnce() -> Result<(), HookError> + Send,
+) -> io::Result<Result<(), HookError>> {
     use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
     let user = Uid::from_raw(user);
     let group = Gid::from_raw(group);
-    set_thread_groups(&[])?;
-    set_thread_res_gid(group, group, group)?;
-    Ok(set_thread_res_uid(user, user, user)?)
+    thread::scope(|scope| {
+        let worker = thread::Builder::new().spawn_scoped(scope, || {
+            set_thread_groups(&[])?;
+            set_thread_res_gid(group, group, group)?;
+            set_thread_res_uid(user, user, user)?;
+            Ok(work())
+        })?;
+        worker
+            .join()
+            .unwrap_or_else(|panic| panic::resume_unwind(panic))
+    })
 }
 
-/// Other systems have no user per thread, so the program starts again as `user`.
+/// Other systems have no user per thread, so the program runs again as `user`, and prints its own errors.
 #[cfg(not(target_os = "linux"))]
-fn become_user(user: u32, group: u32) -> io::Result<()> {
+fn as_user(
+    user: u32,
+    group: u32,
+    _work: impl FnOnce() -> Result<(), HookError>,
+) -> io::Result<Result<(), HookError>> {
     use std::os::unix::process::CommandExt;
 
-    if user == 0 {
-        return Ok(());
-    }
-    let mut again = std::process::Command::new(env::current_exe()?);
+    let mut again = process::Command::new(env::current_exe()?);
     again.args(env::args_os().skip(1));
-    Err(again.uid(user).gid(group).exec())
+    again.uid(user).gid(group).status()?;
+    Ok(Ok(()))
 }
 
 /// The paths that Nix reports as built.

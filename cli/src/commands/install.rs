@@ -1,7 +1,7 @@
 //! `install`
 
 use std::env;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use attic_node_core::api::JoinRequest;
 use attic_node_core::api::cluster::ticket_cluster;
@@ -23,10 +23,10 @@ use crate::machine::caches::{NodeCaches, is_abandoned, store_dir};
 use crate::machine::changes::Changes;
 use crate::machine::conf::{Scope, sudo_user};
 use crate::machine::data::{has_vanished, warn_of_other_nodes};
-use crate::machine::hook::{self, Hook};
+use crate::machine::hook::{self, Hook, OtherHook};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::setup::{Service, Setup};
-use crate::machine::unit::push_filter;
+use crate::machine::unit::{push_filter, pusher_cache};
 use crate::machine::{Machine, allowed_users, offline, service};
 use crate::nix::NixError;
 use crate::nix::effect::Settings;
@@ -50,16 +50,8 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     };
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.share.dry_run)?;
-    check_machine(&service, args)?;
+    let other_hook = check_machine(&service, args, file.path())?;
     rights::check(&service, args, ticket.as_deref()).await?;
-    let build_hook = match args.build_once {
-        Some(true) => Some(or_warn(ui, BuildHook::for_this_nix())?),
-        Some(false) => Some(BuildHook::default()),
-        None => None,
-    };
-    let builds_once = build_hook
-        .as_ref()
-        .is_some_and(|hook| *hook != BuildHook::default());
     note_node_by_hand(ui);
     note_left_behind(ui);
     let Answers { share, follows } = questions::ask(&service, args, ticket.as_deref()).await?;
@@ -68,6 +60,17 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let scope = Scope::System(file.clone());
     let machine = Machine::lock(changes, scope.clone())?;
     let earlier = machine.setup();
+    let builds_once = args
+        .build_once
+        .or(earlier.build_hook.is_lost().then_some(true));
+    let build_hook = match builds_once {
+        Some(true) => Some(or_warn(ui, BuildHook::for_this_nix())?),
+        Some(false) => Some(BuildHook::default()),
+        None => None,
+    };
+    let builds_once = build_hook
+        .as_ref()
+        .is_some_and(|hook| *hook != BuildHook::default());
     let was_enabled = machine.is_service_enabled();
     let is_offline = offline::is_offline(&file, earlier.is_offline);
     let client = start_service(&service, machine, args, is_offline).await?;
@@ -80,6 +83,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let machine = Machine::lock(changes, scope)?;
     let mut wanted = machine.setup();
     wanted.is_offline = is_offline;
+    wanted.restore_caches();
     match NodeCaches::ask(&client).await {
         Ok(node) => {
             node.correct(&mut wanted, is_abandoned);
@@ -92,7 +96,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         Err(error) => return Err(error),
     }
     if may_push.is_ok() {
-        set_pushing(&mut wanted, args);
+        set_pushing(&mut wanted, args, other_hook.is_some());
     }
     if let Some(build_hook) = build_hook {
         wanted.build_hook = build_hook;
@@ -124,6 +128,15 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         allowed_users::confirm()?;
     }
     note_filter(ui, &wanted);
+    if let Some(other) = other_hook
+        && !other.is_chained
+        && wanted.push_hook.is_wanted()
+    {
+        ui.warn(format_args!(
+            "builds are not pushed. {}",
+            other.how_to_chain()
+        ));
+    }
     if wanted.caches.is_empty() {
         ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
     }
@@ -185,20 +198,29 @@ fn or_warn<T: Default>(ui: &Ui, result: Result<T>) -> Result<T> {
     }
 }
 
-fn set_pushing(wanted: &mut Setup, args: &InstallArgs) {
-    let running = Hook::running(hook::script(service::program().as_ref(), &service::queue()));
-    if let Some(cache) = &args.push {
-        wanted.push_hook = running;
-        wanted.pusher = Some(cache.clone());
-        wanted.push_filter = args.filter.or(&wanted.push_filter);
-        wanted.queue_hook = None;
-    } else if args.no_push {
+fn set_pushing(wanted: &mut Setup, args: &InstallArgs, has_other_hook: bool) {
+    if args.no_push {
         wanted.push_hook = Hook::default();
         wanted.pusher = None;
         wanted.needs_daemon = Some(false);
-    } else if wanted.push_hook.lacks_script() {
-        wanted.push_hook = running;
+        return;
     }
+    let mut script = hook::script(service::program().as_ref(), &service::queue());
+    if let Some(cache) = &args.push {
+        wanted.pusher = Some(cache.clone());
+        wanted.push_filter = args.filter.or(&wanted.push_filter);
+        wanted.queue_hook = None;
+    } else if !wanted.push_hook.is_wanted() {
+        return;
+    } else if let Some(earlier) = &wanted.push_hook.script {
+        // The owner may have added to it.
+        script.clone_from(earlier);
+    }
+    wanted.push_hook = if has_other_hook {
+        wanted.push_hook.behind_other(script)
+    } else {
+        Hook::running(script)
+    };
 }
 
 async fn will_share(client: &Client, share: ShareArgs) -> bool {
@@ -226,20 +248,24 @@ fn read_ticket(ui: &Ui, args: &InstallArgs) -> Result<Option<String>> {
     Ok(Some(ticket))
 }
 
-fn check_machine(service: &Context, args: &InstallArgs) -> Result<()> {
+/// Returns the owner's post-build-hook, if Nix has one.
+fn check_machine(service: &Context, args: &InstallArgs, conf: &Path) -> Result<Option<OtherHook>> {
     if ServiceManager::find().is_none() {
         return Err(CliError::Incomplete(NO_MANAGER.to_owned()));
     }
-    match Settings::of_system() {
-        Ok(_) => {}
+    let settings = match Settings::of_system() {
+        Ok(settings) => settings,
         Err(RunError::Start(error)) => return Err(NixError::Run(error).into()),
         Err(error) => return Err(CliError::NixSettings(error)),
-    }
+    };
     service.config()?;
-    if args.push.is_some() {
-        hook::refuse_other()?;
+    match OtherHook::find(&settings, conf) {
+        // A team's command is run again to repair a machine, and must then do the rest.
+        Some(other) if args.push.is_some() && !other.is_chained && pusher_cache().is_none() => {
+            Err(CliError::Incomplete(other.how_to_chain()))
+        }
+        other => Ok(other),
     }
-    Ok(())
 }
 
 /// The options may be those of an earlier `install`.

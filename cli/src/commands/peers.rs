@@ -9,10 +9,10 @@ use attic_node_core::api::{PeerState, PeerView};
 use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::format::{bytes, count, date};
+use crate::format::{bytes, count, date, suffix};
 use crate::input::members::{require_cluster, short_id};
 use crate::show::cluster::key_note;
-use crate::show::savings;
+use crate::show::{own_builds, savings};
 use crate::ui::screen::{Screen, shorten, width};
 use crate::ui::table::{self, Column};
 
@@ -51,7 +51,7 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     ui.extra_lines(team)
 }
 
-/// The members' own problems, and the sum of their savings. Only an administrator gets these.
+/// The members' own problems and builds, and the sum of their savings. Only an administrator gets these.
 fn team_lines(all: &[PeerView]) -> Vec<String> {
     let mut verdicts = all.iter().filter_map(|peer| peer.verdict.as_ref());
     let Some(mut total) = verdicts.next().map(|verdict| verdict.savings) else {
@@ -64,6 +64,7 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
     }
     let mut lines = Vec::new();
     let mut silent = Vec::new();
+    let mut only_there = Vec::new();
     for peer in all.iter().filter(|peer| peer.state == PeerState::Connected) {
         let name = peer.name.clone().unwrap_or_else(|| short_id(peer.node));
         let Some(verdict) = &peer.verdict else {
@@ -78,6 +79,9 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
             };
             lines.push(format!("{mark} {name}: {}", problem.title));
         }
+        if let Some(builds) = &verdict.own_builds {
+            only_there.push(format!("Builds of {name}: {}", own_builds::line(builds)));
+        }
     }
     if !lines.is_empty() {
         lines
@@ -87,15 +91,23 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
             "✅ All {counted} members that have answered are healthy"
         ));
     }
+    lines.extend(only_there);
     if !silent.is_empty() {
         lines.push(format!(
             "No verdict, as it is slow, hangs or needs an upgrade: {}",
             silent.join(", ")
         ));
     }
+    let has_left = |peer: &&PeerView| matches!(peer.state, PeerState::Left { .. });
+    let members = (all.len() - all.iter().filter(has_left).count()) as u64;
+    let uncounted = (members > counted).then(|| {
+        let others = count(members - counted, "member");
+        format!(", without {others} that did not answer")
+    });
     lines.push(format!(
-        "Saved on {}: {}",
+        "Saved on {}{}: {}",
         count(counted, "machine"),
+        suffix(uncounted),
         savings::line(&total)
     ));
     lines

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::bucket::{DURABLE_PATHS_MAX, DurableRequest};
+use attic_store::StoreDir;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StorePath, StorePathHash};
 use serde_json::json;
+use tokio::time::sleep;
 
 use self::selection::{Selection, Unusable, select};
 use crate::args::{PushArgs, PushWait};
@@ -15,6 +17,7 @@ use crate::client::{Client, Endpoint};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
+use crate::nix::Closure;
 use crate::push::plan::{Planned, SendVerdict, Tally};
 use crate::push::private::PrivatePaths;
 use crate::push::uses::Builds;
@@ -23,6 +26,7 @@ use crate::sending::{
     explain_path, left_out, observer, report_private_push, report_skipped, report_too_large,
     warn_of_disclosed, warn_of_quarantined,
 };
+use crate::steps::copies;
 use crate::ui::Ui;
 use crate::ui::screen::width;
 
@@ -104,14 +108,23 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     }
     report_skipped(&*observer, planned);
     let too_large = report_too_large(&*observer, planned);
-    if args.wait.is_some() {
-        // Fail before uploading if paths cannot become durable.
-        let nothing = DurableRequest {
-            cache: args.cache.clone(),
-            paths: Vec::new(),
-            timeout_seconds: 0,
-        };
-        client.await_durable(&nothing).await?;
+    // Fail before uploading if the wait could never end.
+    match args.wait {
+        Some(PushWait::Copied) => copies::check(&client, &args.cache).await?,
+        Some(PushWait::Durable) => {
+            let nothing = DurableRequest {
+                cache: args.cache.clone(),
+                paths: Vec::new(),
+                timeout_seconds: 0,
+            };
+            client.await_durable(&nothing).await?;
+        }
+        None => {}
+    }
+    let mut is_only_here = false;
+    if let Some(plan) = &plan {
+        await_signer(ui, plan, &args, &store.store_dir).await?;
+        is_only_here = plan.is_any_only_here(&awaited) && client.is_of_machine();
     }
     let mut failed = match plan {
         Some(plan) => {
@@ -126,13 +139,19 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         builds.report_inputs(&client, &args.cache, &store).await;
     }
     failed.extend(too_large);
-    let not_durable = match args.wait {
-        Some(PushWait::Durable) => {
-            awaited.retain(|path| failed.iter().all(|(failed, _)| failed != path));
-            wait_until_durable(ui, &client, &args, awaited).await?
+    awaited.retain(|path| failed.iter().all(|(failed, _)| failed != path));
+    let mut not_durable = Vec::new();
+    match args.wait {
+        Some(PushWait::Copied) => {
+            let hashes: Vec<StorePathHash> = awaited.iter().map(|path| *path.hash()).collect();
+            let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
+            copies::wait(ui, &client, &args.cache, Some(&hashes), deadline).await?;
         }
-        None => Vec::new(),
-    };
+        Some(PushWait::Durable) => {
+            not_durable = wait_until_durable(ui, &client, &args, awaited).await?;
+        }
+        None => {}
+    }
     if excluded_count > 0 && !args.json {
         ui.note(format_args!("Excluded {}", count(excluded_count, "path")));
     }
@@ -141,6 +160,12 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         ui.hint(left_out);
     }
     concluded?;
+    match args.wait {
+        _ if args.json => {}
+        Some(PushWait::Copied) => ui.note("The paths are with the team."),
+        None if is_only_here => ui.note(ui.advice(ONLY_HERE)),
+        Some(PushWait::Durable) | None => {}
+    }
     for path in &not_durable {
         ui.note(format_args!("not durable: {path}"));
     }
@@ -162,6 +187,32 @@ fn warn_of_reach(ui: &Ui, plan: &Plan, args: &PushArgs) {
     if plan.keeps_logs_local() && !args.send.no_logs {
         ui.warn("build logs and realisations stay on this node, which may only read the cache: to share them, push to a member that writes it");
     }
+}
+
+/// Nothing could be published without a signer, so the upload does not begin.
+async fn await_signer(ui: &Ui, plan: &Plan, args: &PushArgs, store_dir: &StoreDir) -> Result<()> {
+    if !plan.lacks_signer() || !plan.needs_signer() {
+        return Ok(());
+    }
+    let patience = match args.wait {
+        Some(_) => Duration::from_secs(args.wait_timeout.seconds()),
+        None => SIGNER_PATIENCE,
+    };
+    let deadline = Instant::now() + patience;
+    let _waiting = ui.wait("Waiting for a signer");
+    while Instant::now() < deadline {
+        sleep(SIGNER_PATIENCE / 10).await;
+        let nothing = Closure::new(store_dir.clone(), Vec::new());
+        let now = Plan::make(&plan.client, &plan.cache, nothing, PlanOptions::default()).await?;
+        if !now.lacks_signer() {
+            return Ok(());
+        }
+    }
+    Err(CliError::Incomplete(
+        "nothing was pushed: this member has no signing key, and no signer is on; push again when \
+         one is, or wait for it with --wait=copied"
+            .to_owned(),
+    ))
 }
 
 /// Waits until the bucket has these paths. Returns the paths still missing at the timeout.
@@ -322,3 +373,6 @@ fn conclude(
 
 /// How long one request waits.
 const WAIT_SECONDS: u64 = 20;
+/// A node that has just started is still connecting.
+const SIGNER_PATIENCE: Duration = Duration::from_secs(3);
+const ONLY_HERE: &str = "The paths are only here so far. `attic-node status` tells when they are with the team; --wait=copied waits for that.";

@@ -1,14 +1,15 @@
 //! `queue`
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use attic_node_core::api::own_builds::QueueTarget;
 use attic_store::store_path::StorePath;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::args::flags::SendArgs;
-use crate::args::unattended::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
+use crate::args::unattended::{FlushWait, QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
 use crate::client::RetryPolicy;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -17,8 +18,9 @@ use crate::machine::service;
 use crate::machine::unit::push_filter;
 use crate::queue::Queue;
 use crate::queue::backlog::QueueEntry;
-use crate::sending::{BatchPusher, observer};
+use crate::sending::{BatchPusher, is_unavailable, observer};
 use crate::signals::{Signals, interruptible};
+use crate::steps::copies;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::worker::{Patience, Pushed, push_forever, push_queued};
 
@@ -39,6 +41,13 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let queue = open(context, &args.queue)?;
     let observer = observer(&context.ui, args.json, false);
     let send = send_args(&queue, &args.send);
+    let target = QueueTarget {
+        cache: args.cache.clone(),
+        filter: send.filter.to_filter(),
+    };
+    if let Err(error) = queue.set_target(&target) {
+        context.ui.warn(chain(&error));
+    }
     let mut pusher = BatchPusher::new(context, &args.cache, &send, observer)?;
     signals
         .stop(push_all(context, args, &queue, &mut pusher))
@@ -129,30 +138,47 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let send = send_args(&queue, &args.run.send);
     let mut pusher = BatchPusher::new(context, &args.run.cache, &send, observer)?;
     let ui = &context.ui;
+    let cache = &args.run.cache;
     let patience = Patience {
-        waits: args.wait,
+        waits: args.wait.is_some(),
         retries_since: 0,
     };
-    if !args.wait {
+    let Some(wait) = args.wait else {
         pusher.check_cache().await?;
         return conclude(
             ui,
             args,
             &push_queued(ui, &queue, &mut pusher, patience).await?,
         );
-    }
-    let limit = args.wait_timeout.seconds();
+    };
+    let awaits_copies = wait == Some(FlushWait::Copied);
+    let limit = Duration::from_secs(args.wait_timeout.seconds());
+    let deadline = Instant::now() + limit;
     let pushed = async {
         pusher.check_cache_or_warn().await?;
-        conclude(
-            ui,
-            args,
-            &push_queued(ui, &queue, &mut pusher, patience).await?,
-        )
+        // A node that is still starting is waited for.
+        if awaits_copies
+            && let Err(error) = copies::check(&context.client()?, cache).await
+            && !is_unavailable(&error)
+        {
+            return Err(error);
+        }
+        push_queued(ui, &queue, &mut pusher, patience).await
     };
-    let pushed = timeout(Duration::from_secs(limit), pushed).await;
-    let late = |limit| format!("not all pushed within {limit}; the rest stays queued");
-    pushed.map_err(|_| CliError::Incomplete(late(span(limit))))?
+    let late = |_| {
+        let limit = span(limit.as_secs());
+        CliError::Incomplete(format!(
+            "not all pushed within {limit}; the rest stays queued"
+        ))
+    };
+    let pushed = timeout(limit, pushed).await.map_err(late)??;
+    if !awaits_copies || !pushed.failed.is_empty() {
+        return conclude(ui, args, &pushed);
+    }
+    copies::wait(ui, &context.client()?, cache, None, deadline).await?;
+    conclude(ui, args, &pushed)?;
+    ui.note("All that was pushed here is with the team.");
+    Ok(())
 }
 
 fn conclude(ui: &Ui, args: &QueueFlushArgs, pushed: &Pushed) -> Result<()> {

@@ -49,6 +49,7 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
         urls.extend(named.or(own));
     }
     let mut wanted = present.clone();
+    wanted.forget_lost(cache);
     if was_in_use {
         for url in &urls {
             wanted.unuse_cache(cache, url);

@@ -145,7 +145,9 @@ fn check(
             Some(Error.of("Nix is set to use no cache at all", "", remedy))
         }
         Effect::Overridden => Some(not_set(cache, substituter)),
-        _ if trusted.public_keys.is_empty() => distrust(settings, cache, substituter),
+        _ if trusted.public_keys.is_empty() && !settings.skips_signatures(&substituter.url) => {
+            distrust(settings, cache, substituter)
+        }
         Effect::Untrusted => error(&format!(
             "The Nix daemon ignores \"{name}\", because this user is not in its trusted-users"
         )),
@@ -176,13 +178,14 @@ pub(super) fn distrust(
         .position(|key| settings.has_key(key))
     {
         Some(0) => return None,
+        _ if settings.skips_signatures(&substituter.url) => return None,
         Some(_) => (
             Warning,
             format!("The key of \"{name}\" has changed, and Nix trusts only an older one"),
         ),
         None => (
             Error,
-            format!("Nix does not trust the key of \"{name}\": it is missing, or has changed"),
+            format!("{DISTRUST} \"{name}\": it is missing, or has changed"),
         ),
     };
     Some(severity.of(title, "", put_in_force(cache, substituter)))
@@ -260,6 +263,8 @@ fn set_up(cache: &CacheView) -> String {
     }
 }
 
+/// The start of the title of [`distrust`]'s error.
+pub(super) const DISTRUST: &str = "Nix does not trust the key of";
 const STALE: &str = "The Nix daemon was not restarted after its nix.conf changed";
 const SUBSTITUTE_TIMEOUT: Duration = Duration::from_secs(45);
 

@@ -26,6 +26,7 @@ use crate::nix::effect::Settings;
 use crate::nix::program::{nix_command, stdout_of};
 use crate::nix::{Extent, LocalPath, LocalStore};
 use crate::path_filter::explain;
+use crate::show::own_builds;
 
 /// The node as Nix sees it, and as this user may question it.
 pub(crate) struct Search<'a> {
@@ -73,6 +74,7 @@ impl<'a> Search<'a> {
             let (more_facts, more_problems) = self.explain(&wanted.path, path, &mut needs).await?;
             facts.extend(more_facts);
             problems.extend(more_problems);
+            problems.extend(self.only_here(path).await);
         }
         // Nix would miss the sources that the derivation supplies.
         let supplies_sources = is_derivation(&wanted.path)
@@ -98,6 +100,25 @@ impl<'a> Search<'a> {
             problems.extend(self.other_outputs(&wanted.path, &paths).await?);
         }
         Ok((facts, problems))
+    }
+
+    /// For a build of this machine that colleagues cannot get while it is off.
+    async fn only_here(&self, path: &StorePath) -> Option<Problem> {
+        if !is_here(path) || !self.client.is_of_machine() {
+            return None;
+        }
+        for cache in self.caches {
+            if let Ok(diagnosis) = self.viewer.diagnosis(&cache.name, path.hash()).await
+                && let Some(builds) = diagnosis.only_here
+            {
+                return Some(Notice.of(
+                    format!("{} is not with the team yet", path.name()),
+                    own_builds::only_here(&builds),
+                    "`attic-node status` tells when it is.",
+                ));
+            }
+        }
+        None
     }
 
     /// The outputs that were not asked for, and that Nix would have to build.
@@ -415,7 +436,8 @@ impl<'a> Search<'a> {
         let signatures = narinfo
             .lines()
             .filter_map(|line| line.strip_prefix("Sig: "));
-        if is_trusted(self.settings?, info, signatures.clone()) {
+        let url = self.client.endpoint().cache_url(&cache.name)?;
+        if is_trusted(self.settings?, &url, info, signatures.clone()) {
             return None;
         }
         let signers: Vec<&str> = signatures

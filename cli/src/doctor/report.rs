@@ -6,6 +6,7 @@ use attic_store::cache_name::CacheName;
 use serde::Serialize;
 
 use crate::client::Client;
+use crate::doctor::nix::DISTRUST;
 use crate::doctor::path::{Search, Wanted};
 use crate::doctor::settings::out_of_date;
 use crate::doctor::{
@@ -115,6 +116,12 @@ impl Report {
         report
             .problems
             .retain(|problem| problem.severity != Severity::Notice);
+        // A path may have a content address or another signature, so each is checked by itself.
+        for problem in &mut report.problems {
+            if problem.title.starts_with(DISTRUST) {
+                problem.severity = Severity::Warning;
+            }
+        }
         if report.passed.is_empty() {
             return Ok(report);
         }

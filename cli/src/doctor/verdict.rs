@@ -110,9 +110,11 @@ impl Comparison<'_> {
         if age >= self.seconds("narinfo-cache-positive-ttl") {
             return None;
         }
+        let substituter = self.client.endpoint().cache_url(&cache.name)?;
+        let signatures = answer.signatures.split(' ');
         let difference = if self.client.probe_object(&cache.name, url).await.is_err() {
             "it names a file that the cache no longer has"
-        } else if !is_trusted(self.settings, info, answer.signatures.split(' ')) {
+        } else if !is_trusted(self.settings, &substituter, info, signatures) {
             "it lacks the signature that the path has now"
         } else {
             return None;
@@ -267,13 +269,14 @@ impl Comparison<'_> {
     }
 }
 
-/// Whether Nix would take the path with these signatures.
+/// Whether Nix would take the path from the substituter at `url` with these signatures.
 pub(super) fn is_trusted<'a>(
     settings: &Settings,
+    url: &str,
     info: &PathInfo,
     signatures: impl Iterator<Item = &'a str>,
 ) -> bool {
-    if info.ca.is_some() || settings.get("require-sigs") == Some("false") {
+    if info.ca.is_some() || settings.skips_signatures(url) {
         return true;
     }
     // Nix keeps only the first key of each name.
@@ -356,7 +359,7 @@ mod tests {
         let info = info(1, 8, &[]);
         let trusted = keys.map(|key| {
             let signature = key.sign(info.fingerprint(&StoreDir::default()).as_ref());
-            is_trusted(&settings, &info, signature.to_string().split(' '))
+            is_trusted(&settings, "", &info, signature.to_string().split(' '))
         });
         assert_eq!(trusted, [true, false]);
     }

@@ -25,6 +25,10 @@ pub(super) fn add_service(conf: &mut NixConf) {
     conf.set_last_settings(&BLOCK, &format!("{LINE}{ACCOUNT}\n"));
 }
 
+pub(super) fn has_service(conf: &NixConf) -> bool {
+    !conf.settings(&BLOCK).is_empty()
+}
+
 pub(super) fn remove_service(conf: &mut NixConf) {
     conf.set_settings(&BLOCK, None);
 }

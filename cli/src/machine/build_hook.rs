@@ -23,6 +23,10 @@ pub(crate) struct BuildHook {
 }
 
 impl BuildHook {
+    pub(crate) fn is_lost(&self) -> bool {
+        self.hook.is_lost
+    }
+
     /// Changes nothing. **Errors**: the reason why this Nix cannot be served safely.
     pub(crate) fn for_this_nix() -> Result<BuildHook> {
         refuse_if(

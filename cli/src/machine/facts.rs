@@ -15,6 +15,7 @@ use crate::machine::changes::output_of;
 use crate::machine::conf::{Scope, is_generated, link_of_image};
 use crate::machine::daemon::Daemon;
 use crate::machine::data::DataFacts;
+use crate::machine::hook::OtherHook;
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile};
 use crate::machine::service::{self, CONFIG, COPY, DATA_DIR, NIX_GROUP, ROOTS, USER};
 use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
@@ -33,6 +34,8 @@ pub(super) struct Facts {
     pub(super) is_service_excluded: bool,
     /// A script of `queue hook` that Nix runs.
     pub(super) queue_hook: Option<String>,
+    /// The owner's post-build-hook, if it calls ours.
+    pub(super) chained_hook: Option<String>,
     /// Where nix.conf leads in a container image of Nix.
     pub(super) conf_link: Option<PathBuf>,
     pub(super) services: Services,
@@ -64,6 +67,8 @@ pub(super) struct Services {
     pub(super) needed_paths: BTreeSet<String>,
     /// Names of the links in [`ROOTS`].
     pub(super) roots: BTreeSet<String>,
+    /// Whether [`service::queue_roots`] exists.
+    pub(super) has_queue_roots: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -91,6 +96,9 @@ impl Facts {
             Scope::System(conf) => {
                 read_by_daemon.extend([conf.path(), build_hook::DROP_IN.as_ref()]);
                 facts.queue_hook = hook::in_use(&of_system).map(str::to_owned);
+                facts.chained_hook = OtherHook::find(&of_system, conf.path())
+                    .filter(|other| other.is_chained)
+                    .map(|other| other.path);
                 facts.is_service_excluded = allowed_users::excludes_service(&of_system);
                 facts.data = DataFacts::gather();
                 facts.conf_link = link_of_image(conf.path());
@@ -142,6 +150,7 @@ impl Services {
             has_data_dir: Path::new(DATA_DIR).exists(),
             is_copy_current: Path::new(COPY).exists().then(is_copy_current),
             needed_paths: needed_paths(),
+            has_queue_roots: service::queue_roots().exists(),
             roots: roots
                 .map(|link| link.file_name().display().to_string())
                 .collect(),

@@ -6,9 +6,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::sys::nix_conf::assignments;
+use attic_node_core::sys::nix_conf::installed::{JOB_HOOK, queues};
 
-use crate::exit::{CliError, Result};
 use crate::files;
+use crate::machine::service;
 use crate::nix::effect::Settings;
 use crate::nix_conf::SettingsBlock;
 use crate::shell::quote;
@@ -17,9 +18,11 @@ use crate::ui::Ui;
 /// The state of one hook. The default is a hook that is gone without a trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Hook {
-    pub(super) script: Option<String>,
+    pub(crate) script: Option<String>,
     /// Whether nix.conf names the script.
     pub(super) is_set: bool,
+    /// Whether it is wanted, although nix.conf lacks some of its lines.
+    pub(crate) is_lost: bool,
 }
 
 impl Hook {
@@ -27,12 +30,22 @@ impl Hook {
         Hook {
             script: Some(script),
             is_set: true,
+            is_lost: false,
         }
     }
 
-    /// Whether Nix is set to run a script that is gone, and so fails every build.
-    pub(crate) fn lacks_script(&self) -> bool {
-        self.is_set && self.script.is_none()
+    /// With this script, and without new lines in nix.conf, where the owner's hook has its place.
+    pub(crate) fn behind_other(&self, script: String) -> Hook {
+        Hook {
+            script: Some(script),
+            is_set: self.is_set,
+            is_lost: !self.is_set,
+        }
+    }
+
+    /// Whether the owner wants Nix to run it.
+    pub(crate) fn is_wanted(&self) -> bool {
+        self.is_set || self.is_lost
     }
 }
 
@@ -137,14 +150,31 @@ pub(crate) fn write_script(file: &Path, script: &str) -> io::Result<()> {
     fs::set_permissions(file, Permissions::from_mode(0o755))
 }
 
-/// Fails if Nix has somebody else's hook, as it runs only one.
-pub(crate) fn refuse_other() -> Result<()> {
-    let settings = Settings::of_system().map_err(CliError::NixSettings)?;
-    match configured(&settings) {
-        Some(path) if !is_ours(path) && !is_of_install(path) => Err(CliError::Incomplete(format!(
-            "Nix runs only one {SETTING}, and has {path}: remove that setting, or call the script of `attic-node queue hook` from it"
-        ))),
-        _ => Ok(()),
+/// A post-build-hook of the owner's. Nix runs only one.
+pub(crate) struct OtherHook {
+    pub(super) path: String,
+    /// Whether it passes the builds on to the service's queue.
+    pub(crate) is_chained: bool,
+    ours: String,
+}
+
+impl OtherHook {
+    /// `conf` is the file beside which our script lies.
+    pub(crate) fn find(settings: &Settings, conf: &Path) -> Option<OtherHook> {
+        let path = configured(settings).filter(|path| !is_ours(path) && !is_of_install(path))?;
+        let ours = PUSH.script_beside(conf).display().to_string();
+        Some(OtherHook {
+            path: path.to_owned(),
+            is_chained: queues(path, &ours, &service::queue()) == Some(true),
+            ours,
+        })
+    }
+
+    pub(crate) fn how_to_chain(&self) -> String {
+        let OtherHook { path, ours, .. } = self;
+        format!(
+            "Nix runs only one {SETTING}, and has {path}: remove that setting, or add the line `[ ! -x {ours} ] || {ours}` to that script; then run this command again"
+        )
     }
 }
 
@@ -186,7 +216,7 @@ pub(super) const PUSH: HookKind = HookKind {
 /// The hook of `ci start`.
 pub(super) const JOB: HookKind = HookKind {
     setting: SETTING,
-    script_name: "attic-node-ci-hook",
+    script_name: JOB_HOOK,
     block: SettingsBlock {
         name: "(hook of a job)",
         is_ours: |line| line.starts_with(SETTING) && line.ends_with(JOB.script_name),

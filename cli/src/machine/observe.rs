@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::installed::RECORD;
+use attic_node_core::sys::nix_conf::syntax::lines;
+
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::machine::build_hook::{self, BuildHook};
@@ -69,9 +72,8 @@ impl Observed {
         if let Scope::System(conf) = &self.scope {
             let hooks = [hook::PUSH, build_hook::KIND];
             paths.extend(hooks.map(|kind| kind.script_beside(conf.path())));
-            paths.extend(
-                [CONFIG, new_caches::FILE, build_hook::DROP_IN, DATA_DROP_IN].map(PathBuf::from),
-            );
+            paths.extend([CONFIG, build_hook::DROP_IN, DATA_DROP_IN].map(PathBuf::from));
+            paths.extend([new_caches::FILE, RECORD].map(PathBuf::from));
             if let Some(manager) = self.facts.services.manager {
                 paths.extend(unit::ALL.map(|unit| unit.file(manager)));
             }
@@ -117,11 +119,21 @@ impl Observed {
         blocks::set_defaults(&mut with_defaults, is_offline);
         let manager = self.facts.services.manager;
         let pusher = manager.and_then(|manager| self.text(unit::PUSHER.file(manager)));
+        let record = NixConf::parse(self.bytes(RECORD));
+        let mut lost_caches = record.substituters();
+        lost_caches.retain(|(name, lost)| {
+            let mut whole = setup.caches.iter().filter(|cache| cache.is_whole());
+            !whole.any(|cache| cache.is(name, &lost.url))
+        });
+        let mut push_hook = self.hook(&hook::PUSH, &conf);
+        // Released versions have kept no record.
+        push_hook.is_lost |= !push_hook.is_set && push_hook.script.is_some() && pusher.is_some();
         Setup {
+            lost_caches,
             has_current_defaults: with_defaults.render() == conf.render(),
             is_offline,
             has_upstream,
-            push_hook: self.hook(&hook::PUSH, &conf),
+            push_hook,
             push_filter: pusher.as_deref().map(unit::filter_in).unwrap_or_default(),
             pusher: pusher.and_then(|text| unit::cache_in(&text)),
             queue_hook: self.queue_hook(file.path()),
@@ -141,9 +153,17 @@ impl Observed {
             return Hook::default();
         };
         let script = kind.script_beside(file);
+        let value = script.display().to_string();
+        let is_set = conf.has_setting(kind.setting, &value);
+        let has_more_lines = lines(kind.more_lines.as_bytes()).all(|line| {
+            line.setting()
+                .is_none_or(|(name, value)| conf.has_setting(name, &value.join(" ")))
+        });
+        let is_recorded = NixConf::parse(self.bytes(RECORD)).has_setting(kind.setting, &value);
         Hook {
             script: self.text(&script),
-            is_set: conf.has_setting(kind.setting, &script.display().to_string()),
+            is_set,
+            is_lost: is_recorded && !(is_set && has_more_lines),
         }
     }
 

@@ -7,6 +7,7 @@ use self::services::RELOAD;
 use crate::machine::conf::Scope;
 use crate::machine::hook::{self, Hook, HookKind};
 use crate::machine::observe::Observed;
+use crate::machine::service::queue_roots;
 use crate::machine::setup::Setup;
 use crate::machine::step::Step;
 use crate::machine::{build_hook, new_caches};
@@ -36,13 +37,13 @@ pub(super) fn plan(observed: &Observed, wanted: &Setup) -> Vec<Step> {
 
     let sources = netrc::name_in_determinate(observed, &present, wanted);
     let variable = hook_variable(observed, &present, wanted);
-    let conf = nix_conf::edit(observed, &present, wanted, &hooks);
+    let (record, conf) = nix_conf::edit(observed, &present, wanted, &hooks);
     let is_of_user = matches!(observed.scope, Scope::User(_));
     let is_changed = changes_a_file(&sources)
         || changes_a_file(&variable)
         || (changes_a_file(&conf) && !is_of_user);
     let has_reload = variable.contains(&Step::run(RELOAD));
-    steps.extend([sources, variable, conf].concat());
+    steps.extend([record, sources, variable, conf].concat());
 
     steps.extend(netrc::remove(observed, &present, wanted));
     steps.extend(record_new_caches(&present, wanted));
@@ -62,6 +63,10 @@ pub(super) fn plan(observed: &Observed, wanted: &Setup) -> Vec<Step> {
                 setting: hook.kind.setting,
             });
         }
+    }
+    if observed.facts.services.has_queue_roots && present.queues_builds() && !wanted.queues_builds()
+    {
+        steps.push(Step::Remove(queue_roots()));
     }
     steps
 }

@@ -17,6 +17,7 @@ use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
 use crate::machine::conf::{Scope, SystemConf, is_generated};
 use crate::machine::config_text;
+use crate::nix::roots::QUEUE_ROOTS;
 
 /// The program that the services run.
 pub(crate) fn program() -> &'static str {
@@ -140,6 +141,11 @@ pub(super) fn configured_path(text: &str) -> Option<PathBuf> {
 /// The queue of `install --push`.
 pub(crate) fn queue() -> PathBuf {
     DataDir::new(data_dir()).queue()
+}
+
+/// The links through which Nix finds the roots of a queue.
+pub(super) fn queue_roots() -> PathBuf {
+    Path::new(ROOTS).with_file_name(QUEUE_ROOTS)
 }
 
 pub(crate) fn owns(dir: &Path) -> bool {

@@ -17,6 +17,8 @@ use crate::path_filter::FilterArgs;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Setup {
     pub(crate) caches: Vec<UsedCache>,
+    /// The caches whose lines are gone from nix.conf, although no command took them out.
+    pub(super) lost_caches: Vec<(CacheName, Substituter)>,
     /// Whether the general settings are those of this version, and in their place.
     pub(crate) has_current_defaults: bool,
     /// Whether Nix leaves cache.nixos.org to the node.
@@ -103,6 +105,8 @@ impl Setup {
 
     pub(super) fn remove_cache(&mut self, name: &CacheName, url: &str) {
         self.caches.retain(|cache| !cache.is(name, url));
+        self.lost_caches
+            .retain(|(lost, cache)| lost != name || !is_same_cache(&cache.url, url));
     }
 
     /// Takes a cache out at the owner's wish, so that it does not come back as a new one.
@@ -111,6 +115,18 @@ impl Setup {
         if let Some(new_caches) = &mut self.new_caches {
             new_caches.known.insert(name.clone());
         }
+    }
+
+    /// Brings back the caches whose lines were lost.
+    pub(crate) fn restore_caches(&mut self) {
+        for (name, substituter) in std::mem::take(&mut self.lost_caches) {
+            self.use_cache(&name, &substituter);
+        }
+    }
+
+    /// Accepts that the lines of a cache are gone.
+    pub(crate) fn forget_lost(&mut self, name: &CacheName) {
+        self.lost_caches.retain(|(lost, _)| lost != name);
     }
 
     /// The URLs from which Nix takes a cache of this name.
@@ -134,6 +150,7 @@ impl Setup {
     /// Takes all out of Nix that `install`, `use --system` and `build-once` have put in, but tokens.
     pub(crate) fn clear_nix(&mut self) {
         self.caches.clear();
+        self.lost_caches.clear();
         self.has_current_defaults = true;
         self.push_hook = Hook::default();
         self.pusher = None;
@@ -142,6 +159,11 @@ impl Setup {
         self.build_hook = BuildHook::default();
         self.new_caches = None;
         self.needs_daemon = Some(false);
+    }
+
+    /// Whether a hook of ours queues what Nix builds.
+    pub(super) fn queues_builds(&self) -> bool {
+        self.push_hook != Hook::default() || self.queue_hook.is_some()
     }
 
     /// Takes out the lines and the token of a job.
@@ -186,6 +208,11 @@ impl Setup {
 }
 
 impl UsedCache {
+    /// Whether its block has a URL and a key.
+    pub(super) fn is_whole(&self) -> bool {
+        !self.substituter.url.is_empty() && !self.substituter.public_keys.is_empty()
+    }
+
     /// A block that has lost its URL stands for any.
     pub(super) fn is(&self, name: &CacheName, url: &str) -> bool {
         let own = &self.substituter.url;

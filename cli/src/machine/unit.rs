@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::system_conf_dir;
 use attic_store::CacheName;
 
 use crate::machine::changes::output_of;
 use crate::machine::data::DataFacts;
-use crate::machine::hook;
+use crate::machine::hook::{self, OtherHook};
 use crate::machine::service::{COPY, PACKAGED_PROGRAM};
 use crate::machine::service_manager::ServiceManager;
 use crate::nix::effect::Settings;
@@ -124,7 +125,10 @@ pub(super) fn is_ours(manager: ServiceManager, text: &str) -> bool {
 
 /// The cache that a Nix with these settings has its builds pushed to.
 pub(crate) fn pushed_cache(settings: &Settings) -> Option<CacheName> {
-    hook::in_use(settings)?;
+    if hook::in_use(settings).is_none() {
+        OtherHook::find(settings, &system_conf_dir().join("nix.conf"))
+            .filter(|other| other.is_chained)?;
+    }
     pusher_cache()
 }
 

@@ -116,6 +116,18 @@ impl Settings {
         self.list("trusted-public-keys").any(|word| word == key)
     }
 
+    /// Whether Nix takes paths from this substituter without a trusted signature.
+    ///
+    /// **Source**: `tryNext` in Nix's `substitution-goal.cc`.
+    pub(crate) fn skips_signatures(&self, url: &str) -> bool {
+        let is_trusted = |spelling: &str| {
+            let (_, parameters) = spelling.split_once('?').unwrap_or_default();
+            let mut parameters = parameters.split('&');
+            parameters.any(|one| matches!(one, "trusted=1" | "trusted=true" | "trusted=yes"))
+        };
+        self.get("require-sigs") == Some("false") || self.spellings(url).any(is_trusted)
+    }
+
     pub(crate) fn list(&self, name: &str) -> impl Iterator<Item = &str> {
         self.get(name).unwrap_or_default().split_ascii_whitespace()
     }

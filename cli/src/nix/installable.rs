@@ -21,6 +21,11 @@ pub(crate) struct FlakeOutput<'a> {
 }
 
 impl FlakeOutput<'_> {
+    /// Whether it is meant for `nix develop`, which never builds the output itself.
+    pub(crate) fn is_shell(self) -> bool {
+        self.attribute.starts_with("devShell")
+    }
+
     /// `None` for an argument that cannot be one.
     pub(crate) fn parse(argument: &Path) -> Option<FlakeOutput<'_>> {
         let text = argument.to_str()?;
@@ -58,7 +63,7 @@ impl LocalStore {
                     other => other,
                 });
         }
-        if output.attribute.starts_with("devShell") {
+        if output.is_shell() {
             return self.build_environment(output);
         }
         let built = run_json(
@@ -110,7 +115,8 @@ impl LocalStore {
         )
     }
 
-    /// The derivations that `nix build` would realise, each with the names of the outputs that it wants.
+    /// The derivations that `nix build` or `nix develop` would realise, each with the names of the
+    /// outputs that it wants.
     pub(crate) fn wanted_outputs(
         &self,
         output: FlakeOutput<'_>,
@@ -126,10 +132,41 @@ impl LocalStore {
             let names = plan["outputs"].as_object()?.keys().cloned().collect();
             Some((derivation.ok()?, names))
         };
-        let wanted = plans
+        let mut wanted: Vec<(StorePath, Vec<String>)> = plans
             .as_array()
-            .and_then(|plans| plans.iter().map(parse).collect());
-        wanted.ok_or_else(|| unknown_shape("nix build"))
+            .and_then(|plans| plans.iter().map(parse).collect())
+            .ok_or_else(|| unknown_shape("nix build"))?;
+        if output.is_shell() {
+            for (derivation, outputs) in &mut wanted {
+                *derivation = self.environment_of(output, derivation)?;
+                *outputs = vec!["*".to_owned()];
+            }
+        }
+        Ok(wanted)
+    }
+
+    /// The derivation that `nix develop` makes from that of a shell. No command prints it, so Nix is
+    /// let try it without the means to fetch or build, and names it in its debug messages.
+    ///
+    /// **Source**: `getDerivationEnvironment` in Nix's `develop.cc`.
+    fn environment_of(
+        &self,
+        shell: FlakeOutput<'_>,
+        derivation: &StorePath,
+    ) -> Result<StorePath, NixError> {
+        let try_only = ["--max-jobs", "0", "--builders", "", "--no-substitute"];
+        let words = [&["print-dev-env", "--debug"], &try_only[..]].concat();
+        let tried = self.flake_command(&words, shell.text).output();
+        let messages = tried.map_err(NixError::Run)?.stderr;
+        let name = format!("{}-env.drv", derivation.name().trim_end_matches(".drv"));
+        String::from_utf8_lossy(&messages)
+            .split(['/', '\'', '"', '!', '^'])
+            .filter_map(|word| word.parse::<StorePath>().ok())
+            .rfind(|path| path.name() == name)
+            .ok_or_else(|| {
+                let message = "it does not name the shell's environment: pass the profile of `nix develop --profile` instead";
+                NixError::Command("nix print-dev-env", message.to_owned())
+            })
     }
 
     /// The `nixConfig` of a flake; `None` if it has none.

@@ -10,20 +10,43 @@ use attic_store::StorePath;
 use super::LocalStore;
 use super::program::{nix_command, stdout_of};
 
-/// Makes `link` a root of `path`, for root and the owner of a store. Removing the link ends that.
+/// Has Nix follow `link`, for root and the owner of a store. Removing the link ends that.
 ///
 /// **Source**: `addIndirectRoot` and `findRoots` in Nix's `gc.cc`.
-pub(crate) fn add_root(gcroots: &Path, link: &Path, path: &Path) -> io::Result<()> {
-    let name = blake3::hash(link.as_os_str().as_bytes()).to_hex();
-    let auto = gcroots.join("auto");
-    for (target, place) in [(path, link), (link, &auto.join(&name[..32]))] {
-        fs::create_dir_all(place.parent().unwrap_or(place))?;
-        match symlink(target, place) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            linked => linked?,
+pub(crate) fn add_indirect_root(gcroots: &Path, link: &Path) -> io::Result<()> {
+    ensure_link(link, &gcroots.join("auto").join(name_for(link)))
+}
+
+/// The same for a link in the queue of the machine's post-build-hook.
+///
+/// Outside `auto`, Nix leaves dangling links alone. So each call removes some, and they do not pile up
+/// on a machine that never collects.
+pub(crate) fn add_queue_root(gcroots: &Path, link: &Path) -> io::Result<()> {
+    let dir = gcroots.join(QUEUE_ROOTS);
+    for old in fs::read_dir(&dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .take(SWEPT_MAX)
+    {
+        if fs::read_link(old.path()).is_ok_and(|link| link.symlink_metadata().is_err()) {
+            // Another hook may have been faster.
+            let _ = fs::remove_file(old.path());
         }
     }
-    Ok(())
+    ensure_link(link, &dir.join(name_for(link)))
+}
+
+fn name_for(link: &Path) -> String {
+    blake3::hash(link.as_os_str().as_bytes()).to_hex()[..32].to_owned()
+}
+
+pub(crate) fn ensure_link(target: &Path, place: &Path) -> io::Result<()> {
+    fs::create_dir_all(place.parent().unwrap_or(place))?;
+    match symlink(target, place) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        linked => linked,
+    }
 }
 
 impl LocalStore {
@@ -31,10 +54,11 @@ impl LocalStore {
         self.state_dir.join("gcroots")
     }
 
-    /// Like [`add_root`], for any user. Without a root the path may be collected, which is noticed later.
+    /// Makes `link` a root of `path`, for any user. Without a root the path may be collected, which is noticed later.
     pub(crate) fn add_root(&self, link: &Path, path: &StorePath) {
         let path = path.full(&self.store_dir);
-        if add_root(&self.gcroots(), link, path.as_ref()).is_err() {
+        let linked = ensure_link(path.as_ref(), link);
+        if linked.is_err() || add_indirect_root(&self.gcroots(), link).is_err() {
             let mut command = nix_command("nix-store");
             command.args(&self.options).args(["--realise", &path]);
             command.args([
@@ -48,3 +72,8 @@ impl LocalStore {
         }
     }
 }
+
+/// The directory of [`add_queue_root`], below `gcroots`.
+pub(crate) const QUEUE_ROOTS: &str = "attic-node-queue";
+/// A build waits for the sweep.
+const SWEPT_MAX: usize = 32;

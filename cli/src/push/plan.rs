@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use attic_node_core::api::PushSession;
 use attic_node_core::api::path_filter::{Availability, UpstreamKeys};
+pub(crate) use attic_node_core::sys::push_queue::HoldCause;
 use attic_store::narinfo::PathInfo;
 use attic_store::signature::Signature;
 use attic_store::store_path::{StorePath, StorePathHash};
@@ -38,17 +39,6 @@ pub(crate) enum SendVerdict {
     NoRoom { room: u64, because: Option<String> },
     /// The path is or needs this one, which an unattended push must not publish.
     HeldBack { needed: StorePath, cause: HoldCause },
-}
-
-/// Why an unattended push holds a path back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HoldCause {
-    /// It comes from a private cache.
-    Private,
-    /// No member that is on can tell whether it does.
-    Unknown,
-    /// It was quarantined, and is still in this machine's store.
-    Quarantined,
 }
 
 impl Planned {

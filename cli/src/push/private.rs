@@ -6,7 +6,6 @@ use std::path::Path;
 
 use attic_node_core::api::{PrivateQuery, PrivateReply};
 use attic_node_core::sys::nix_conf::trusted_keys;
-use attic_node_core::sys::push_queue::QueueEntry;
 use attic_store::{CacheName, PathInfo, StorePath, StorePathHash};
 
 use crate::client::{Client, ClientError};
@@ -22,44 +21,6 @@ pub(crate) enum PrivatePaths {
     Report,
     /// Sends neither them nor their referrers.
     HoldBack,
-}
-
-impl HoldCause {
-    /// The words for it in the reason of a failure. Queues keep that reason, so they must stay.
-    pub(crate) fn words(self) -> &'static str {
-        match self {
-            HoldCause::Private => "comes from a private cache",
-            HoldCause::Unknown => "may come from a private cache",
-            HoldCause::Quarantined => "is quarantined",
-        }
-    }
-
-    /// The start of the reason for which `path` is held back. The cause lies in `needed`.
-    pub(crate) fn reason(self, path: &StorePath, needed: &StorePath) -> String {
-        if path == needed {
-            format!("it {}", self.words())
-        } else {
-            format!("it needs {needed}, which {}", self.words())
-        }
-    }
-
-    /// Whether a queued path has this cause itself, and not through a reference.
-    pub(crate) fn is_about_itself(self, entry: &QueueEntry) -> bool {
-        let reason = entry.reason.as_deref().unwrap_or_default();
-        reason.starts_with(&format!("it {}", self.words()))
-    }
-
-    /// Why a queued path was held back at its last attempt, if it was.
-    pub(crate) fn of(entry: &QueueEntry) -> Option<HoldCause> {
-        let reason = entry.reason.as_ref()?;
-        [
-            HoldCause::Private,
-            HoldCause::Unknown,
-            HoldCause::Quarantined,
-        ]
-        .into_iter()
-        .find(|cause| reason.contains(cause.words()))
-    }
 }
 
 /// The paths of a push that are not known to be public.

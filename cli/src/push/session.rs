@@ -183,6 +183,8 @@ pub(super) async fn request_session(
         reply.quarantined.extend(more.quarantined);
         reply.quarantined_at.extend(more.quarantined_at);
         reply.untold.extend(more.untold);
+        reply.in_cluster.extend(more.in_cluster);
+        reply.only_here.extend(more.only_here);
         reply.room = reply.room.into_iter().chain(more.room).min();
         reply.full_because = more.full_because.or(reply.full_because);
         // Each response credits the space of the paths that its own part replaces.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use attic_node_core::sys::push_queue::dropped::DropCause;
 use attic_store::store_path::StorePath;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -26,14 +27,13 @@ pub(crate) async fn push_forever(
 ) -> Result<()> {
     let watch_failed = |error| CliError::file("watch", queue.dir())(error);
     let mut watch = DirWatch::new(queue.dir(), Change::Written).map_err(watch_failed)?;
-    let mut gathered = None;
+    let _attending = queue.attend();
     loop {
-        let mut burst = Burst::new(queue, &pusher.store.physical_dir);
+        let mut burst = Burst::default();
         let pushed = tokio::select! {
             pushed = push_next(context, queue, pusher, &before_push) => pushed,
             error = burst.follow(&mut watch) => return Err(watch_failed(error)),
         };
-        drop(gathered.take());
         let wait = match pushed {
             // For example a full disk. The queue is left unchanged.
             Err(error @ CliError::Queue(_)) => {
@@ -46,9 +46,7 @@ pub(crate) async fn push_forever(
         if !rest.is_zero() {
             // New paths do not cut the backoff short.
             sleep(rest).await;
-        } else if burst.gather(&mut watch).await.map_err(watch_failed)? {
-            gathered = Some(burst);
-        } else {
+        } else if !burst.gather(&mut watch).await.map_err(watch_failed)? {
             tokio::select! {
                 events = incoming(&mut watch) => events.map_err(watch_failed)?,
                 () = sleep(wait.unwrap_or(Duration::MAX)) => {}
@@ -182,12 +180,21 @@ fn settle(
     outcome: Outcome,
 ) {
     let tried: Vec<StorePath> = batch.keys().cloned().collect();
-    pusher.settle(&mut locked.backlog, batch, outcome);
-    for path in tried {
-        if !locked.backlog.entries().contains_key(&path) {
-            queue.remove_root(&path);
-        }
+    let builds: BTreeSet<StorePath> = batch
+        .iter()
+        .filter(|(_, entry)| entry.is_build())
+        .map(|(path, _)| path.clone())
+        .collect();
+    if let Outcome::Pushed { gone, .. } = &outcome {
+        queue.count_dropped(DropCause::Collected, gone.intersection(&builds).count());
     }
+    let mut too_old = pusher.settle(&mut locked.backlog, batch, outcome);
+    too_old.retain(|path| builds.contains(path));
+    queue.count_dropped(DropCause::TooOld, too_old.len());
+    for path in tried {
+        queue.review_root(&path, locked.backlog.entries().get(&path));
+    }
+    queue.prune_roots();
 }
 
 /// Prints the dropped paths and returns their count.

@@ -8,6 +8,7 @@
 use attic_store::narinfo::PathInfo;
 use serde::{Deserialize, Serialize};
 
+use crate::api::own_builds::OwnBuilds;
 use crate::api::pushers::PusherView;
 
 /// The places of a path, as far as the node and the connected members know them.
@@ -34,6 +35,9 @@ pub struct Diagnosis {
     pub stores: Vec<(String, StoreOffer)>,
     /// The members that could not be asked.
     pub unasked: Vec<String>,
+    /// Set if the path is a build of the node's machine that is not with the team yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_here: Option<OwnBuilds>,
 }
 
 /// A path that the node serves.

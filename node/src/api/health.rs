@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::own_builds::OwnBuilds;
+
 /// Something that is wrong now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
@@ -79,4 +81,7 @@ pub struct HealthVerdict {
     pub problems: Vec<Problem>,
     /// The work that it has saved.
     pub savings: Savings,
+    /// As in [`Status`](super::Status).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub own_builds: Option<OwnBuilds>,
 }

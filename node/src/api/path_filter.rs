@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 
 use attic_store::{PathInfo, PublicKey, Signature, StoreDir, StorePath, TrustedKeys};
+use serde::{Deserialize, Serialize};
 
 use crate::api::CacheView;
 use crate::api::name_pattern::NamePattern;
 
 /// `--exclude` and `--size-max`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathFilter {
     /// The names that are not pushed.
     pub exclude: Vec<NamePattern>,

@@ -18,6 +18,7 @@ use crate::caches::Cache;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
+use crate::sys::push_queue::has_stopped_worker;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
@@ -234,8 +235,12 @@ impl OwnBuilds {
         };
         let is_built = own.outputs.iter().all(is_offered);
         let may_run = own.may_run();
-        let may_be_pushed =
-            || own.is_pushed && quiet < PUSHED_WITHIN && self.can_be_pushed(build, own);
+        let may_be_pushed = || {
+            own.is_pushed
+                && quiet < PUSHED_WITHIN
+                && !has_stopped_worker(&local.data.queue())
+                && self.can_be_pushed(build, own)
+        };
         if is_built {
             self.builds.lock().remove(&build);
             self.exchange

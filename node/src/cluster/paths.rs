@@ -11,4 +11,5 @@ pub(crate) mod planner;
 pub(crate) mod promises;
 pub(crate) mod queue;
 pub(crate) mod retention;
+pub(crate) mod sole;
 pub(crate) mod survey;

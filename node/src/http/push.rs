@@ -18,6 +18,7 @@ use hyper::http::request::Parts;
 use serde::Deserialize;
 
 use crate::api::failure::Failure;
+use crate::api::own_builds::{CopiesQuery, OwnBuilds};
 use crate::api::wire::{CHUNK_PROOF_LEN, IDS_MAX, bitmap, parse_commit, parse_ids, parse_proofs};
 use crate::api::{
     COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PrivateQuery,
@@ -35,6 +36,7 @@ use crate::service::push::plan::{
 use crate::service::push::private::find_private;
 use crate::service::push::uses::note_uses;
 use crate::service::state::sessions::Session;
+use crate::service::status::own_builds::awaited;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
 
@@ -42,6 +44,7 @@ use crate::sys::task::blocking;
 pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
     Router::new()
         .route("/push", post(plan))
+        .route("/push/copies", post(copies))
         .route("/push/private", post(private))
         .route("/push/uses", post(uses))
         .route("/push/{session}", delete(close))
@@ -147,6 +150,14 @@ async fn private(
     Ok(Json(PrivateReply::Paths(
         [report.private, report.unknown].concat(),
     )))
+}
+
+async fn copies(server: Shared, caller: Extension<Caller>, request: Request) -> Reply<OwnBuilds> {
+    let query: CopiesQuery = server.json_within(request, body_max(&server)).await?;
+    check_count("query", query.paths.as_ref().map_or(0, Vec::len))?;
+    check(&server, &caller, &query.cache)?;
+    let cache = find_cache(&server.services, &query.cache)?;
+    blocking(move || awaited(&server.services, &cache, query.paths.as_deref()).map(Json)).await
 }
 
 async fn uses(

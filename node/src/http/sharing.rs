@@ -37,7 +37,8 @@ async fn remember_private(
     let mut hashes: Vec<StorePathHash> = server.json(request).await?;
     blocking(move || {
         if *caller != Caller::Admin {
-            hashes = server.local.nix_store.valid_among(&hashes);
+            let valid = server.local.nix_store.valid_among(&hashes);
+            hashes = valid.iter().map(|info| *info.path.hash()).collect();
         }
         let history = &server.local.caches.private_history;
         history

@@ -46,6 +46,8 @@ groups! {
         sessions_expired: Counter = "push_sessions_expired", "Push sessions ended unused";
         sessions: Gauge = "push_sessions", "Open push sessions";
         queue_paths: Level = "push_queue_paths", "Builds of this machine that wait to be pushed";
+        only_here_paths: Level = "push_only_here_paths", "Builds of this machine that no other member and no bucket has yet";
+        only_here_bytes: Level = "push_only_here_bytes", "NAR bytes of those builds";
         queue_stalled: Level = "push_queue_stalled", "1 while their pushes fail, or nothing pushes them";
     }
     GcMetrics {

@@ -4,6 +4,7 @@ pub(crate) mod about;
 pub(crate) mod diagnosis;
 mod health;
 pub(crate) mod overview;
+pub(crate) mod own_builds;
 pub(crate) mod peers;
 pub(crate) mod stalls;
 pub(crate) mod usage;

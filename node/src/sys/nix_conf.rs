@@ -10,6 +10,7 @@ use attic_store::PublicKey;
 
 use self::syntax::lines;
 
+pub mod installed;
 pub mod syntax;
 
 /// One line that sets something.

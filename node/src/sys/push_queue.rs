@@ -1,4 +1,5 @@
-//! The files of the queue of builds to push. The command line writes them, and the node only looks.
+//! The files of the queue of builds to push. The command line writes them. The node looks, and
+//! removes roots that are too old.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -8,6 +9,9 @@ use std::path::Path;
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
+
+pub mod dropped;
+pub mod roots;
 
 /// One line of the files.
 #[derive(Serialize, Deserialize)]
@@ -49,6 +53,61 @@ impl QueueEntry {
             ..QueueEntry::default()
         }
     }
+
+    /// False for a private or quarantined path that is queued only because a build needs it.
+    pub fn is_build(&self) -> bool {
+        self.derivation.is_some()
+            || !HoldCause::of(self).is_some_and(|cause| cause.is_about_itself(self))
+    }
+}
+
+/// Why an unattended push holds a path back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HoldCause {
+    /// It comes from a private cache.
+    Private,
+    /// No member that is on can tell whether it does.
+    Unknown,
+    /// It was quarantined, and is still in this machine's store.
+    Quarantined,
+}
+
+impl HoldCause {
+    /// The words for it in the reason of a failure. Queues keep that reason, so they must stay.
+    pub fn words(self) -> &'static str {
+        match self {
+            HoldCause::Private => "comes from a private cache",
+            HoldCause::Unknown => "may come from a private cache",
+            HoldCause::Quarantined => "is quarantined",
+        }
+    }
+
+    /// The start of the reason for which `path` is held back. The cause lies in `needed`.
+    pub fn reason(self, path: &StorePath, needed: &StorePath) -> String {
+        if path == needed {
+            format!("it {}", self.words())
+        } else {
+            format!("it needs {needed}, which {}", self.words())
+        }
+    }
+
+    /// Whether a queued path has this cause itself, and not through a reference.
+    pub fn is_about_itself(self, entry: &QueueEntry) -> bool {
+        let reason = entry.reason.as_deref().unwrap_or_default();
+        reason.starts_with(&format!("it {}", self.words()))
+    }
+
+    /// Why a queued path was held back at its last attempt, if it was.
+    pub fn of(entry: &QueueEntry) -> Option<HoldCause> {
+        let reason = entry.reason.as_ref()?;
+        [
+            HoldCause::Private,
+            HoldCause::Unknown,
+            HoldCause::Quarantined,
+        ]
+        .into_iter()
+        .find(|cause| reason.contains(cause.words()))
+    }
 }
 
 /// Visits a file's records, if it exists. Skips malformed lines: the writer has already reported a
@@ -78,10 +137,15 @@ pub(crate) fn is_about_to_be_pushed(dir: &Path, path: &StorePath) -> bool {
     is_queued
 }
 
+/// Whether a worker has run on this queue, and none does now. Blocks.
+pub(crate) fn has_stopped_worker(dir: &Path) -> bool {
+    dir.join(TARGET).exists() && !roots::has_worker(dir)
+}
+
 /// Whether the builds in a queue get pushed.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct QueueHealth {
-    pub(crate) paths: u64,
+    pub(crate) entries: BTreeMap<StorePath, QueueEntry>,
     pub(crate) stall: Option<QueueStall>,
 }
 
@@ -106,14 +170,14 @@ impl QueueHealth {
             if let Err(error) = read {
                 let cause = format!("read {}: {error}", file.display());
                 return QueueHealth {
-                    paths: 0,
+                    entries: BTreeMap::new(),
                     stall: Some(QueueStall::Failing(cause)),
                 };
             }
         }
         QueueHealth {
-            paths: entries.len() as u64,
             stall: stall(dir, &entries, now),
+            entries,
         }
     }
 }
@@ -135,7 +199,7 @@ fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Opt
     }
     if idle < GRACE_SECONDS {
         None
-    } else if has_worker(dir) {
+    } else if is_in_turn(dir) {
         (idle >= TURN_SECONDS_MAX).then_some(QueueStall::Hanging)
     } else {
         Some(QueueStall::NoWorker)
@@ -143,7 +207,7 @@ fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Opt
 }
 
 /// A worker that meets this brief lock tries again.
-fn has_worker(dir: &Path) -> bool {
+fn is_in_turn(dir: &Path) -> bool {
     File::open(dir.join(LOCK))
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
@@ -156,6 +220,8 @@ pub const TAKEN: &str = "taken";
 pub const PENDING: &str = "pending";
 /// Held by the worker whose turn it is.
 pub const LOCK: &str = "lock";
+/// Where the last worker has pushed to, and with which filter.
+pub const TARGET: &str = "target";
 /// Records go from the first file to the last, and are in two of them for a moment.
 pub const RECORD_FILES: [&str; 3] = [INCOMING, TAKEN, PENDING];
 /// Enough for a worker to restart, or to try again a few times.

@@ -202,6 +202,33 @@ impl Roster {
         }
     }
 
+    /// Whether another member has promised a build of a path. One of an older version can only
+    /// announce that it has it.
+    pub fn is_kept_by_another(&self, directory: &Directory, hash: StorePathHash) -> bool {
+        directory.builds(self.cache, hash).into_iter().any(|nar| {
+            let copies = self.copies(directory, &hash, nar, &[]);
+            copies.promised_by.iter().any(|node| *node != self.me)
+                || self.older_holders(directory, nar) > 0
+        })
+    }
+
+    /// The other members that take a copy of what is pushed to this node, if they are on.
+    pub fn takers(&self) -> impl Iterator<Item = NodeId> {
+        let asks = self.wanted() > usize::from(self.counts(self.me));
+        let others = self.members.keys().copied().filter(|node| *node != self.me);
+        others.filter(move |node| match self.policy(*node) {
+            CopyPolicy::All => true,
+            CopyPolicy::Some => asks,
+            CopyPolicy::Own => false,
+        })
+    }
+
+    /// Whether one of the [`takers`](Self::takers) would take a copy now.
+    pub fn has_taker_on(&self) -> bool {
+        self.takers()
+            .any(|node| self.is_connected(node) && !self.is_paused(node))
+    }
+
     /// Whether a build has fewer copies than it should.
     pub fn lacks(&self, copies: &Copies) -> bool {
         copies.promised_by.len() < self.wanted()

@@ -128,6 +128,26 @@ impl Directory {
         None
     }
 
+    /// The paths that `node` has published after the segment `seq` of its log. Scans the cache.
+    pub fn published_since(
+        &self,
+        cache: CacheId,
+        node: NodeId,
+        seq: u64,
+    ) -> impl Iterator<Item = StorePathHash> {
+        let author = self.nodes.number(&node);
+        self.live_cache(cache)
+            .into_iter()
+            .flat_map(move |(number, config)| {
+                self.rows_after(number, None).filter(move |row| {
+                    Some(row.author) == author
+                        && u64::from(row.position.seq) > seq
+                        && self.is_published(row, &config.genesis.name)
+                })
+            })
+            .map(|row| row.store_path_hash())
+    }
+
     pub(super) fn fold_promises(
         &mut self,
         author: u32,

@@ -13,6 +13,7 @@ mod join;
 mod keyless;
 mod keys;
 mod names;
+mod own_builds;
 mod partition;
 mod pins;
 mod pushers;
@@ -35,6 +36,7 @@ mod long {
     mod large;
     mod last_copies;
     mod losses;
+    mod own_builds;
     mod private;
     mod public;
     mod remove;

@@ -25,6 +25,88 @@ fn write_flake(station: &Workstation, config: &str) {
 }
 
 #[test]
+fn the_verdict_is_what_nix_does_without_building() {
+    const NO_KEY: &str = "sed -i /extra-trusted-public-keys/d .config/nix/nix.conf";
+    const NO_SIGNATURES: &str = "echo require-sigs = false >> .config/nix/nix.conf";
+    const TRUSTED: &str = "sed -i '/extra-substituters/s/$/?trusted=1/' .config/nix/nix.conf";
+    const NO_CACHE: &str = "attic-node unuse main";
+    const NO_SUBSTITUTES: &str = "echo substitute = false >> .config/nix/nix.conf";
+
+    let node = TestNode::start();
+    let builder = Workstation::logged_in(&node, &node.token());
+    let write_flake = |station: &Workstation| {
+        fs::create_dir_all(station.file("project")).unwrap();
+        fs::write(station.file("project/flake.nix"), situations()).unwrap();
+    };
+    write_flake(&builder);
+    let shell = |name| format!("devShells.{}-linux.{name}", std::env::consts::ARCH);
+    let (cached_shell, other_shell) = (shell("cached"), shell("other"));
+    for output in ["app", "download", "never", "tool", &cached_shell] {
+        builder.run_ok(&format!("attic-node push work:main ./project#{output}"));
+    }
+    builder.run_ok("attic-node push work:main --no-closure ./project#incomplete");
+
+    let table: [(&str, &[&str], bool); 13] = [
+        ("app", &[], true),
+        ("absent", &[], false),
+        ("incomplete", &[], false),
+        ("never", &[], false),
+        ("app", &[NO_CACHE], false),
+        ("app", &[NO_SUBSTITUTES], false),
+        ("app", &[NO_KEY], false),
+        ("app", &[NO_KEY, NO_SIGNATURES], true),
+        ("app", &[NO_KEY, TRUSTED], true),
+        ("download", &[NO_KEY], true),
+        (&cached_shell, &[], true),
+        (&cached_shell, &[NO_KEY], false),
+        (&other_shell, &[], false),
+    ];
+    for (output, changes, is_fetched) in table {
+        let user = Workstation::logged_in(&node, &node.token());
+        write_flake(&user);
+        user.run_ok("attic-node login --set-default work; attic-node use main");
+        user.run_ok("echo substitute = true >> .config/nix/nix.conf");
+        for change in changes {
+            user.run_ok(change);
+        }
+        let verdict = user.run(&format!("attic-node doctor ./project#{output}"));
+        let verb = if output.starts_with("devShells") {
+            "print-dev-env"
+        } else {
+            "build"
+        };
+        let nix = user.run(&format!("nix {verb} --max-jobs 0 ./project#{output}"));
+        assert_eq!(
+            [verdict.status.success(), nix.status.success()],
+            [is_fetched; 2],
+            "{output} after {changes:?}\n{verdict}\n{nix}"
+        );
+    }
+}
+
+/// A flake with an output of each kind that Nix treats differently.
+fn situations() -> String {
+    let system = format!("{}-linux", std::env::consts::ARCH);
+    format!(
+        r#"{{ outputs = _: let
+          make = name: text: more: derivation ({{
+            inherit name; system = "{system}"; builder = "/bin/bash"; args = [ "-c" "echo ${{text}} > $out" ];
+          }} // more);
+          tool = make "tool" "" {{ }};
+          shell = name: make name "" {{ inherit tool; outputs = [ "out" ]; PATH = "/usr/bin:/bin"; }};
+        in {{
+          inherit tool;
+          app = make "app" "" {{ }};
+          absent = make "absent" "" {{ }};
+          incomplete = make "incomplete" (make "library" "" {{ }}) {{ }};
+          never = make "never" "" {{ allowSubstitutes = false; }};
+          download = make "download" "" {{ outputHashAlgo = "sha256"; outputHash = builtins.hashString "sha256" "\n"; }};
+          devShells.{system} = {{ cached = shell "cached"; other = shell "other"; }};
+        }}; }}"#
+    )
+}
+
+#[test]
 fn it_leaves_no_miss_behind_and_names_a_flakes_settings() {
     let (_node, builder, user) = office();
     let doctor = "attic-node doctor ./project#app";

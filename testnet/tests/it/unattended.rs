@@ -112,28 +112,30 @@ fn built_paths_are_queued_and_flushed() {
 }
 
 #[test]
-fn a_build_that_waits_behind_a_push_is_not_collected_before_it_is_pushed() {
+fn a_queued_build_has_a_root_until_it_is_pushed() {
     let node = TestNode::start();
     let dir = temp_dir();
-    let queue = node.data_dir().join("queue");
-    let nix = nix_with_hook(dir.path(), &queue);
-    let worker = program::start(&mut node.cli().command(&["queue", "run", "main"]));
-    worker.wait_for_stderr("Pushing the paths");
-
-    node.freeze();
-    fresh_path(&nix, "burst-first");
-    until("the push to begin", || queue.join("taken").exists());
-    let waiting = fresh_path(&nix, "burst-second");
+    let nix = nix_with_hook(dir.path(), &node.data_dir().join("queue"));
+    let path = fresh_path(&nix, "rooted");
     let is_rooted = || {
-        let roots = nix.run_ok("nix-store", &["--gc", "--print-roots"]);
-        roots
-            .lines()
-            .any(|root| root.starts_with("/proc/") && root.ends_with(&waiting))
+        let roots = nix.run_ok("nix-store", &["--query", "--roots", &path]);
+        roots.stdout.contains("/queue/roots/")
     };
-    until("the second build to have a root", is_rooted);
-    node.thaw();
-    until("its root to end", || !is_rooted());
-    assert_eq!(narinfo_status(&node, &waiting), 200);
+    assert!(is_rooted());
+    node.run_ok(&["queue", "flush", "main"]);
+    assert_eq!(narinfo_status(&node, &path), 200);
+    assert!(!is_rooted());
+}
+
+#[test]
+fn a_build_that_is_collected_after_all_is_counted() {
+    let node = TestNode::start();
+    let gone = "/nix/store/00000000000000000000000000000000-gone";
+    node.user_with(&[("OUT_PATHS", gone)]).run_ok(&["hook"]);
+    node.run_ok(&["queue", "flush", "main"]);
+    assert_eq!(node.status().dropped_builds.collected, 1);
+    node.run_ok(&["status"])
+        .prints("1 deleted by Nix's collector");
 }
 
 #[test]

@@ -20,6 +20,9 @@ pub(super) fn print(ui: &Ui, snapshot: &Snapshot) -> Result<()> {
     }
     print_health(ui, &status.problems, Some(status.cluster.is_some()))?;
     print_node(ui, status)?;
+    if let Some(builds) = &status.own_builds {
+        ui.field("Own builds", show::own_builds::line(builds))?;
+    }
     sharing::print(ui, &status.nix_store)?;
     show::builds::print(ui, snapshot.builds_once, &status.builds)?;
     ui.field("Next collection", snapshot.collection())?;

@@ -19,6 +19,9 @@ pub(super) fn of<'a>(ui: &Ui, snapshot: &'a Snapshot) -> Summary<'a> {
     let now = status.now.unwrap_or_else(unix_now);
     let mut summary = of_health(&status.problems, Some(status.cluster.is_some()));
     let facts = &mut summary.facts;
+    if let Some(builds) = &status.own_builds {
+        facts.push(("Own builds", show::own_builds::line(builds)));
+    }
     facts.extend(
         status
             .savings

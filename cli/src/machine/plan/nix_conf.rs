@@ -2,13 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::nix_conf::installed::RECORD;
+
 use crate::machine::conf::Scope;
 use crate::machine::hook::{self, Hook, HookKind};
 use crate::machine::netrc_file::{self, NetrcFile};
 use crate::machine::observe::Observed;
 use crate::machine::setup::Setup;
 use crate::machine::step::{ConfEdit, Step};
-use crate::machine::{allowed_users, blocks};
+use crate::machine::unit::NODE;
+use crate::machine::{allowed_users, blocks, new_caches};
 use crate::nix_conf::{NixConf, node_url};
 
 pub(super) struct HookChange<'a> {
@@ -18,14 +21,28 @@ pub(super) struct HookChange<'a> {
     pub(super) wanted: &'a Hook,
 }
 
+impl HookChange<'_> {
+    fn write_lines(&self, conf: &mut NixConf) {
+        let HookKind {
+            setting,
+            more_lines,
+            ..
+        } = self.kind;
+        let lines = format!("{setting} = {}\n{more_lines}", self.script.display());
+        conf.set_last_settings(&self.kind.block, &lines);
+    }
+}
+
+/// Returns the steps for the record of the lines, and those for nix.conf. The record goes first, or a
+/// line that a killed command has taken out would count as lost.
 pub(super) fn edit(
     observed: &Observed,
     present: &Setup,
     wanted: &Setup,
     hooks: &[HookChange],
-) -> Vec<Step> {
+) -> (Vec<Step>, Vec<Step>) {
     let Some(path) = observed.scope.conf_file() else {
-        return Vec::new();
+        return (Vec::new(), Vec::new());
     };
     let mut conf = observed.conf();
     set_caches(&mut conf, present, wanted);
@@ -36,8 +53,10 @@ pub(super) fn edit(
         Some(false) => allowed_users::remove_service(&mut conf),
         Some(true) | None => {}
     }
+    let mut recording = Vec::new();
     if matches!(observed.scope, Scope::System(_)) {
         set_defaults(&mut conf, present, wanted);
+        recording = write_record(observed, record(observed, &conf, wanted, hooks));
     }
     let mut steps = Vec::new();
     if conf.render().as_deref() != observed.bytes(path) {
@@ -48,7 +67,56 @@ pub(super) fn edit(
     }
     let warnings = conf.warnings().iter();
     steps.extend(warnings.map(|warning| Step::Warn(format!("{}: {warning}", path.display()))));
-    steps
+    (recording, steps)
+}
+
+/// The lines that the service expects in Nix's settings; `None` if there are none.
+fn record(
+    observed: &Observed,
+    conf: &NixConf,
+    wanted: &Setup,
+    hooks: &[HookChange],
+) -> Option<Vec<u8>> {
+    if wanted.new_caches.is_none() && !observed.facts.services.of(&NODE).is_enabled {
+        return None;
+    }
+    let mut record = NixConf::parse(Some(""));
+    let mut caches = wanted.lost_caches.clone();
+    for cache in wanted.caches.iter().filter(|cache| cache.is_whole()) {
+        caches.retain(|(name, lost)| !cache.is(name, &lost.url));
+        caches.push((cache.name.clone(), cache.substituter.clone()));
+    }
+    caches.sort_by(|one, other| (&one.0, &one.1.url).cmp(&(&other.0, &other.1.url)));
+    for (name, substituter) in &caches {
+        record.add(name, substituter);
+    }
+    blocks::set_defaults(&mut record, wanted.is_offline);
+    for hook in hooks {
+        if hook.wanted.is_wanted() && hook.kind.script_name != hook::JOB.script_name {
+            hook.write_lines(&mut record);
+        }
+    }
+    if allowed_users::has_service(conf) {
+        allowed_users::add_service(&mut record);
+    }
+    let mut text = record.render().filter(|text| !text.is_empty())?;
+    if let Some(other) = &observed.facts.chained_hook
+        && wanted.push_hook.is_wanted()
+    {
+        text.extend(format!("{} = {other}\n", hook::SETTING).into_bytes());
+    }
+    Some(text)
+}
+
+fn write_record(observed: &Observed, text: Option<Vec<u8>>) -> Vec<Step> {
+    match text {
+        _ if text.as_deref() == observed.bytes(RECORD) => Vec::new(),
+        Some(text) => vec![Step::write(RECORD, String::from_utf8_lossy(&text), 0o644)],
+        None => vec![
+            Step::Remove(RECORD.into()),
+            Step::RemoveIfEmpty(new_caches::DIR.into()),
+        ],
+    }
 }
 
 fn set_caches(conf: &mut NixConf, present: &Setup, wanted: &Setup) {
@@ -74,14 +142,11 @@ fn set_hooks(conf: &mut NixConf, present: &Setup, wanted: &Setup, hooks: &[HookC
         conf.remove_setting(hook::SETTING, script);
     }
     for hook in hooks.iter().filter(|hook| hook.wanted != hook.present) {
-        let HookKind { setting, block, .. } = hook.kind;
-        let script = hook.script.display().to_string();
         if !hook.wanted.is_set {
-            conf.set_settings(block, None);
-            conf.remove_setting(setting, &script);
-        } else if !hook.present.is_set {
-            let more_lines = hook.kind.more_lines;
-            conf.set_last_settings(block, &format!("{setting} = {script}\n{more_lines}"));
+            conf.set_settings(&hook.kind.block, None);
+            conf.remove_setting(hook.kind.setting, &hook.script.display().to_string());
+        } else if !hook.present.is_set || hook.present.is_lost {
+            hook.write_lines(conf);
         }
     }
 }

@@ -27,6 +27,8 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
     PushSession {
         is_private: false,
         wait_because: None,
+        lacks_signer: false,
+        only_here: Vec::new(),
         logs_stay_local: false,
         session: None,
         missing: missing.iter().map(|n| *fixtures::path(*n).hash()).collect(),

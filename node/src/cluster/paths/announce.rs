@@ -316,7 +316,7 @@ impl PathAnnouncer {
     }
 
     /// The paths that have an entry in the outbox.
-    fn noted_paths(&self) -> Vec<PathKey> {
+    pub(crate) fn noted_paths(&self) -> Vec<PathKey> {
         self.pending.read().paths()
     }
 

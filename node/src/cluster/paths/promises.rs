@@ -71,7 +71,7 @@ pub(crate) type Settled = BoxFuture<'static, Result<(), Unlogged>>;
 pub(crate) struct Census<'a> {
     pub(crate) roster: Roster,
     promises: &'a Promises,
-    cache: CacheId,
+    pub(crate) cache: CacheId,
     connected: Vec<NodeId>,
 }
 

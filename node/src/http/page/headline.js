@@ -1,15 +1,17 @@
-// The top of the overview: the work that the cache has saved, and the machines that need attention.
+// The top of the overview: the machines that need attention, whether builds are with the team, and the work
+// that the cache has saved.
 
 import { call } from "./api.js";
-import { banner, figures, h, note, prose } from "./dom.js";
+import { banner, card, figures, h, note, prose } from "./dom.js";
 import { bytes, count, date, span, sum } from "./words.js";
 
-/** @param {Savings[]} all */
-function savings(all) {
+/** @param {Savings[]} all @param {number} silent */
+function savings(all, silent) {
   /** @param {keyof Savings} key */
   const total = (key) => sum(all.map((one) => one[key]));
   const machines = all.length > 1 ? `On ${count(all.length, "machine")}` : "On this machine";
-  const since = note(`${machines}, since ${date(Math.min(...all.map(({ since }) => since)))}.`);
+  const since = note(`${machines}, since ${date(Math.min(...all.map(({ since }) => since)))}.`
+    + (silent > 0 ? ` Not counted: ${count(silent, "member")} that did not answer.` : ""));
   if (total("builds") + total("bytes") === 0) return [h("p", {}, "Nothing yet: Nix has fetched no path from the team."), since];
   const atLeast = total("untimed_builds") > 0 ? "at least " : "";
   return [
@@ -27,10 +29,25 @@ const troubles = ({ name, node, is_self, verdict }) => (is_self ? [] : verdict?.
   .map(({ severity, title }) => banner(severity, `${name ?? node}: ${title}.`,
     prose("`attic-node status` on that machine gives the cause and the remedy.")));
 
+/** @param {string} whose @param {OwnBuilds | undefined} builds */
+function ownBuilds(whose, builds) {
+  if (!builds) return [];
+  if (builds.only_here_paths === 0) return [h("p", {}, `Builds of ${whose}: all are with the team.`)];
+  const paths = `${builds.is_estimate ? "about " : ""}${count(builds.only_here_paths, "path")}`;
+  return [h("p", {}, `Builds of ${whose}: ${paths} (${bytes(builds.only_here_bytes)}) only there: ${builds.because}.`)];
+}
+
 /** Only an administrator gets the verdicts of the members, with their savings. */
 export async function headline() {
   const peers = await call("GET peers?all=true&verdicts=true");
-  const team = peers.flatMap(({ verdict }) => (verdict ? [verdict.savings] : []));
-  const all = team.length > 0 ? team : [(await call("GET status?recent=true")).savings];
-  return [...peers.flatMap(troubles), h("section", { class: "headline" }, h("h2", {}, "Saved in the last seven days"), ...savings(all))];
+  const verdicts = peers.flatMap(({ name, node, is_self, verdict }) =>
+    (verdict ? [{ ...verdict, whose: is_self ? "this machine" : name ?? node }] : []));
+  const all = verdicts.length > 0 ? verdicts : [{ ...await call("GET status?recent=true"), whose: "this machine" }];
+  const silent = verdicts.length > 0 ? peers.filter(({ state }) => state !== "left").length - verdicts.length : 0;
+  const builds = all.flatMap(({ whose, own_builds }) => ownBuilds(whose, own_builds));
+  return [
+    ...peers.flatMap(troubles),
+    h("section", { class: "headline" }, h("h2", {}, "Saved in the last seven days"), ...savings(all.map((one) => one.savings), silent)),
+    ...(builds.length > 0 ? [card("With the team", ...builds)] : []),
+  ];
 }

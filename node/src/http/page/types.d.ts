@@ -6,6 +6,7 @@ type Problem = { severity: string; title: string; detail: string; remedy: string
 type Source = "local" | "peers" | "nix_stores" | "bucket" | "upstreams";
 type Pusher = { node: string; name?: string; ci_job?: boolean; subject?: string; at: number; build_seconds?: number };
 type Savings = { since: number; builds: number; build_seconds: number; untimed_builds: number; bytes: number };
+type OwnBuilds = { only_here_paths: number; only_here_bytes: number; is_estimate?: boolean; because: string };
 type SizedPath = { path: string; nar_size: number; from_nix_store?: boolean };
 
 interface CacheView {
@@ -40,6 +41,7 @@ interface Build {
 interface Status {
   counted_since: number;
   savings: Savings;
+  own_builds?: OwnBuilds;
   delta_saved_bytes: number;
   sent: Record<Source, number>;
   store: { disk_bytes: number; free_bytes?: number };
@@ -89,7 +91,7 @@ interface Peer {
   direction?: string;
   sent_bytes: number;
   received_bytes: number;
-  verdict?: { problems: Problem[]; savings: Savings };
+  verdict?: { problems: Problem[]; savings: Savings; own_builds?: OwnBuilds };
 }
 
 interface RightsReply {

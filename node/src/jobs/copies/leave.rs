@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::copies::{Answer, Goal};
+use attic_p2p::directory::Directory;
 use attic_p2p::ids::CacheId;
 use attic_p2p::progress::{QUOTA, RATE_SPAN};
 use attic_store::StoreError;
@@ -16,6 +17,7 @@ use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::sole::SoleCopies;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Writes;
 use crate::exchange::Exchange;
@@ -57,7 +59,15 @@ pub(crate) async fn hand_over_all(
     let (mut duties, unrecorded) = promises
         .blocking(move |promises| duties(promises, &listing))
         .await?;
-    drop_durable(promises, announcer, &mut duties).await;
+    let view = &promises.context.view;
+    if view.other_keepers_with_bucket().is_empty() {
+        // The bucket leaves with this node.
+        for (id, more) in promises.blocking(only_in_bucket).await {
+            duties.entry(id).or_default().extend(more);
+        }
+    } else {
+        drop_durable(promises, announcer, &mut duties).await;
+    }
     patience.renew();
     let mut outcome = HandOver::default();
     while !duties.is_empty() && patience.is_left() && !promises.context.connected().is_empty() {
@@ -150,6 +160,34 @@ async fn drop_durable(promises: &Promises, announcer: &PathAnnouncer, duties: &m
         }
     }
     duties.retain(|_, paths| !paths.is_empty());
+}
+
+/// The paths that this node's bucket has, and neither this node nor another member.
+fn only_in_bucket(promises: &Promises) -> Duties {
+    let context = &promises.context;
+    let mut duties = Duties::new();
+    if context.view.bucket.get().is_none() {
+        return duties;
+    }
+    for cache in context.local.caches.shared() {
+        let id = cache.id;
+        let copies = SoleCopies::new(promises, cache);
+        for hash in context.view.hashes(id) {
+            let is_kept = |directory: &Directory| copies.roster.is_kept_by_another(directory, hash);
+            if context.view.may_be_durable(id, hash)
+                && !context.view.with_directory(is_kept)
+                && copies.stored(&hash).is_none()
+                && let Some(record) = context.view.path(id, &hash)
+                && !copies.is_upstream(&record.info)
+            {
+                duties.entry(id).or_default().push(Duty {
+                    build: Build::of(&record.info),
+                    is_sole: true,
+                });
+            }
+        }
+    }
+    duties
 }
 
 /// The stored paths that this node has promised or no connected member has.

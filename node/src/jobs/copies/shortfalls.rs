@@ -11,7 +11,9 @@ use crate::caches::SharedCache;
 use crate::cluster::directory::view::Logs;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::eviction::is_upstream;
+use crate::cluster::paths::promises::shortage::SolePushes;
 use crate::cluster::paths::promises::{Census, Promises};
+use crate::cluster::paths::sole::SoleCopies;
 
 pub(super) type ByCache = BTreeMap<CacheId, Vec<StorePathHash>>;
 
@@ -23,17 +25,39 @@ pub(crate) struct Shortfalls {
     pub(crate) missed: u64,
     /// Paths for which this node would ask.
     pub(super) due: ByCache,
+    /// For the caches whose paths should have a copy on another member.
+    pub(super) sole: BTreeMap<CacheId, SolePushes>,
 }
 
 /// Scans the directory.
 pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
+    let log_end = promises.context.view.log_end();
+    let shared = promises.context.local.caches.shared();
+    let caches: Vec<SoleCopies<'_>> = shared
+        .into_iter()
+        .map(|cache| SoleCopies::new(promises, cache))
+        .filter(SoleCopies::wants_copies)
+        .collect();
     let mut shortfalls = Shortfalls::default();
+    let mut own = ByCache::new();
     for (id, found) in all(promises) {
+        if found.is_pushed_here && !found.is_elsewhere {
+            own.entry(id).or_default().push(found.build.hash);
+        }
         shortfalls.lacking += u64::from(found.is_stored && found.shortfall.lacks_copies);
         shortfalls.missed += u64::from(found.shortfall.is_missed_here);
         if asks_for_copies(&found.shortfall, found.is_stored) {
             shortfalls.due.entry(id).or_default().push(found.build.hash);
         }
+    }
+    for copies in caches {
+        let sample = copies.among(&own.remove(&copies.cache.id).unwrap_or_default());
+        let sole = SolePushes {
+            named: sample.paths.iter().map(|(hash, _)| *hash).collect(),
+            unnamed: sample.more,
+            log_end,
+        };
+        shortfalls.sole.insert(copies.cache.id, sole);
     }
     shortfalls
 }
@@ -82,6 +106,7 @@ struct Found {
     shortfall: Shortfall,
     is_stored: bool,
     is_elsewhere: bool,
+    is_pushed_here: bool,
 }
 
 fn all(promises: &Promises) -> impl Iterator<Item = (CacheId, Found)> {
@@ -137,6 +162,9 @@ fn examine(
         build,
         shortfall: census.roster.shortfall(directory, log, &copies)?,
         is_stored: copies.promised_by.contains(&me),
+        is_pushed_here: directory
+            .announced_at(me, census.cache, build.hash)
+            .is_some(),
         is_elsewhere: copies.promised_by.iter().any(|node| *node != me)
             || census.roster.older_holders(directory, build.nar) > 0,
     })

@@ -140,6 +140,7 @@ impl Sweeper {
         let begun = Instant::now();
         let found = promises.blocking(find_shortfalls).await;
         promises.shortage.set_lacking(found.lacking, found.missed);
+        promises.shortage.set_sole(found.sole);
         self.schedule.after_count(begun.elapsed());
         let is_admin = promises.writer.keys.members.issues();
         if is_admin && self.schedule.has_rested_for_losses() {

@@ -25,6 +25,7 @@ use crate::service::push::hindrance::Hindrance;
 use crate::service::push::private;
 use crate::service::push::quarantine::QuarantineCheck;
 use crate::service::state::sessions::Session;
+use crate::service::status::own_builds::not_with_team;
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::BodyReader;
 
@@ -92,6 +93,8 @@ pub(crate) fn plan(
     // A time in the future comes from a clock that is ahead, and would make a new build look old.
     quarantined_at.retain(|_, at| *at <= unix_now());
     let view = cache.view();
+    let hindrance = Hindrance::of(services, cache);
+    let planned = plan.paths.iter().map(|path| path.hash).collect();
     Ok(PushSession {
         session: granted,
         missing: hashes(&paths.absent),
@@ -114,7 +117,9 @@ pub(crate) fn plan(
         quota_left,
         check_private: private::needs_check(services, caller, cache),
         is_private: !cache.settings.public,
-        wait_because: Hindrance::of(services, cache).map(|hindrance| hindrance.cause().to_owned()),
+        wait_because: hindrance.map(|hindrance| hindrance.cause().to_owned()),
+        lacks_signer: hindrance == Some(Hindrance::NoSigner),
+        only_here: not_with_team(services, cache, planned),
         logs_stay_local: services
             .shared(cache)
             .is_some_and(|(shared, cluster)| !cluster.owners.writer.is_accepted(shared.id)),
@@ -386,7 +391,14 @@ pub(crate) fn flag_if_full(
 }
 
 fn full_because(services: &Services, cache: &CacheName) -> Option<String> {
-    if !services.cluster.get()?.owners.promises.space.lacks_writer() {
+    let cluster = services.cluster.get()?;
+    let promises = &cluster.owners.promises;
+    if promises.bucket_copies.is_bucket_away() {
+        return Some(
+            "the bucket does not answer, so the paths that it has cannot make room".to_owned(),
+        );
+    }
+    if !promises.space.lacks_writer() {
         return None;
     }
     Some(format!(

@@ -20,7 +20,7 @@ pub(crate) struct Probes {
     bucket: Mutex<Option<(Instant, bool)>>,
     clocks: Mutex<Option<Clocks>>,
     /// With the time until which it is used.
-    queue: Mutex<Option<(Instant, QueueHealth)>>,
+    queue: Mutex<Option<(Instant, Arc<QueueHealth>)>>,
 }
 
 /// How old a result may be.
@@ -67,16 +67,16 @@ impl Probes {
     }
 
     /// Anybody may ask, so reading a long queue takes a tenth of the time at most. Blocks.
-    pub(crate) fn queue(&self, dir: &Path) -> QueueHealth {
+    pub(crate) fn queue(&self, dir: &Path) -> Arc<QueueHealth> {
         let mut last = self.queue.lock();
         let start = Instant::now();
         if let Some((until, health)) = &*last
             && start < *until
         {
-            return health.clone();
+            return Arc::clone(health);
         }
-        let health = QueueHealth::of(dir, unix_now());
-        *last = Some((start + 10 * start.elapsed(), health.clone()));
+        let health = Arc::new(QueueHealth::of(dir, unix_now()));
+        *last = Some((start + 10 * start.elapsed(), Arc::clone(&health)));
         health
     }
 

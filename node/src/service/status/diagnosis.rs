@@ -10,6 +10,7 @@ use futures::future::join_all;
 
 use crate::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use crate::api::failure::Failure;
+use crate::api::own_builds::OnlyHere;
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
@@ -17,6 +18,7 @@ use crate::metrics::Origin;
 use crate::resolve::OwnPaths;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::status::own_builds;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
@@ -83,9 +85,17 @@ pub(crate) async fn diagnose(
         let first = served.pushers.first().map(|pusher| pusher.node);
         served.was_pushed_here_first = first == Some(services.local.identity().node_id());
     }
+    let here = Arc::clone(&cache);
+    let is_of_machine = !matches!(caller, Caller::Token(_));
+    let only_here = services.blocking(move |services| {
+        // The queue may have private builds.
+        own_builds::of_path(services, &here, hash)
+            .filter(|builds| is_of_machine || builds.count(&[OnlyHere::HeldBack]) == 0)
+    });
     let mut diagnosis = Diagnosis {
         served,
         own_store,
+        only_here: only_here.await,
         ..Diagnosis::default()
     };
     if diagnosis.served.is_none()

@@ -14,6 +14,7 @@ use crate::api::cluster::{
 };
 use crate::api::failure::Failure;
 use crate::api::insight::Problem;
+use crate::api::own_builds::OnlyHere;
 use crate::api::sharing::SharingStatus;
 use crate::api::{Role, Status};
 use crate::cluster::membership::members::now;
@@ -35,9 +36,18 @@ use crate::sys::task::blocking;
 /// The state of this node.
 pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Status {
     let metrics = &services.local.metrics;
-    let (cluster, peers) = services
+    let stalls = Stalls::find(services).await;
+    let (mut cluster, peers) = services
         .blocking(|services| (brief(services), views(services)))
         .await;
+    if let Some(cluster) = &mut cluster
+        && let Some(own) = &stalls.own_builds
+    {
+        // These come from the last count, which lacks the latest pushes.
+        let pushed = own.count(&[OnlyHere::Copying, OnlyHere::NobodyOn, OnlyHere::NoRoom]);
+        cluster.paths_lacking_copies = cluster.paths_lacking_copies.max(pushed);
+        cluster.paths_with_one_copy = cluster.paths_with_one_copy.max(pushed);
+    }
     let gc = services.jobs.history.status();
     let traffic = services.local.traffic.total(metrics);
     let mut status = Status {
@@ -66,12 +76,13 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         savings: Some(services.local.traffic.savings(unix_now())),
         next_collection_at: gc.next_at,
         now: Some(unix_now()),
+        own_builds: stalls.own_builds.clone(),
+        dropped_builds: stalls.dropped,
     };
     status.problems = health::problems(&status, &peers, &gc, unix_now());
     status
         .problems
         .extend(services.unapplied.lock().iter().map(health::unapplied));
-    let stalls = Stalls::find(services).await;
     status.problems.extend(stalls.problems());
     status
         .problems

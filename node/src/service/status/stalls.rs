@@ -1,60 +1,130 @@
-//! Finds work that waits and makes no progress: builds to push, and the cluster's logs.
+//! Finds work that makes no progress: builds to push, Nix's use of the node, and the cluster's logs.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::api::insight::Problem;
-use crate::api::insight::Severity::Warning;
+use crate::api::insight::Severity::{Notice, Warning};
+use crate::api::own_builds::OwnBuilds;
 use crate::metrics::Metrics;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::hindrance::Hindrance;
 use crate::service::state::log_waits::LogWait;
-use crate::sys::push_queue::{QueueHealth, QueueStall};
+use crate::service::status::own_builds;
+use crate::sys::clock::unix_now;
+use crate::sys::nix_conf::installed::{Lost, RECORD};
+use crate::sys::nix_conf::system_conf_dir;
+use crate::sys::push_queue::dropped::Dropped;
+use crate::sys::push_queue::{QueueHealth, QueueStall, roots};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 pub(crate) struct Stalls {
-    queue: QueueHealth,
+    queue: Arc<QueueHealth>,
     hindrance: Option<Hindrance>,
     logs: Vec<Problem>,
+    lost: Lost,
+    pub(crate) own_builds: Option<OwnBuilds>,
+    pub(crate) dropped: Dropped,
 }
 
 impl Stalls {
     pub(crate) async fn find(services: &Arc<Services>) -> Stalls {
         services
-            .blocking(|services| Stalls {
-                queue: services.probes.queue(&services.local.data.queue()),
-                hindrance: services
-                    .local
-                    .caches
-                    .snapshot()
-                    .values()
-                    .find_map(|cache| Hindrance::of(services, cache)),
-                logs: stalled_logs(services),
+            .blocking(|services| {
+                let dir = services.local.data.queue();
+                let queue = services.probes.queue(&dir);
+                Stalls {
+                    own_builds: own_builds::all(services, &queue.entries),
+                    dropped: Dropped::of(&dir, unix_now()),
+                    hindrance: services
+                        .local
+                        .caches
+                        .snapshot()
+                        .values()
+                        .find_map(|cache| Hindrance::of(services, cache)),
+                    logs: stalled_logs(services),
+                    lost: Lost::find(RECORD.as_ref(), &system_conf_dir().join("nix.conf"), &dir),
+                    queue,
+                }
             })
             .await
     }
 
     pub(crate) fn measure(&self, metrics: &Metrics) {
         let push = &metrics.push;
-        push.queue_paths.set(self.queue.paths);
+        let own = self.own_builds.clone().unwrap_or_default();
+        push.queue_paths.set(self.queue.entries.len() as u64);
         push.queue_stalled.set(self.queue.stall.is_some().into());
+        push.only_here_paths.set(own.only_here_paths);
+        push.only_here_bytes.set(own.only_here_bytes);
         metrics.logs_stalled.set(u64::from(!self.logs.is_empty()));
     }
 
     pub(crate) fn problems(self) -> impl Iterator<Item = Problem> {
-        unpushed(self.queue, self.hindrance)
+        unpushed(&self.queue, self.hindrance)
             .into_iter()
+            .chain(lost_lines(self.lost))
+            .chain(dropped(self.dropped))
             .chain(self.logs)
     }
 }
 
-fn unpushed(queue: QueueHealth, hindrance: Option<Hindrance>) -> Option<Problem> {
-    let waiting = format!("{} in the queue", queue.paths);
+fn lost_lines(lost: Lost) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if !lost.settings.is_empty() {
+        problems.push(Warning.of(
+            format!(
+                "Nix's settings have lost lines that `install` wrote: {}",
+                lost.settings.join(", ")
+            ),
+            "",
+            "Run `sudo attic-node install`, which restores them. If a tool manages nix.conf, add them there too.",
+        ));
+    }
+    if let Some((ours, other)) = lost.replaced_hook {
+        problems.push(Warning.of(
+            "Builds are not pushed, because Nix runs another post-build-hook",
+            other,
+            format!(
+                "Nix runs only one. Add the line `{ours}` to that script, or remove its setting. Then run `sudo attic-node install`."
+            ),
+        ));
+    }
+    problems
+}
+
+/// A notice, since nothing can be done that would end it.
+fn dropped(dropped: Dropped) -> Option<Problem> {
+    let causes = [
+        (dropped.collected, "deleted by Nix's collector"),
+        (dropped.too_old, "not pushed within a week"),
+        (dropped.queue_full, "refused by a full queue"),
+    ];
+    let counts: Vec<String> = causes
+        .iter()
+        .filter(|(builds, _)| *builds > 0)
+        .map(|(builds, cause)| format!("{builds} {cause}"))
+        .collect();
+    if counts.is_empty() {
+        return None;
+    }
+    Some(Notice.of(
+        format!(
+            "Builds were dropped from the queue in the last seven days: {}",
+            counts.join(", ")
+        ),
+        "",
+        "The team does not get them. Build again what you still need, or send it with `attic-node push CACHE PATH`.",
+    ))
+}
+
+fn unpushed(queue: &QueueHealth, hindrance: Option<Hindrance>) -> Option<Problem> {
+    let waiting = format!("{} in the queue", queue.entries.len());
     if let Some(hindrance) = hindrance
-        && queue.paths > 0
+        && !queue.entries.is_empty()
         && queue.stall != Some(QueueStall::NoWorker)
     {
         let title = format!("Builds wait in the queue, because {}", hindrance.cause());
@@ -62,7 +132,7 @@ fn unpushed(queue: QueueHealth, hindrance: Option<Hindrance>) -> Option<Problem>
     }
     let restart =
         format!("{RESTART_PUSHER} for the service, or else `attic-node queue run CACHE`.");
-    Some(match queue.stall? {
+    Some(match queue.stall.as_ref()? {
         QueueStall::Failing(cause) => Warning.of(
             "Builds are not pushed, because their pushes fail",
             format!("{waiting}; {cause}"),
@@ -122,6 +192,7 @@ fn stalled_logs(services: &Services) -> Vec<Problem> {
 }
 
 /// Looks at the logs regularly, so that the first `status` knows for how long they have stood still.
+/// Also prunes the roots of the queue, which may have no worker.
 pub(crate) struct LogWatcher(pub(crate) Arc<Services>);
 
 impl Worker for LogWatcher {
@@ -137,6 +208,8 @@ impl Worker for LogWatcher {
             None => Vec::new(),
         };
         self.0.log_waits.lock().observe(waits, Instant::now());
+        let queue = self.0.local.data.queue();
+        blocking(move || roots::prune(&queue, unix_now())).await;
         Ok(LOOK_INTERVAL)
     }
 }

@@ -79,6 +79,7 @@ async fn own(services: &Arc<Services>) -> HealthVerdict {
     HealthVerdict {
         problems,
         savings: status.savings.unwrap_or_default(),
+        own_builds: status.own_builds,
     }
 }
 

@@ -121,7 +121,31 @@ async fn eviction_passes_over_a_durable_path_that_the_bucket_has_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn paths_are_confirmed_with_a_request_for_each_pack() {
+async fn a_pack_that_is_listed_but_not_delivered_confirms_nothing() {
+    let (keeper, cold, _) = Keeper::with_path(300_000).await;
+    let pack = *keeper.packs().first().unwrap();
+    let (warm, _) = keeper.push_durable(2, noise("warm", 300_000)).await;
+    keeper.bucket.archive(&keeper.object_of(&pack));
+    assert_eq!(keeper.count_in_bucket(&[cold, warm]).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_keeper_leaves_no_path_behind_in_silence() {
+    let keeper = Keeper::with(MemoryBucket::new(), &SMALL).await;
+    keeper.member.post("/cluster/init", json!({})).await;
+    let (evicted, _) = keeper.push_durable(1, noise("oldest", 4 << 20)).await;
+    keeper.push_durable(2, noise("newer", 7 << 20)).await;
+    keeper.push_durable(3, noise("newest", 6 << 20)).await;
+    assert!(keeper.member.row("main", &evicted).is_none());
+    let other = Member::with(&[("mesh.copies", "own")]).await;
+    keeper.member.admit(&other, "*", &[]).await;
+    let leave = json!({ "delete_cluster_key": true });
+    let reply = keeper.member.post("/cluster/leave", leave).await;
+    assert_eq!(reply["only_here"], 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paths_are_confirmed_with_two_requests_for_each_pack() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     keeper.bucket.down(true);
     let mut paths = Vec::new();
@@ -148,7 +172,10 @@ async fn paths_are_confirmed_with_a_request_for_each_pack() {
     let before = requests();
     assert_eq!(keeper.count_in_bucket(&paths).await, 100);
     let made = requests() - before;
-    assert!(made <= keeper.packs().len() as u64 + 20, "{made} requests");
+    assert!(
+        made <= 2 * keeper.packs().len() as u64 + 20,
+        "{made} requests"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -94,6 +94,10 @@ fn builds_wait_in_the_queue_while_no_signer_is_on() {
     cluster[1]
         .run(&["status"])
         .prints("Builds wait in the queue, because no member with the signing key");
+    cluster[1]
+        .push(&[&path])
+        .exits_with(1)
+        .prints("no signer is on");
     cluster[0].start_again();
     all_answer(&cluster, &[0], &path, 200);
 }

@@ -26,6 +26,8 @@ mod jobs;
 mod offline;
 mod one_owner;
 mod packages;
+mod rewritten;
+mod roots;
 mod sharing;
 mod stolen;
 mod team;

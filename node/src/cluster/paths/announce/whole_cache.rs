@@ -91,16 +91,25 @@ impl PathAnnouncer {
     /// Estimates the paths that no page has reached yet. Hash parts are evenly distributed.
     pub(crate) fn paths_ahead_of_pages(&self) -> u64 {
         let caches = self.pending.read().caches().clone();
-        let left = caches.into_iter().filter_map(|(id, after)| {
-            let cache = self.local.caches.find_shared(&id)?;
-            let paths = self.local.store.totals(&cache.name).ok()?.paths;
-            let position = |hash: StorePathHash| {
-                let [.., low, high] = *hash.as_bytes();
-                u16::from_le_bytes([low, high])
-            };
-            Some((paths * u64::from(u16::MAX - after.map_or(0, position))) >> 16)
-        });
-        left.sum()
+        caches
+            .keys()
+            .map(|id| self.paths_ahead_of_pages_in(*id))
+            .sum()
+    }
+
+    /// The same for one cache.
+    pub(crate) fn paths_ahead_of_pages_in(&self, id: CacheId) -> u64 {
+        let after = self.pending.read().caches().get(&id).copied();
+        let (Some(after), Some(cache)) = (after, self.local.caches.find_shared(&id)) else {
+            return 0;
+        };
+        let totals = self.local.store.totals(&cache.name);
+        let paths = totals.map_or(0, |totals| totals.paths);
+        let position = |hash: StorePathHash| {
+            let [.., low, high] = *hash.as_bytes();
+            u16::from_le_bytes([low, high])
+        };
+        (paths * u64::from(u16::MAX - after.map_or(0, position))) >> 16
     }
 }
 

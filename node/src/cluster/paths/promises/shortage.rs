@@ -1,5 +1,9 @@
 //! How many paths lack their copies, and why, for `status`.
 
+use std::collections::BTreeMap;
+
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
 use parking_lot::Mutex;
 
 use crate::api::cluster::CopiesLack;
@@ -10,6 +14,18 @@ use crate::sys::clock::unix_now;
 pub(crate) struct Shortage {
     lacking: Mutex<Lacking>,
     lost: Mutex<Lost>,
+    sole: Mutex<BTreeMap<CacheId, SolePushes>>,
+}
+
+/// The paths pushed to this node that were nowhere else at the last count. `status` has to look only at
+/// these and at later ones.
+#[derive(Clone, Default)]
+pub(crate) struct SolePushes {
+    pub(crate) named: Vec<StorePathHash>,
+    /// About how many others there were.
+    pub(crate) unnamed: u64,
+    /// The end of this node's log before the count.
+    pub(crate) log_end: u64,
 }
 
 /// The paths that had no copy at all, at the last count.
@@ -67,6 +83,15 @@ impl Shortage {
 
     pub(crate) fn set_lost(&self, lost: Lost) {
         *self.lost.lock() = lost;
+    }
+
+    /// Without a count, the whole log is later.
+    pub(crate) fn sole(&self, cache: CacheId) -> SolePushes {
+        self.sole.lock().get(&cache).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn set_sole(&self, sole: BTreeMap<CacheId, SolePushes>) {
+        *self.sole.lock() = sole;
     }
 
     pub(crate) fn set_stuck(&self, stuck: Stuck) {

@@ -38,9 +38,10 @@ fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
     assert_eq!(printed(waiting.wait()), "anna");
 
     let path = printed(anna.user(&example("tutorial.md", "3. Build")));
-    until("the server to keep the build", || {
-        printed(server.user("attic-node ls main")).contains("greeting")
+    until("the build to be with the team", || {
+        printed(anna.user("attic-node status")).contains("all are with the team")
     });
+    assert!(printed(server.user("attic-node ls main")).contains("greeting"));
     anna.root_ok("systemctl stop attic-node");
     await_path(&ben, &path);
     let fetched = ben.user(&example("tutorial.md", "4. Fetch"));

@@ -1,0 +1,112 @@
+//! Makes and ends the links that keep queued paths from Nix's collector.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use attic_node_core::sys::push_queue::{HoldCause, roots};
+use attic_store::StorePath;
+
+use crate::queue::Queue;
+use crate::queue::backlog::QueueEntry;
+use crate::ui::unix_now;
+
+impl Queue {
+    /// The place of the link that keeps a queued path in the store.
+    pub(crate) fn root_of(&self, path: &StorePath) -> PathBuf {
+        self.roots().join(path.to_string())
+    }
+
+    /// Links to a path, unless that could fill the disk. A path that is collected for want of a root
+    /// is counted as dropped.
+    pub(crate) fn link(&self, store_dir: &Path, path: &StorePath) {
+        if roots::is_nearly_full(store_dir) {
+            self.prune_roots();
+        } else if roots::has_worker(&self.dir) || self.prune_roots() < UNATTENDED_ROOTS_MAX {
+            let _ = fs::create_dir(self.roots());
+            let _ = symlink(store_dir.join(path.to_string()), self.root_of(path));
+        }
+    }
+
+    pub(crate) fn remove_root(&self, path: &StorePath) {
+        let _ = fs::remove_file(self.root_of(path));
+    }
+
+    /// Ends the root of a path that has been tried, unless it is still queued and may be pushed soon.
+    pub(crate) fn review_root(&self, path: &StorePath, entry: Option<&QueueEntry>) {
+        let is_spared = entry.is_some_and(|entry| {
+            HoldCause::of(entry).is_none() && unix_now().abs_diff(entry.since) < roots::AGE_MAX
+        });
+        if !is_spared {
+            self.remove_root(path);
+        }
+    }
+
+    /// See [`roots::prune`].
+    pub(crate) fn prune_roots(&self) -> usize {
+        roots::prune(&self.dir, unix_now())
+    }
+
+    /// Tells hooks that a worker runs, for as long as the file is open.
+    pub(crate) fn attend(&self) -> Option<File> {
+        let _ = fs::create_dir(self.roots());
+        let roots = File::open(self.roots()).ok()?;
+        roots.lock_shared().ok()?;
+        Some(roots)
+    }
+
+    fn roots(&self) -> PathBuf {
+        self.dir.join(roots::DIR)
+    }
+}
+
+/// Enough for the builds that end while a worker restarts.
+const UNATTENDED_ROOTS_MAX: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::path;
+
+    /// Its disk is never nearly full.
+    const STORE: &str = "/nonexistent";
+
+    #[test]
+    fn roots_pile_up_only_while_a_worker_runs() {
+        let dir = tempfile::tempdir().unwrap();
+        let queue = Queue::new(dir.path());
+        for number in 0..100 {
+            queue.link(STORE.as_ref(), &path(number));
+        }
+        assert_eq!(queue.prune_roots(), UNATTENDED_ROOTS_MAX);
+        let _worker = queue.attend();
+        for number in 0..100 {
+            queue.link(STORE.as_ref(), &path(number));
+        }
+        assert_eq!(queue.prune_roots(), 100);
+    }
+
+    #[test]
+    fn a_path_that_is_pushed_held_back_or_old_loses_its_root() {
+        let dir = tempfile::tempdir().unwrap();
+        let queue = Queue::new(dir.path());
+        let failed = |reason: String| QueueEntry {
+            reason: Some(reason),
+            ..QueueEntry::new(unix_now())
+        };
+        let rows = [
+            (Some(failed("the node is down".to_owned())), 1),
+            (
+                Some(failed(HoldCause::Private.reason(&path(1), &path(2)))),
+                0,
+            ),
+            (Some(QueueEntry::new(unix_now() - roots::AGE_MAX)), 0),
+            (None, 0),
+        ];
+        for (entry, roots) in rows {
+            queue.link(STORE.as_ref(), &path(1));
+            queue.review_root(&path(1), entry.as_ref());
+            assert_eq!(queue.prune_roots(), roots, "{entry:?}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Waits until pushed paths are with the team.
+
+use std::time::{Duration, Instant};
+
+use attic_node_core::api::PLAN_PATHS_MAX;
+use attic_node_core::api::own_builds::{CopiesQuery, OnlyHere, OwnBuilds};
+use attic_store::{CacheName, StorePathHash};
+use tokio::time::sleep;
+
+use crate::client::{Client, RetryPolicy};
+use crate::exit::{CliError, Result};
+use crate::show::own_builds::only_here;
+use crate::ui::Ui;
+
+/// Fails if no copy of this cache's paths can ever be made.
+pub(crate) async fn check(client: &Client, cache: &CacheName) -> Result<()> {
+    ask(client, cache, Some(&[])).await.map(drop)
+}
+
+/// Without `paths`, waits for all that was pushed to the node.
+pub(crate) async fn wait(
+    ui: &Ui,
+    client: &Client,
+    cache: &CacheName,
+    paths: Option<&[StorePathHash]>,
+    deadline: Instant,
+) -> Result<()> {
+    let client = client.with_retries(RetryPolicy::PERSISTENT);
+    let bar = ui.wait("Waiting for a copy");
+    let mut total = 0;
+    let mut told = Vec::new();
+    loop {
+        let asked_at = Instant::now();
+        let left = ask(&client, cache, paths).await?;
+        if left.only_here_paths == 0 {
+            return Ok(());
+        }
+        let line = only_here(&left);
+        if left.count(&[OnlyHere::Unannounceable, OnlyHere::Absent]) > 0 {
+            return Err(CliError::Incomplete(format!("no copy can be made: {line}")));
+        }
+        if Instant::now() >= deadline {
+            return Err(CliError::Incomplete(format!(
+                "pushed, but not with the team within the time given: {line}"
+            )));
+        }
+        total = left.only_here_paths.max(total);
+        bar.show(&line, total - left.only_here_paths, total);
+        let reasons: Vec<OnlyHere> = left.reasons.into_keys().collect();
+        if !ui.is_terminal() && reasons != told {
+            ui.note(line);
+            told = reasons;
+        }
+        sleep(PAUSE.max(4 * asked_at.elapsed())).await;
+    }
+}
+
+async fn ask(
+    client: &Client,
+    cache: &CacheName,
+    paths: Option<&[StorePathHash]>,
+) -> Result<OwnBuilds> {
+    let parts: Vec<Option<&[StorePathHash]>> = match paths {
+        Some(paths) if !paths.is_empty() => paths.chunks(PLAN_PATHS_MAX).map(Some).collect(),
+        whole => vec![whole],
+    };
+    let mut left = OwnBuilds::default();
+    for part in parts {
+        let query = CopiesQuery {
+            cache: cache.clone(),
+            paths: part.map(<[StorePathHash]>::to_vec),
+        };
+        let more = match client.copies(&query).await {
+            // An older node takes the name of the route for that of a session.
+            Err(error) if error.status() == Some(405) => {
+                return Err(CliError::Incomplete(
+                    "the node is too old for --wait=copied: upgrade it".to_owned(),
+                ));
+            }
+            more => more?,
+        };
+        let mut bytes = more.only_here_bytes;
+        for (reason, paths) in more.reasons {
+            left.add(reason, paths, std::mem::take(&mut bytes));
+        }
+        left.is_estimate |= more.is_estimate;
+    }
+    Ok(left)
+}
+
+const PAUSE: Duration = Duration::from_millis(100);

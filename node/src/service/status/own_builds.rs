@@ -1,0 +1,290 @@
+//! Finds the builds that are only on this machine, and why. All of this blocks.
+//!
+//! A build goes from the queue to the outbox, and from there to the directory. They are read in that
+//! order, so one that moves on meanwhile is not missed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+use attic_store::{StorePath, StorePathHash};
+
+use crate::api::ErrorKind;
+use crate::api::cluster::CopiesLack;
+use crate::api::failure::Failure;
+use crate::api::own_builds::{OnlyHere, OwnBuilds, QueueTarget};
+use crate::api::path_filter::PathFilter;
+use crate::caches::Cache;
+use crate::cluster::paths::sole::{SAMPLE_LEN, SoleCopies};
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::push::hindrance::Hindrance;
+use crate::sys::push_queue::{HoldCause, QueueEntry, TARGET};
+
+type Queued<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
+
+/// `None` if this node pushes nothing that should have a copy on another member.
+pub(crate) fn all(
+    services: &Services,
+    queue: &BTreeMap<StorePath, QueueEntry>,
+) -> Option<OwnBuilds> {
+    let cluster = services.cluster.get()?;
+    let target = queue_target(services);
+    let mut builds = OwnBuilds::default();
+    let mut pushes = false;
+    let mut queued = Some(Vec::from_iter(queue));
+    for cache in services.local.caches.shared() {
+        let is_target = target
+            .as_ref()
+            .is_none_or(|target| target.cache == cache.name);
+        let copies = SoleCopies::new(&cluster.owners.promises, cache);
+        if !copies.wants_copies() {
+            continue;
+        }
+        let mut search = Search::new(services, &cluster, copies, &mut builds);
+        search.add_pushed();
+        if is_target && let Some(queued) = queued.take() {
+            pushes |= target.is_some();
+            search.add_queued(queued, target.as_ref());
+        }
+        pushes = pushes || search.has_pushed();
+    }
+    (pushes || builds.only_here_paths > 0).then_some(builds)
+}
+
+/// `None` unless the path is one of those that [`all`] counts.
+pub(crate) fn of_path(
+    services: &Services,
+    cache: &Cache,
+    hash: StorePathHash,
+) -> Option<OwnBuilds> {
+    let queue = services.probes.queue(&services.local.data.queue());
+    let (cache, cluster) = services.shared(cache)?;
+    let copies = SoleCopies::new(&cluster.owners.promises, cache);
+    if !copies.wants_copies() {
+        return None;
+    }
+    let target = queue_target(services);
+    let is_target = target
+        .as_ref()
+        .is_none_or(|target| target.cache == copies.cache.name);
+    let mut builds = OwnBuilds::default();
+    let mut search = Search::new(services, &cluster, copies, &mut builds);
+    search.add_stored(&[hash], 0);
+    if is_target {
+        let entries = queue.entries.iter();
+        let queued = entries.filter(|(path, _)| *path.hash() == hash).collect();
+        search.add_queued(queued, target.as_ref());
+    }
+    (builds.only_here_paths > 0).then_some(builds)
+}
+
+/// For a client that waits until these pushed paths, or all, are with the team.
+///
+/// **Errors**: no copy can ever be made.
+pub(crate) fn awaited(
+    services: &Services,
+    cache: &Cache,
+    hashes: Option<&[StorePathHash]>,
+) -> Result<OwnBuilds, Failure> {
+    let never =
+        |why: &str| Failure::new(ErrorKind::Conflict, format!("no copy can be made: {why}"));
+    if services.cluster.get().is_none() {
+        return Err(never("this node is in no cluster"));
+    }
+    let name = &cache.name;
+    let (cache, cluster) = services
+        .shared(cache)
+        .ok_or_else(|| never(&format!("cache {name} is not shared with the cluster")))?;
+    let copies = SoleCopies::new(&cluster.owners.promises, cache);
+    if copies.roster.takers().next().is_none() && !cluster.view.has_bucket() {
+        return Err(never(&format!(
+            "there is no bucket, and no other member takes the paths of {name}; see the members' rights, \
+             their `mesh.copies`, and `mesh.replicas`"
+        )));
+    }
+    let mut builds = OwnBuilds::default();
+    let mut search = Search::new(services, &cluster, copies, &mut builds);
+    match hashes {
+        Some(hashes) => {
+            search.add_stored(hashes, 0);
+            search.add_absent(hashes);
+        }
+        None => search.add_pushed(),
+    }
+    Ok(builds)
+}
+
+/// The paths of a push that are not with the team, if they should be.
+pub(crate) fn not_with_team(
+    services: &Services,
+    cache: &Cache,
+    mut hashes: Vec<StorePathHash>,
+) -> Vec<StorePathHash> {
+    let Some((cache, cluster)) = services.shared(cache) else {
+        return Vec::new();
+    };
+    // The member that signs a path gets a copy of it first.
+    let is_signed_here = cache.secret.is_some();
+    let copies = SoleCopies::new(&cluster.owners.promises, cache);
+    hashes.retain(|hash| is_signed_here && copies.wants_copies() && !copies.is_with_team(*hash));
+    hashes
+}
+
+/// `None` until a worker has run.
+fn queue_target(services: &Services) -> Option<QueueTarget> {
+    let text = fs::read(services.local.data.queue().join(TARGET)).ok()?;
+    serde_json::from_slice(&text).ok()
+}
+
+/// Adds the paths of one cache.
+struct Search<'a> {
+    services: &'a Services,
+    cluster: &'a Cluster,
+    copies: SoleCopies<'a>,
+    builds: &'a mut OwnBuilds,
+    /// A path stays in the queue until its whole batch is pushed.
+    counted: BTreeSet<StorePathHash>,
+}
+
+impl<'a> Search<'a> {
+    fn new(
+        services: &'a Services,
+        cluster: &'a Cluster,
+        copies: SoleCopies<'a>,
+        builds: &'a mut OwnBuilds,
+    ) -> Search<'a> {
+        Search {
+            services,
+            cluster,
+            copies,
+            builds,
+            counted: BTreeSet::new(),
+        }
+    }
+
+    fn has_pushed(&self) -> bool {
+        let context = &self.cluster.context;
+        context.view.with_directory(|directory| {
+            let mut own = directory.published_since(self.copies.cache.id, context.me, 0);
+            own.next().is_some()
+        })
+    }
+
+    fn add_pushed(&mut self) {
+        let id = self.copies.cache.id;
+        let context = &self.cluster.context;
+        let announcer = &self.cluster.owners.announcer;
+        let mut hashes = Vec::new();
+        for (cache, hash) in announcer.noted_paths() {
+            if cache == id {
+                hashes.push(hash);
+            }
+        }
+        let sole = self.cluster.owners.promises.shortage.sole(id);
+        hashes.extend(sole.named);
+        context.view.with_directory(|directory| {
+            if directory.seq(context.me) > sole.log_end {
+                hashes.extend(directory.published_since(id, context.me, sole.log_end));
+            }
+        });
+        hashes.sort_unstable();
+        hashes.dedup();
+        self.add_stored(
+            &hashes,
+            sole.unnamed + announcer.paths_ahead_of_pages_in(id),
+        );
+    }
+
+    /// There are about `unnamed` more paths like these.
+    fn add_stored(&mut self, hashes: &[StorePathHash], unnamed: u64) {
+        let announcer = &self.cluster.owners.announcer;
+        let sample = self.copies.among(hashes);
+        let reason = self.why_not_copied();
+        let mut bytes = 0;
+        let mut paths = 0;
+        for (hash, size) in sample.paths {
+            self.counted.insert(hash);
+            if announcer.is_unannounceable(self.copies.cache.id, &hash) {
+                self.builds.add(OnlyHere::Unannounceable, 1, size);
+            } else {
+                paths += 1;
+                bytes += size;
+            }
+        }
+        self.add_sample(reason, (paths, bytes), sample.more + unnamed);
+    }
+
+    fn add_absent(&mut self, hashes: &[StorePathHash]) {
+        let copies = &self.copies;
+        let absent = hashes
+            .iter()
+            .filter(|hash| !copies.is_with_team(**hash) && copies.stored(hash).is_none());
+        self.builds.add(OnlyHere::Absent, absent.count() as u64, 0);
+    }
+
+    fn add_queued(&mut self, mut queued: Queued<'_>, target: Option<&QueueTarget>) {
+        let no_filter = PathFilter::default();
+        let filter = target.map_or(&no_filter, |target| &target.filter);
+        queued.retain(|(path, entry)| {
+            entry.is_build()
+                && !self.counted.contains(path.hash())
+                && filter.pattern_for(path).is_none()
+        });
+        let (held_back, waiting): (Queued<'_>, Queued<'_>) = queued
+            .into_iter()
+            .partition(|(_, entry)| HoldCause::of(entry).is_some());
+        let reason = match Hindrance::of(self.services, &self.copies.cache) {
+            Some(Hindrance::NoSigner) => OnlyHere::NoSigner,
+            Some(Hindrance::NotJoined) | None => OnlyHere::Queued,
+        };
+        self.add_queued_for(OnlyHere::HeldBack, &held_back, filter);
+        self.add_queued_for(reason, &waiting, filter);
+    }
+
+    fn add_queued_for(&mut self, reason: OnlyHere, queued: &Queued<'_>, filter: &PathFilter) {
+        let (sample, rest) = queued.split_at(queued.len().min(SAMPLE_LEN));
+        let mut hashes: Vec<StorePathHash> = sample.iter().map(|(path, _)| *path.hash()).collect();
+        hashes.retain(|hash| !self.copies.is_with_team(*hash));
+        let mut paths = hashes.len() as u64;
+        let mut bytes = 0;
+        if !hashes.is_empty() {
+            for info in self.services.local.nix_store.valid_among(&hashes) {
+                if self.copies.is_upstream(&info) || filter.find_match(&info).is_some() {
+                    paths -= 1;
+                } else {
+                    bytes += info.nar_size;
+                }
+            }
+        }
+        self.add_sample(reason, (paths, bytes), rest.len() as u64);
+    }
+
+    /// Takes the `more` paths to be as large as those of the sample.
+    fn add_sample(&mut self, reason: OnlyHere, (paths, bytes): (u64, u64), more: u64) {
+        let more_bytes = (bytes / paths.max(1)).saturating_mul(more);
+        self.builds
+            .add(reason, paths + more, bytes.saturating_add(more_bytes));
+        self.builds.is_estimate |= more > 0;
+    }
+
+    fn why_not_copied(&self) -> OnlyHere {
+        let context = &self.cluster.context;
+        let view = &context.view;
+        let writes_bucket = context.am_keeper()
+            && view
+                .bucket
+                .get()
+                .is_some_and(|bucket| bucket.is_reachable());
+        let keepers = view.other_keepers_with_bucket();
+        let stuck = self.cluster.owners.promises.shortage.lacking().stuck;
+        if writes_bucket || keepers.iter().any(|node| context.is_connected(node)) {
+            OnlyHere::Copying
+        } else if !self.copies.roster.has_taker_on() {
+            OnlyHere::NobodyOn
+        } else if stuck.because == Some(CopiesLack::NoRoom) {
+            OnlyHere::NoRoom
+        } else {
+            OnlyHere::Copying
+        }
+    }
+}

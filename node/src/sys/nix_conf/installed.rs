@@ -1,0 +1,161 @@
+//! Finds the lines that `install` has written and that Nix no longer has, as after an upgrade of Nix.
+//!
+//! **Shape** of [`RECORD`]: a nix.conf with only those lines. A second `post-build-hook` there names
+//! the owner's hook, which called ours when root last looked.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::{Assignment, read};
+
+/// The difference between the record and Nix's settings.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Lost {
+    /// The names of the settings whose lines are gone.
+    pub(crate) settings: Vec<String>,
+    /// Our post-build-hook, and the one that Nix runs instead.
+    pub(crate) replaced_hook: Option<(String, String)>,
+}
+
+impl Lost {
+    /// Finds nothing without a record, or if this user may not read `conf`. Blocks.
+    pub(crate) fn find(record: &Path, conf: &Path, queue: &Path) -> Lost {
+        let mut lost = Lost::default();
+        let mut recorded = Vec::new();
+        read(record, 0, &mut recorded);
+        if recorded.is_empty()
+            || fs::read(conf).is_err_and(|error| error.kind() != ErrorKind::NotFound)
+        {
+            return lost;
+        }
+        let mut present = Vec::new();
+        read(conf, 0, &mut present);
+        for line in &recorded {
+            let is_there = present.iter().any(|other| stands_for(other, line));
+            if !is_there && line.name != HOOK && !lost.settings.contains(&line.name) {
+                lost.settings.push(line.name.clone());
+            }
+        }
+        let known = hooks(&recorded);
+        if let Some(ours) = known.first() {
+            match hooks(&present).pop().filter(|hook| !hook.is_empty()) {
+                None => lost.settings.push(HOOK.to_owned()),
+                Some(hook) if hook == *ours || hook.ends_with(JOB_HOOK) => {}
+                Some(hook) if queues(&hook, ours, queue).unwrap_or(known.contains(&hook)) => {}
+                Some(hook) => lost.replaced_hook = Some((ours.clone(), hook)),
+            }
+        }
+        lost
+    }
+}
+
+/// Whether somebody's post-build-hook calls `ours`, or fills `queue` in another way. `None` if this
+/// user cannot read it.
+pub fn queues(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
+    let commands = |file: &str| {
+        let text = String::from_utf8_lossy(&fs::read(file).ok()?).into_owned();
+        let lines = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'));
+        Some(lines.collect::<Vec<_>>().join("\n"))
+    };
+    let queue = queue.to_string_lossy();
+    let fills_queue = |text: &str| text.contains(" hook ") && text.contains(&*queue);
+    let text = commands(hook)?;
+    // The scripts of `queue hook` have the program's name in theirs, unless the owner chose another.
+    let mut scripts = text
+        .split(|char: char| char.is_whitespace() || "\"';&|".contains(char))
+        .filter(|word| word.starts_with('/') && word.contains("hook"));
+    Some(
+        text.contains(ours)
+            || fills_queue(&text)
+            || scripts.any(|script| commands(script).is_some_and(|text| fills_queue(&text))),
+    )
+}
+
+/// The owner may give a setting another value, and add parameters to a URL.
+fn stands_for(present: &Assignment, recorded: &Assignment) -> bool {
+    let has = |word: &String| {
+        let word = word.split('?').next();
+        let mut words = present.value.iter();
+        words.any(|other| other.split('?').next() == word)
+    };
+    let is_exact = recorded.is_extra || recorded.name == "build-hook";
+    present.name == recorded.name && (!is_exact || recorded.value.iter().all(has))
+}
+
+fn hooks(lines: &[Assignment]) -> Vec<String> {
+    let hooks = lines.iter().filter(|line| line.name == HOOK);
+    hooks.map(|line| line.value.join(" ")).collect()
+}
+
+/// Not in the data directory, which the node can write.
+pub const RECORD: &str = "/var/lib/attic-node-follow/nix-lines";
+/// The name of the hook of `ci start`, which stands in for ours while a job runs.
+pub const JOB_HOOK: &str = "attic-node-ci-hook";
+const HOOK: &str = "post-build-hook";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LINES: &str = "narinfo-cache-negative-ttl = 60\n\
+        extra-substituters = http://node/main\n\
+        extra-trusted-public-keys = main:AAAA\n\
+        post-build-hook = /etc/nix/push-hook\n";
+
+    fn lost(dir: &Path, record: &str, conf: &str) -> Lost {
+        fs::write(dir.join("record"), record).unwrap();
+        fs::write(dir.join("conf"), conf).unwrap();
+        Lost::find(
+            &dir.join("record"),
+            &dir.join("conf"),
+            "/data/queue".as_ref(),
+        )
+    }
+
+    #[test]
+    fn each_line_that_is_gone_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        for line in LINES.lines() {
+            let name = line.split(' ').next().unwrap().trim_start_matches("extra-");
+            let conf = LINES.replace(line, &format!("# {line}"));
+            assert_eq!(lost(dir.path(), LINES, &conf).settings, [name]);
+        }
+        assert_eq!(lost(dir.path(), "", ""), Lost::default());
+    }
+
+    #[test]
+    fn lines_that_the_owner_has_moved_or_tuned_are_not_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let tuned = LINES
+            .replace("= 60", "= 0")
+            .replace("/main", "/main?priority=1");
+        fs::write(dir.path().join("included"), tuned.replace("extra-", "")).unwrap();
+        for conf in [&tuned, "!include included\n"] {
+            assert_eq!(lost(dir.path(), LINES, conf), Lost::default());
+        }
+    }
+
+    #[test]
+    fn another_hook_is_a_fault_unless_it_calls_ours() {
+        let dir = tempfile::tempdir().unwrap();
+        let hook = dir.path().join("other").display().to_string();
+        let by_hand = dir.path().join("queue-hook").display().to_string();
+        fs::write(&by_hand, "attic-node hook --queue /data/queue\n").unwrap();
+        let conf = format!("{LINES}post-build-hook = {hook}\n");
+        let is_replaced = |record: &str| lost(dir.path(), record, &conf).replaced_hook.is_some();
+        assert!(is_replaced(LINES), "it cannot be read");
+        assert!(!is_replaced(&conf), "root has read it");
+        for (script, is_fault) in [
+            ("upload $OUT_PATHS\n", true),
+            ("# /etc/nix/push-hook\n", true),
+            ("upload $OUT_PATHS; /etc/nix/push-hook\n", false),
+            (&format!("exec '{by_hand}'\n"), false),
+        ] {
+            fs::write(&hook, script).unwrap();
+            assert_eq!(is_replaced(&conf), is_fault, "{script}");
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Counts the builds that left a queue without being pushed.
+//!
+//! **Shape** of `dropped/`: a file for each day, named by the days since 1970, with a byte for each
+//! build. So hooks and workers can add to it without a lock, and it stays small.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+/// The numbers of builds that were dropped in the last seven days.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Dropped {
+    /// Nix's collector had deleted them.
+    pub collected: u64,
+    /// Their pushes had failed for a week.
+    pub too_old: u64,
+    /// The queue was full.
+    pub queue_full: u64,
+}
+
+/// The fields of [`Dropped`], with their bytes in the files.
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+pub enum DropCause {
+    /// See [`Dropped::collected`].
+    Collected = b'c',
+    /// See [`Dropped::too_old`].
+    TooOld = b'o',
+    /// See [`Dropped::queue_full`].
+    QueueFull = b'f',
+}
+
+impl Dropped {
+    /// Reads the counts of a queue, and deletes those that are too old.
+    pub fn of(queue: &Path, now: u64) -> Dropped {
+        let mut dropped = Dropped::default();
+        for file in fs::read_dir(queue.join(DIR))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let Ok(day) = file.file_name().to_string_lossy().parse::<u64>() else {
+                continue;
+            };
+            if day.abs_diff(now / DAY) > DAYS_KEPT {
+                let _ = fs::remove_file(file.path());
+                continue;
+            }
+            let marks = fs::read(file.path()).unwrap_or_default();
+            let count =
+                |cause: DropCause| marks.iter().filter(|mark| **mark == cause as u8).count() as u64;
+            dropped.collected += count(DropCause::Collected);
+            dropped.too_old += count(DropCause::TooOld);
+            dropped.queue_full += count(DropCause::QueueFull);
+        }
+        dropped
+    }
+
+    /// Counts more builds in a queue.
+    pub fn add(queue: &Path, cause: DropCause, builds: usize, now: u64) -> io::Result<()> {
+        if builds == 0 {
+            return Ok(());
+        }
+        let dir = queue.join(DIR);
+        fs::create_dir_all(&dir)?;
+        let day = dir.join((now / DAY).to_string());
+        let mut file = File::options().create(true).append(true).open(day)?;
+        file.write_all(&vec![cause as u8; builds])
+    }
+}
+
+const DIR: &str = "dropped";
+const DAY: u64 = 86_400;
+const DAYS_KEPT: u64 = 7;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dropped_build_is_counted_for_a_week() {
+        let queue = tempfile::tempdir().unwrap();
+        let queue = queue.path();
+        Dropped::add(queue, DropCause::Collected, 2, 100 * DAY + DAY - 1).unwrap();
+        Dropped::add(queue, DropCause::QueueFull, 1, 103 * DAY).unwrap();
+        Dropped::add(queue, DropCause::TooOld, 3, 103 * DAY).unwrap();
+        let counts = |day| {
+            let dropped = Dropped::of(queue, day * DAY);
+            [dropped.collected, dropped.too_old, dropped.queue_full]
+        };
+        assert_eq!(counts(107), [2, 3, 1]);
+        assert_eq!(counts(108), [0, 3, 1]);
+        assert_eq!(counts(111), [0, 0, 0]);
+        assert_eq!(queue.join(DIR).read_dir().unwrap().count(), 0);
+    }
+}
