@@ -4,9 +4,10 @@
 
 use std::io::Read;
 
+use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs};
+
 use crate::build_hook::protocol::Input;
 use crate::nix::daemon_proxy::Builds;
-use crate::nix::derivation::{is_substitutable_by_inputs, outputs};
 
 /// However much the build hook understands, Nix's own hook can get every byte.
 pub fn hook_input(bytes: &[u8]) {

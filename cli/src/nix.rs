@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
+use attic_node_core::nix_store::derivation::{named_outputs, split_outputs};
+pub use attic_node_core::nix_store::inputs::Registration;
+use attic_node_core::nix_store::inputs::{InputStore, ValidPath};
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
 
-use self::derivation::{named_outputs, split_outputs};
-pub use self::path_info::Registration;
 use self::path_info::{PathInfoError, PathInfos};
 use self::program::{error_message, nix, nix_command, stdout_of};
 
@@ -24,7 +25,6 @@ pub(crate) mod build_time;
 pub(crate) mod built;
 pub(crate) mod daemon_proxy;
 mod database;
-pub(crate) mod derivation;
 pub(crate) mod effect;
 pub(crate) mod installable;
 mod path_info;
@@ -63,6 +63,15 @@ impl LocalPath {
     pub(crate) fn is_fetched_reference(&self) -> bool {
         let is_source = self.info.ca.is_some() && self.info.signatures.is_empty();
         !self.is_named && !self.registration.is_ultimate && !is_source
+    }
+}
+
+impl From<LocalPath> for ValidPath {
+    fn from(path: LocalPath) -> ValidPath {
+        ValidPath {
+            info: path.info,
+            registration: path.registration,
+        }
     }
 }
 
@@ -138,6 +147,26 @@ pub enum NixError {
     /// The output of `nix` cannot be parsed.
     #[error(transparent)]
     Output(#[from] PathInfoError),
+}
+
+impl InputStore for LocalStore {
+    type Error = NixError;
+
+    fn store_dir(&self) -> StoreDir {
+        self.store_dir.clone()
+    }
+
+    fn derivation(&self, path: &StorePath) -> Option<String> {
+        self.read_derivation(path).ok()
+    }
+
+    fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, NixError> {
+        // An invalid path would cost two more runs of Nix.
+        let mut paths = paths.clone();
+        paths.retain(|path| fs::symlink_metadata(self.physical_dir.join(path.to_string())).is_ok());
+        let closure = self.query(&paths, Extent::Closure)?;
+        Ok(closure.paths.into_iter().map(ValidPath::from).collect())
+    }
 }
 
 impl LocalStore {

@@ -52,6 +52,7 @@ use crate::push::meter::Meter;
 use crate::push::objects::Source;
 use crate::push::plan::{HoldCause, Planned, SendVerdict, decide};
 use crate::push::private::PrivatePaths;
+use crate::push::rebuilt::Quarantine;
 use crate::push::session::{Session, Sessions, request_session};
 use crate::push::state::PushState;
 use crate::push::upload::{InFlightLimit, Upload};
@@ -63,6 +64,7 @@ mod batch;
 mod debug_info;
 mod encode;
 mod event;
+pub(crate) mod inputs;
 mod measure;
 mod meter;
 mod objects;
@@ -315,28 +317,31 @@ impl Plan {
         private::hold_back(&mut self.paths, &self.unknown, HoldCause::Unknown);
     }
 
-    /// The paths to send that would lift a quarantine, each with its time if that is known.
-    pub(crate) fn quarantined(&self) -> impl Iterator<Item = (&LocalPath, Option<u64>)> {
+    /// The paths to send that would lift a quarantine.
+    pub(crate) fn quarantined(&self) -> impl Iterator<Item = (&LocalPath, Quarantine)> {
         let quarantined: BTreeSet<_> = self.reply.quarantined.iter().collect();
-        let time_of = |path: &LocalPath| {
-            self.reply
-                .quarantined_at
-                .get(path.info.path.hash())
-                .copied()
-        };
         self.to_send()
             .filter(move |path| quarantined.contains(path.info.path.hash()))
-            .map(move |path| (path, time_of(path)))
+            .map(|path| (path, Quarantine::of(&self.reply, path.info.path.hash())))
+    }
+
+    /// Holds back builds and their referrers. `inputs` has the input of each that has this `cause`.
+    pub(crate) fn hold_back_built_with(
+        &mut self,
+        inputs: &BTreeMap<StorePath, StorePath>,
+        cause: HoldCause,
+    ) {
+        private::hold_back_for(&mut self.paths, inputs, cause);
     }
 
     /// Holds back the [quarantined](Plan::quarantined) paths and their referrers, unless `is_new_build`.
     pub(crate) fn hold_back_quarantined(
         &mut self,
-        is_new_build: impl Fn(&LocalPath, Option<u64>) -> bool,
+        is_new_build: impl Fn(&LocalPath, Quarantine) -> bool,
     ) {
         let held = self
             .quarantined()
-            .filter(|(path, at)| !is_new_build(path, *at))
+            .filter(|(path, quarantine)| !is_new_build(path, *quarantine))
             .map(|(path, _)| path.info.path.clone())
             .collect();
         private::hold_back(&mut self.paths, &held, HoldCause::Quarantined);
@@ -357,6 +362,11 @@ impl Plan {
             .iter()
             .filter(|planned| matches!(planned.verdict, SendVerdict::Send { .. }))
             .map(|planned| &planned.path)
+    }
+
+    /// False also if the node is too old to say so.
+    pub(crate) fn is_private(&self) -> bool {
+        self.reply.is_private
     }
 
     /// The paths that the cache has after this push, if it is private.

@@ -7,6 +7,7 @@
 //! lock       held by the worker whose turn it is
 //! target     the cache and the filter of the last worker, for `status`
 //! roots/     links that keep paths from Nix's collector; running workers share a lock on it
+//! claims/    the builds that are left to an `exec`
 //! dropped/   counts of the paths that were never pushed
 //! ```
 //!
@@ -39,7 +40,6 @@ use crate::queue::backlog::{Backlog, Batch};
 use crate::ui::unix_now;
 
 pub(crate) mod backlog;
-pub(crate) mod claims;
 mod roots;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_node_core::api::PLAN_PATHS_MAX;
+use attic_node_core::nix_store::inputs::Inputs;
+use attic_node_core::sys::push_queue::claims::ExecClaims;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
@@ -18,7 +20,7 @@ use crate::exit::{CliError, Result};
 use crate::format::{bytes, chain, count};
 use crate::nix::build_log::BuildLogs;
 use crate::nix::built::Mark;
-use crate::nix::{Closure, Extent, LocalStore};
+use crate::nix::{Closure, Extent, LocalPath, LocalStore};
 use crate::path_filter::FilterArgs;
 use crate::push::plan::{HoldCause, Planned, SendVerdict};
 use crate::push::private::PrivatePaths;
@@ -27,7 +29,6 @@ use crate::push::uses::Builds;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::queue::Queue;
 use crate::queue::backlog::{Backlog, Batch, QueueEntry, pause};
-use crate::queue::claims::ExecClaims;
 use crate::ui::progress::{Bars, JsonLines};
 use crate::ui::{Ui, unix_now};
 
@@ -180,8 +181,10 @@ pub(crate) fn warn_of_disclosed(ui: &Ui, plan: &Plan) {
 
 /// Names the quarantined paths that a push brings back.
 pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &Plan) {
-    let quarantined = plan.quarantined();
-    for (path, _) in quarantined.filter(|(path, at)| !is_built_since(path, None, *at)) {
+    for (path, quarantine) in plan.quarantined() {
+        if is_built_since(&path.info, path.registration, None, quarantine) {
+            continue;
+        }
         ui.warn(format_args!(
             "{} was quarantined: this push brings it back into \"{}\"",
             path.info.path, plan.cache
@@ -238,6 +241,9 @@ pub(crate) struct BatchPusher<'a> {
     /// The start of a CI job. What the job makes from then on is pushed even if no member can tell
     /// whether it is private: it comes from no cache, and from no earlier job.
     pub(crate) job_start: Option<Mark>,
+    /// What becomes of a build that was made with a private path. Whoever names both the build and the
+    /// cache may mean to use a private tool.
+    pub(crate) private_inputs: PrivatePaths,
     /// Size limit of the next batch.
     pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
@@ -281,6 +287,7 @@ impl<'a> BatchPusher<'a> {
             claims: None,
             excluded: None,
             job_start: None,
+            private_inputs: PrivatePaths::HoldBack,
             batch_max: BATCH_MAX,
             failures: 0,
             is_postponed: false,
@@ -301,6 +308,17 @@ impl<'a> BatchPusher<'a> {
     /// Checks that the node would accept a push to the cache.
     pub(crate) async fn check_cache(&self) -> Result<()> {
         self.empty_plan().await.map(drop)
+    }
+
+    /// Also checks that the node would accept a push.
+    pub(crate) async fn is_cache_private(&self) -> Result<bool> {
+        let plan = self.empty_plan().await?;
+        if plan.is_private() {
+            return Ok(true);
+        }
+        // The plan of an older node does not tell.
+        let view = plan.client.cache(self.cache).await;
+        Ok(view.is_ok_and(|view| !view.public))
     }
 
     async fn empty_plan(&self) -> Result<Plan> {
@@ -409,7 +427,10 @@ impl<'a> BatchPusher<'a> {
         let mut paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
         if let Some(claims) = &self.claims {
             claims.await_latest().await;
-            paths.retain(|path| !claims.contains(path));
+            paths.retain(|path| {
+                let mut names = batch[path].derivation.iter().chain([path]);
+                !names.any(|name| claims.contains(name))
+            });
         }
         let store = self.store.clone();
         let extent = self.args.extent();
@@ -438,7 +459,11 @@ impl<'a> BatchPusher<'a> {
             plan.unknown.retain(|path| !own.contains(path));
         }
         plan.hold_back_unknown();
-        plan.hold_back_quarantined(|path, at| is_built_since(path, batch.get(&path.info.path), at));
+        plan.hold_back_quarantined(|path, quarantine| {
+            let entry = batch.get(&path.info.path);
+            is_built_since(&path.info, path.registration, entry, quarantine)
+        });
+        let inputs = self.hold_back_by_inputs(&mut plan, batch).await?;
         if let Some(left_out) = left_out(plan.paths())
             && !self.hinted_left_out
         {
@@ -467,12 +492,31 @@ impl<'a> BatchPusher<'a> {
         report_private_push(self.context, &plan).await;
         let client = plan.client.clone();
         failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
-        builds.report_inputs(&client, self.cache, &self.store).await;
+        builds
+            .report_inputs(&client, self.cache, &self.store, inputs)
+            .await;
         Ok(Outcome::Pushed {
             failed,
             gone,
             excluded,
         })
+    }
+
+    async fn hold_back_by_inputs(&self, plan: &mut Plan, batch: &Batch) -> Result<Inputs> {
+        let tainted = plan.judge_inputs(&self.store, batch).await?;
+        plan.hold_back_built_with(&tainted.by_quarantined, HoldCause::Quarantined);
+        if self.private_inputs == PrivatePaths::HoldBack {
+            plan.hold_back_built_with(&tainted.by_private, HoldCause::Private);
+        }
+        for LocalPath { info, .. } in plan.to_send() {
+            if let Some(input) = tainted.by_private.get(&info.path) {
+                self.context.ui.warn(format_args!(
+                    "{} was built with {input}, which comes from a private cache: whatever it has copied from there is public in \"{}\"",
+                    info.path, self.cache
+                ));
+            }
+        }
+        Ok(tainted.inputs)
     }
 
     fn report_excluded(&self, plan: &Plan) {
@@ -553,7 +597,12 @@ impl<'a> BatchPusher<'a> {
         let cache = self.cache;
         let mut failed = Vec::new();
         for Planned { path, verdict } in plan.paths() {
-            let SendVerdict::HeldBack { needed, cause } = verdict else {
+            let SendVerdict::HeldBack {
+                needed,
+                cause,
+                is_input,
+            } = verdict
+            else {
                 continue;
             };
             let path = &path.info.path;
@@ -563,6 +612,11 @@ impl<'a> BatchPusher<'a> {
                      `attic-node push {cache} {}`",
                     path.full(&self.store.store_dir)
                 ),
+                HoldCause::Quarantined if *is_input => format!(
+                    "may be harmful; delete both from this machine's store and build them again, or if you trust \
+                     it, publish it with `attic-node push {cache} {}`",
+                    path.full(&self.store.store_dir)
+                ),
                 HoldCause::Quarantined => format!(
                     "is still in this machine's store; delete it there and build it again, or if you trust it, \
                      publish it with `attic-node push {cache} {}`",
@@ -570,7 +624,7 @@ impl<'a> BatchPusher<'a> {
                 ),
                 HoldCause::Unknown => NOBODY_CAN_TELL.to_owned(),
             };
-            let reason = format!("{}, and {remedy}", cause.reason(path, needed));
+            let reason = format!("{}, and {remedy}", cause.reason(path, needed, *is_input));
             self.observer.event(&Event::Failed(path, &reason));
             failed.push((path.clone(), reason));
         }

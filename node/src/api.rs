@@ -458,6 +458,9 @@ pub struct RemoveReply {
     pub removed: Vec<StorePath>,
     /// Were not in the cache.
     pub absent: Vec<StorePathHash>,
+    /// Whether those are quarantined all the same. Older nodes do nothing about them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub absent_quarantined: bool,
     /// Kept, because they belong to the closure of a pin.
     pub pinned: Vec<PinnedPath>,
     /// Whether the cache is the cluster's, so that the paths are gone on all members.
@@ -814,6 +817,12 @@ pub struct PushSession {
     /// When they were quarantined, as far as that is known.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub quarantined_at: BTreeMap<StorePathHash, u64>,
+    /// Whether they have the very contents that were quarantined, as far as that is known.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub quarantined_contents: BTreeMap<StorePathHash, bool>,
+    /// Missing paths that the cluster's cache has with the same contents.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub published: Vec<StorePathHash>,
     /// Missing paths that another member or the bucket has. Only in a dry run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub in_cluster: Vec<StorePathHash>,

@@ -20,7 +20,9 @@ use crate::config::{Config, NixStoreConfig};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Check, Checked, Checks, Outcome};
 use crate::nix_store::entry::Details;
+use crate::nix_store::inputs::InputStore;
 use crate::nix_store::inventory::{Inventory, each_offered};
+use crate::nix_store::private_inputs::Judged;
 use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
@@ -32,11 +34,14 @@ mod catalog;
 pub(crate) mod checked;
 pub(crate) mod daemon;
 mod database;
+pub mod derivation;
 pub mod dump;
 mod entry;
 pub(crate) mod filter;
 mod gaps;
+pub mod inputs;
 mod inventory;
+mod private_inputs;
 mod refresh;
 pub(crate) mod rules;
 mod scan;
@@ -50,6 +55,7 @@ pub(crate) struct NixStore {
     public_keys: TrustedKeys,
     catalog: Catalog,
     checks: Checks,
+    judged: Mutex<Judged>,
     inventory: RwLock<Arc<Inventory>>,
     scan: Mutex<Scan>,
     /// Only `unreadable` and `shut_out` are set.
@@ -66,6 +72,7 @@ impl NixStore {
             public_keys: config.public_keys.iter().cloned().collect(),
             catalog: Catalog::new(&config.root),
             checks: Checks::default(),
+            judged: Mutex::default(),
             inventory: RwLock::default(),
             scan: Mutex::default(),
             errors: Mutex::default(),
@@ -139,6 +146,9 @@ impl NixStore {
             && rules.is_local_build(&details.entry)
             && check_required(cache, &info).is_ok()
         {
+            if self.has_private_input(knowledge, cache, &info) {
+                return None;
+            }
             sign(cache, &mut info);
         }
         // The rules go by names, and a key that has ended may have the name of a valid one.
@@ -164,10 +174,15 @@ impl NixStore {
             let signers = details.entry.signer_names();
             let by_names = knowledge.of_signers(hash, &signers, || details.parse());
             let by_contents = details.parse().map(|info| knowledge.of_path(&info));
+            let is_built_from_private = || {
+                let built = details.parse().filter(|_| details.entry.built_here);
+                built.is_some_and(|info| self.has_private_input(&knowledge, cache, &info))
+            };
             [by_names]
                 .iter()
                 .chain(&by_contents)
                 .any(|audience| !is_for_readers(audience, cache))
+                || is_built_from_private()
         };
         if !self.is_on() {
             StoreOffer::NotShared
@@ -325,18 +340,13 @@ impl NixStore {
 
     /// The paths and all that they need. `None` unless they are valid.
     pub(crate) fn closure(&self, paths: &[StorePath]) -> Option<Vec<PathInfo>> {
-        let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
-        let mut next: Vec<StorePathHash> = seen.iter().copied().collect();
-        let mut closure = Vec::new();
-        while !next.is_empty() {
-            for details in self.catalog.find_all(&std::mem::take(&mut next)).ok()? {
-                let info = details.parse()?;
-                let references = info.references.iter().map(|path| *path.hash());
-                next.extend(references.filter(|hash| seen.insert(*hash)));
-                closure.push(info);
-            }
-        }
-        (closure.len() == seen.len()).then_some(closure)
+        let closure = self
+            .catalog
+            .closure(&paths.iter().cloned().collect())
+            .ok()?;
+        let closure: Vec<PathInfo> = closure.into_iter().map(|valid| valid.info).collect();
+        let is_valid = |path: &StorePath| closure.iter().any(|info| info.path == *path);
+        paths.iter().all(is_valid).then_some(closure)
     }
 
     pub(crate) fn status(&self, caches: &Caches) -> OfferStatus {

@@ -109,6 +109,8 @@ pub struct Directory {
     promises: BTreeMap<CacheId, Holders>,
     removals: Table<Removal>,
     tombstones: Table<Tombstone>,
+    /// The builds of the quarantines among them. Older versions lack these, so the digest does too.
+    quarantined_builds: BTreeMap<Tombstone, Vec<NarTag>>,
     notes: Table<NoteRow>,
     /// The keys that notes name as ended, by cache and author.
     ended_keys: BTreeMap<(u16, u32), BTreeSet<String>>,
@@ -203,6 +205,7 @@ impl Directory {
             promises: BTreeMap::new(),
             removals: Table::default(),
             tombstones: Table::default(),
+            quarantined_builds: BTreeMap::new(),
             notes: Table::default(),
             ended_keys: BTreeMap::new(),
             attachments: Table::default(),

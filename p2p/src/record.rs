@@ -8,6 +8,7 @@
 //!
 //! [`Directory`]: crate::directory::Directory
 
+use std::collections::BTreeSet;
 use std::ops::Not;
 
 use attic_store::{NarHash, StorePath, StorePathHash};
@@ -191,6 +192,34 @@ pub struct Tombstones {
     pub at: UnixTime,
     /// The paths.
     pub paths: Vec<StorePathHash>,
+    /// The builds that a quarantine is about, as far as its author knew them. They follow the other
+    /// fields on the wire, where older versions do not look.
+    #[serde(skip)]
+    pub builds: Vec<(StorePathHash, NarTag)>,
+}
+
+impl Tombstones {
+    fn encode(&self) -> Vec<u8> {
+        let mut body = plain(self);
+        if !self.builds.is_empty() {
+            body.extend(plain(&self.builds));
+        }
+        body
+    }
+
+    fn decode(body: &[u8]) -> Option<Tombstones> {
+        let (mut tombstones, rest): (Tombstones, _) = postcard::take_from_bytes(body).ok()?;
+        // Whatever follows, all versions must obey the removal.
+        tombstones.builds = read(rest).unwrap_or_default();
+        Some(tombstones)
+    }
+
+    /// Keeps the paths for which `keep` holds, with their builds.
+    pub(crate) fn retain(&mut self, keep: impl FnMut(&StorePathHash) -> bool) {
+        self.paths.retain(keep);
+        let kept: BTreeSet<&StorePathHash> = self.paths.iter().collect();
+        self.builds.retain(|(hash, _)| kept.contains(hash));
+    }
 }
 
 /// Paths of a cache that were read in one hour.
@@ -357,7 +386,7 @@ impl Record {
             Record::RevokedTokens(tokens) => (kind::REVOKED_TOKENS, plain(tokens)),
             Record::PathPart(part) => (kind::PATH_PART, plain(part)),
             Record::Rights(signed) => (kind::RIGHTS, signed.encode()),
-            Record::Tombstones(tombstones) => (kind::TOMBSTONES, plain(tombstones)),
+            Record::Tombstones(tombstones) => (kind::TOMBSTONES, tombstones.encode()),
             Record::Notes(notes) => (kind::NOTES, notes.encode()),
             Record::Promise(promises) => (kind::PROMISE, plain(promises)),
             Record::Withdraw(promises) => (kind::WITHDRAW, plain(promises)),
@@ -395,7 +424,7 @@ fn read_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::REVOKED_TOKENS => Record::RevokedTokens(read(body)?),
         kind::PATH_PART => Record::PathPart(read(body)?),
         kind::RIGHTS => Record::Rights(Signed::decode(body).ok()?),
-        kind::TOMBSTONES => Record::Tombstones(read(body)?),
+        kind::TOMBSTONES => Record::Tombstones(Tombstones::decode(body)?),
         kind::NOTES => Record::Notes(Notes::decode(body)?),
         kind::PROMISE => Record::Promise(read(body)?),
         kind::WITHDRAW => Record::Withdraw(read(body)?),

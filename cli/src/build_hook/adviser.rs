@@ -10,6 +10,7 @@ use attic_node_core::api::builds::{
     BuildAdvice, BuildEvent, BuildRequest, Builder, HookReport, NixCommand, Offer, Outputs,
     main_output,
 };
+use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs};
 use tokio::runtime::{self, Runtime};
 use tokio::time::timeout;
 
@@ -23,7 +24,6 @@ use crate::context::Context;
 use crate::format::elapsed;
 use crate::machine::caches::url_in_use;
 use crate::machine::unit::{push_filter, pushed_cache};
-use crate::nix::derivation::{is_substitutable_by_inputs, outputs};
 use crate::nix::effect::Settings;
 use crate::ui::Ui;
 

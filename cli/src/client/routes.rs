@@ -15,7 +15,7 @@ use attic_node_core::api::diagnosis::Diagnosis;
 use attic_node_core::api::insight::{About, Progress};
 use attic_node_core::api::own_builds::{CopiesQuery, OwnBuilds};
 use attic_node_core::api::pushers::{KnownNode, MemberPushes, Namesake};
-use attic_node_core::api::sharing::{MissingReference, ShareChange, SharingStatus};
+use attic_node_core::api::sharing::{Claims, MissingReference, ShareChange, SharingStatus};
 use attic_node_core::api::tickets::{TicketRevoke, TicketRevoked, TicketView};
 use attic_node_core::api::token::{
     TokenCreate, TokenCreated, TokenDerived, TokenExchange, TokenInspect, TokenReport, TokenRevoke,
@@ -288,6 +288,11 @@ impl Client {
 
     pub(crate) async fn remember_private(&self, paths: &[StorePathHash]) -> Result<()> {
         let call = Call::post("nix-store/private", &paths).fail_fast();
+        self.call(call).await.map(drop)
+    }
+
+    pub(crate) async fn claim(&self, claims: &Claims) -> Result<()> {
+        let call = Call::post("queue/claims", claims).fail_fast();
         self.call(call).await.map(drop)
     }
 

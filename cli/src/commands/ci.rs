@@ -11,6 +11,7 @@ use crate::args::unattended::CiVerb;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
+use crate::push::private::PrivatePaths;
 use crate::sending::{BatchPusher, observer};
 use crate::signals::Signals;
 use crate::ui::Ui;
@@ -46,6 +47,7 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, false))?;
     pusher.claims = Some(dir.claims());
     pusher.job_start = job.mark;
+    pusher.private_inputs = PrivatePaths::Report;
     let run = job.run();
     pusher.excluded = Some(run.excluded.clone());
     let unhooked = job.mark.map(|start| Unhooked {

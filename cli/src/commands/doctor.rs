@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use attic_node_core::nix_store::derivation::split_outputs;
 use attic_store::cache_name::CacheName;
 
 use crate::args::PathName;
@@ -12,7 +13,6 @@ use crate::doctor::path::Wanted;
 use crate::doctor::report::Report;
 use crate::exit::{CliError, Result};
 use crate::nix::LocalStore;
-use crate::nix::derivation::split_outputs;
 use crate::nix::installable::FlakeOutput;
 use crate::steps::sharing;
 

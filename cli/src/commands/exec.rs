@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
+use self::private::Claimer;
 use self::watcher::Watcher;
 use crate::args::unattended::ExecArgs;
 use crate::context::Context;
@@ -13,6 +14,7 @@ use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::nix::LocalStore;
 use crate::nix::built::Mark;
+use crate::push::private::PrivatePaths;
 use crate::sending::{BatchPusher, note_nothing_built, observer};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::run::Run;
@@ -20,13 +22,14 @@ use crate::unattended::worker::push_forever;
 
 mod child;
 mod place;
+mod private;
 mod watcher;
 
 pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let ui = &context.ui;
     let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer(ui, false, true))?;
-    let checked = pusher.check_cache().await;
-    checked.map_err(|error| error.of_push_to(&args.cache))?;
+    let checked = pusher.is_cache_private().await;
+    let is_private = checked.map_err(|error| error.of_push_to(&args.cache))?;
     let store = pusher.store.clone();
     // The port of a data directory's node may differ from one start to the next.
     let node = match context.named_endpoint()? {
@@ -36,7 +39,11 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let runs = place::private_dir(&store, |_| true)?.join("runs");
     let store_dir = store.physical_dir.display().to_string();
     let (run, _owner) = Run::begin(&runs, &[&node, args.cache.as_str(), &store_dir])?;
-    let ended = run_and_push(context, args, &run, &mut pusher).await;
+    let mut claimer = None;
+    if is_private {
+        claimer = Claimer::start(context, &args.cache).await;
+    }
+    let ended = run_and_push(context, args, &run, &mut pusher, claimer).await;
     run.end();
     ended
 }
@@ -46,18 +53,21 @@ async fn run_and_push(
     args: &ExecArgs,
     run: &Run,
     pusher: &mut BatchPusher<'_>,
+    claimer: Option<Claimer>,
 ) -> Result<()> {
     let ui = &context.ui;
     let store = pusher.store.clone();
     run.save_filter(&args.send.filter)?;
     pusher.excluded = Some(run.excluded.clone());
+    pusher.private_inputs = PrivatePaths::Report;
     run.inherit(ui, pusher).await?;
     let started = unix_now();
     // Without the database, only the warning about other builds is lost.
     let mark = store.mark().ok();
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
-    let watcher = Watcher::start(ui, &mut command, &store, run)?;
+    let begun = claimer.as_ref().map(|claimer| claimer.begun.clone());
+    let watcher = Watcher::start(ui, &mut command, &store, run, begun)?;
     let pushing = async {
         // Paths that stay queued are tried again, and reported, at the end.
         let _ = push_forever(context, &run.queue, pusher, async || {}).await;
@@ -68,6 +78,9 @@ async fn run_and_push(
         status = pushing => status,
     };
     let queued = watcher.stop().await;
+    if let Some(claimer) = claimer {
+        claimer.stop().await;
+    }
     let status = status?;
     let has_missed = mark.is_some_and(|mark| warn_of_unseen(ui, run, &store, mark));
     let pushed = run.push_rest(ui, pusher, started, PUSH_MAX).await;

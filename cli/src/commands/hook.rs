@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, panic, process, thread};
 
+use attic_node_core::sys::push_queue::claims::ExecClaims;
 use attic_node_core::sys::push_queue::dropped::DropCause;
 use attic_store::store_path::StorePath;
 use clap::Parser;
@@ -19,11 +20,11 @@ use crate::args::{Cli, GlobalArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
+use crate::machine::hook::CLAIMED;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::roots::{add_indirect_root, add_queue_root, ensure_link};
 use crate::nix::{LocalStore, build_time};
 use crate::queue::backlog::{Batch, QueueEntry};
-use crate::queue::claims::ExecClaims;
 use crate::queue::{Queue, QueueError};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::run::Run;
@@ -111,6 +112,9 @@ enum HookError {
 }
 
 fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
+    if args.gcroots.is_none() && env::var_os(CLAIMED).is_some() {
+        return Ok(());
+    }
     let batch = built()?;
     let queue = Queue::new(context.queue_dir(&args.queue)?);
     let store = LocalStore::assumed();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::bucket::{DURABLE_PATHS_MAX, DurableRequest};
+use attic_node_core::nix_store::inputs::Inputs;
 use attic_store::StoreDir;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
@@ -136,7 +137,9 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     };
     // Pushing the same paths again is no new build, and should cost one request.
     if tally.send > 0 && failed.is_empty() {
-        builds.report_inputs(&client, &args.cache, &store).await;
+        builds
+            .report_inputs(&client, &args.cache, &store, Inputs::default())
+            .await;
     }
     failed.extend(too_large);
     awaited.retain(|path| failed.iter().all(|(failed, _)| failed != path));
@@ -325,7 +328,9 @@ fn describe(verdict: &SendVerdict, cache: &CacheName) -> (&'static str, String) 
         SendVerdict::NoRoom { room, .. } => {
             exceeds(*room, "that fit below the size cap of the node")
         }
-        SendVerdict::HeldBack { needed, cause } => ("fail", format!("{needed} {}", cause.words())),
+        SendVerdict::HeldBack { needed, cause, .. } => {
+            ("fail", format!("{needed} {}", cause.words()))
+        }
     }
 }
 

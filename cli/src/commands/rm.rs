@@ -206,7 +206,21 @@ impl Removal<'_> {
             ui.warn(format!("kept {}: {pin} needs it", pinned.path));
             kept += u64::from(named.contains(pinned.path.hash()));
         }
-        all_found(self.cache, self.paths, |hash| !reply.absent.contains(hash))?;
+        let is_absent = |hash: &StorePathHash| reply.absent.contains(hash);
+        if reply.absent_quarantined {
+            for path in self.paths.iter().filter(|path| is_absent(&path.hash)) {
+                ui.note(format_args!(
+                    "{} is not in the cache, and{} quarantined all the same: automatic pushes hold it back",
+                    path.text,
+                    if self.how.dry_run { mood } else { " is" }
+                ));
+            }
+        } else {
+            all_found(self.cache, self.paths, |hash| !is_absent(hash))?;
+        }
+        if self.quarantine && !named.is_empty() {
+            ui.note(NO_INPUTS_KNOWN);
+        }
         if kept > 0 {
             let kept = count(kept, "path");
             return Err(CliError::Incomplete(format!(
@@ -231,6 +245,7 @@ impl Removal<'_> {
             whole.removed.extend(reply.removed);
             whole.absent.extend(reply.absent);
             whole.pinned.extend(reply.pinned);
+            whole.absent_quarantined = reply.absent_quarantined;
             whole.shared = reply.shared;
             whole.unheard |= reply.unheard;
             whole.needed_by.extend(reply.needed_by);
@@ -241,3 +256,7 @@ impl Removal<'_> {
         Ok(whole)
     }
 }
+
+const NO_INPUTS_KNOWN: &str = "A cache cannot know which of its paths were built from these without keeping a \
+    reference, as by static linking. Those stay: `nix-store --query --referrers-closure` of the derivation lists candidates on a \
+    machine that has built them.";

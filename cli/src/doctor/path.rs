@@ -10,6 +10,7 @@ use attic_node_core::api::insight::Severity::{Error, Notice};
 use attic_node_core::api::path_filter::{Availability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
+use attic_node_core::nix_store::derivation::allows_substitutes;
 use attic_store::narinfo::NarInfo;
 use attic_store::{PathInfo, StoreDir, StorePath};
 
@@ -21,7 +22,6 @@ use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
 use crate::machine::caches::substituter;
 use crate::machine::unit::{push_filter, pusher_cache};
-use crate::nix::derivation::allows_substitutes;
 use crate::nix::effect::Settings;
 use crate::nix::program::{nix_command, stdout_of};
 use crate::nix::{Extent, LocalPath, LocalStore};

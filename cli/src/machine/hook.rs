@@ -97,6 +97,8 @@ pub(crate) struct RunHook<'a> {
     pub(crate) gcroots: PathBuf,
     /// The directories in which it claims the paths.
     pub(crate) claims: Vec<PathBuf>,
+    /// Whether the hook of the machine's own queue is to leave the paths out.
+    pub(crate) is_exclusive: bool,
 }
 
 impl RunHook<'_> {
@@ -108,7 +110,10 @@ impl RunHook<'_> {
             line += &format!(" --claims {}", quote_path(dir));
         }
         // The run may be over, or belong to root while Nix runs as its single user.
-        let queues = format!("# {SIGNATURE}\n[ ! -w {queue} ] || {line}\n");
+        let mut queues = format!("# {SIGNATURE}\n[ ! -w {queue} ] || {line}\n");
+        if self.is_exclusive {
+            queues += &format!("export {CLAIMED}=1\n");
+        }
         format!("#!/bin/sh\n{queues}{}", go_on_to(next))
     }
 }
@@ -200,6 +205,8 @@ pub(crate) fn warn_if_in_use(ui: &Ui) {
 }
 
 pub(crate) const SETTING: &str = "post-build-hook";
+/// Set for the hooks that come after that of an `exec` for a private cache.
+pub(crate) const CLAIMED: &str = "ATTIC_NODE_CLAIMED";
 const SIGNATURE: &str = "Written by `attic-node queue hook`.";
 
 /// The hook of `install --push`.

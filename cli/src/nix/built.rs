@@ -7,6 +7,7 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use attic_node_core::nix_store::derivation::outputs;
 use attic_node_core::sys::sqlite;
 use attic_store::StorePath;
 use rusqlite::{Connection, Params};
@@ -14,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{LocalStore, NixError};
 use crate::format::chain;
-use crate::nix::derivation::outputs;
 
 /// A moment in the history of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -37,6 +37,8 @@ impl EndedBuild {
 /// Where the proxy reports to.
 #[derive(Clone)]
 pub(crate) struct Reports {
+    /// Gets each derivation as soon as its build is seen.
+    pub(crate) begun: Option<UnboundedSender<String>>,
     pub(crate) ended: UnboundedSender<EndedBuild>,
     /// The number of builds that have begun, and have yet to be reported for the last time.
     pub(crate) running: watch::Sender<usize>,
@@ -69,6 +71,7 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
     // Builds that have ended without valid outputs so far.
     let mut unsettled = BTreeSet::new();
     let mut counted = 0;
+    let mut begun = BTreeSet::new();
     let (mut from_client, mut to_client) = client.split();
     let (mut from_daemon, mut to_daemon) = daemon.split();
     let replies = async {
@@ -78,6 +81,14 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
             let is_finished = builds.scan(&buffer[..len], |derivation| {
                 ended.insert(derivation);
             });
+            if let Some(report) = &reports.begun {
+                for derivation in builds.running.values().chain(&ended) {
+                    if !begun.contains(derivation) {
+                        begun.insert(derivation.clone());
+                        let _ = report.send(derivation.clone());
+                    }
+                }
+            }
             if is_finished {
                 ended.append(&mut unsettled);
             }
@@ -241,7 +252,15 @@ mod tests {
             let (mut client, ours) = UnixStream::pair().unwrap();
             let (ended, mut builds) = tokio::sync::mpsc::unbounded_channel();
             let (running, mut count) = watch::channel(0);
-            tokio::spawn(relay(ours, socket, Reports { ended, running }));
+            tokio::spawn(relay(
+                ours,
+                socket,
+                Reports {
+                    begun: None,
+                    ended,
+                    running,
+                },
+            ));
             let (mut daemon, _) = listener.accept().await.unwrap();
 
             let mut build = [start(1, BUILD, b"/a.drv\0\0"), words(&[STOP_ACTIVITY, 1])].concat();

@@ -5,10 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use attic_node_core::nix_store::derivation::{inputs, named_outputs};
 use attic_store::StorePath;
 use serde_json::Value;
 
-use crate::nix::derivation::{inputs, named_outputs};
 use crate::nix::program::{nix, nix_command};
 use crate::nix::{ARGUMENTS_MAX, LocalStore, NixError, parse_paths, printed_by};
 

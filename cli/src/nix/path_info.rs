@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use attic_node_core::nix_store::inputs::Registration;
 use attic_store::hash::HashError;
 use attic_store::narinfo::{ContentAddress, PathInfo};
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
@@ -32,15 +33,6 @@ pub(crate) struct PathInfos {
     pub(crate) registrations: BTreeMap<StorePath, Registration>,
     /// Paths that were asked for and are not valid, as Nix names them.
     pub(crate) invalid: Vec<String>,
-}
-
-/// How a path came into the local store. The default says nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Registration {
-    /// Whether this store's Nix has built it.
-    pub is_ultimate: bool,
-    /// When it became valid, in seconds since 1970.
-    pub at: Option<u64>,
 }
 
 #[derive(Debug, Error)]

@@ -38,7 +38,12 @@ pub(crate) enum SendVerdict {
     /// A NAR of this size does not fit below the size cap of the node.
     NoRoom { room: u64, because: Option<String> },
     /// The path is or needs this one, which an unattended push must not publish.
-    HeldBack { needed: StorePath, cause: HoldCause },
+    HeldBack {
+        needed: StorePath,
+        cause: HoldCause,
+        /// Whether it was needed only to build.
+        is_input: bool,
+    },
 }
 
 impl Planned {

@@ -91,28 +91,42 @@ fn parts(paths: &[&PathInfo]) -> Vec<Vec<PathInfo>> {
 
 /// Takes the `held` paths out of a plan. Their referrers go too, before any build log is sent.
 pub(super) fn hold_back(plan: &mut [Planned], held: &BTreeSet<StorePath>, cause: HoldCause) {
+    let held = held.iter().map(|path| (path.clone(), path.clone()));
+    hold_back_for(plan, &held.collect(), cause);
+}
+
+/// The same for paths that each have the cause in themselves, or in an input.
+pub(super) fn hold_back_for(
+    plan: &mut [Planned],
+    held: &BTreeMap<StorePath, StorePath>,
+    cause: HoldCause,
+) {
     if held.is_empty() {
         return;
     }
     let mut referrers = BTreeMap::<StorePath, Vec<usize>>::new();
     let mut todo = Vec::new();
     for (at, Planned { path, .. }) in plan.iter().enumerate() {
-        if held.contains(&path.info.path) {
-            todo.push((at, path.info.path.clone()));
+        if let Some(needed) = held.get(&path.info.path) {
+            todo.push((at, needed.clone(), *needed != path.info.path));
             continue;
         }
         for reference in &path.info.references {
             referrers.entry(reference.clone()).or_default().push(at);
         }
     }
-    while let Some((at, needed)) = todo.pop() {
+    while let Some((at, needed, is_input)) = todo.pop() {
         let planned = &mut plan[at];
         if matches!(planned.verdict, SendVerdict::Send { .. }) {
             let next = referrers
                 .remove(&planned.path.info.path)
                 .unwrap_or_default();
-            todo.extend(next.into_iter().map(|at| (at, needed.clone())));
-            planned.verdict = SendVerdict::HeldBack { needed, cause };
+            todo.extend(next.into_iter().map(|at| (at, needed.clone(), is_input)));
+            planned.verdict = SendVerdict::HeldBack {
+                needed,
+                cause,
+                is_input,
+            };
         }
     }
 }

@@ -1,23 +1,47 @@
 //! Tells a new build of a quarantined path from the contents that were quarantined. Does no I/O.
 
+use attic_node_core::api::PushSession;
 use attic_node_core::sys::push_queue::QueueEntry;
+use attic_store::{PathInfo, StorePathHash};
 
-use crate::nix::LocalPath;
+use crate::nix::Registration;
 use crate::push::plan::HoldCause;
 
-/// Whether Nix has built a path since its quarantine. `entry` is the path in the queue, if it is there.
+/// What a node knows of the quarantine of a path. An older one knows less.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Quarantine {
+    at: Option<u64>,
+    /// Whether it is about the contents that this machine has.
+    is_of_these_contents: Option<bool>,
+}
+
+impl Quarantine {
+    pub(super) fn of(reply: &PushSession, hash: &StorePathHash) -> Quarantine {
+        Quarantine {
+            at: reply.quarantined_at.get(hash).copied(),
+            is_of_these_contents: reply.quarantined_contents.get(hash).copied(),
+        }
+    }
+}
+
+/// Whether a path is a build from after its quarantine. `entry` is the path in the queue, if it is there.
 pub(crate) fn is_built_since(
-    path: &LocalPath,
+    info: &PathInfo,
+    registration: Registration,
     entry: Option<&QueueEntry>,
-    quarantined_at: Option<u64>,
+    quarantine: Quarantine,
 ) -> bool {
-    // The output of a remote builder is not ultimate. One that it has fetched has a signature.
-    let is_built_remotely =
-        entry.is_some_and(|entry| entry.derivation.is_some()) && path.info.signatures.is_empty();
-    if !path.registration.is_ultimate && !is_built_remotely {
+    let may_be_new = match quarantine.is_of_these_contents {
+        _ if registration.is_ultimate => true,
+        // A remote builder sends the copy that it has, without building.
+        Some(is_same) => !is_same,
+        // Its output is not ultimate. One that it has fetched has a signature.
+        None => entry.is_some_and(|entry| entry.derivation.is_some()) && info.signatures.is_empty(),
+    };
+    if !may_be_new {
         return false;
     }
-    match (path.registration.at, quarantined_at) {
+    match (registration.at, quarantine.at) {
         (Some(built_at), Some(quarantined_at)) if built_at != quarantined_at => {
             built_at > quarantined_at
         }
@@ -32,7 +56,7 @@ mod tests {
 
     use super::*;
     use crate::fixtures;
-    use crate::nix::Registration;
+    use crate::nix::LocalPath;
 
     #[test]
     fn only_a_build_from_after_the_quarantine_is_new() {
@@ -65,10 +89,28 @@ mod tests {
             (stored(true, 10), None, Some(10), false),
             (stored(true, 11), Some(&held), None, false),
             (stored(false, 11), Some(&watched), Some(10), false),
-            (fetched, Some(&built), Some(10), false),
+            (fetched.clone(), Some(&built), Some(10), false),
         ];
-        for (row, (path, entry, at, is_new)) in rows.into_iter().enumerate() {
-            assert_eq!(is_built_since(&path, entry, at), is_new, "row {row}");
+        let is_new = |path: &LocalPath, entry, at, is_of_these_contents| {
+            let quarantine = Quarantine {
+                at,
+                is_of_these_contents,
+            };
+            is_built_since(&path.info, path.registration, entry, quarantine)
+        };
+        for (row, (path, entry, at, wanted)) in rows.into_iter().enumerate() {
+            assert_eq!(is_new(&path, entry, at, None), wanted, "row {row}");
+        }
+        let with_contents = [
+            (stored(true, 11), true, true),
+            (stored(false, 11), true, false),
+            (stored(false, 11), false, true),
+            (stored(false, 9), false, false),
+            (fetched, false, true),
+        ];
+        for (row, (path, is_same, wanted)) in with_contents.into_iter().enumerate() {
+            let found = is_new(&path, Some(&built), Some(10), Some(is_same));
+            assert_eq!(found, wanted, "row {row} with contents");
         }
     }
 }

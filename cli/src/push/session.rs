@@ -182,6 +182,8 @@ pub(super) async fn request_session(
         reply.removed.extend(more.removed);
         reply.quarantined.extend(more.quarantined);
         reply.quarantined_at.extend(more.quarantined_at);
+        reply.quarantined_contents.extend(more.quarantined_contents);
+        reply.published.extend(more.published);
         reply.untold.extend(more.untold);
         reply.in_cluster.extend(more.in_cluster);
         reply.only_here.extend(more.only_here);

@@ -97,7 +97,7 @@ mod tests {
         let rows = [
             (Some(failed("the node is down".to_owned())), 1),
             (
-                Some(failed(HoldCause::Private.reason(&path(1), &path(2)))),
+                Some(failed(HoldCause::Private.reason(&path(1), &path(2), false))),
                 0,
             ),
             (Some(QueueEntry::new(unix_now() - roots::AGE_MAX)), 0),

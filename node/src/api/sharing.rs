@@ -6,6 +6,7 @@
 //! GET  nix-store/paths               -> [StorePath]    those that are offered, or would be (?builds=BOOL)
 //! GET  nix-store/missing             -> [MissingReference]
 //! POST nix-store/private  [hash]     -> 204            paths of this store that go to a private cache; also for guests
+//! POST queue/claims       Claims     -> 204            also for guests
 //! ```
 
 use attic_store::StorePath;
@@ -61,6 +62,17 @@ impl OfferStatus {
     pub fn includes_builds(&self) -> bool {
         self.builds == Some(true) && self.cannot_sign.is_none()
     }
+}
+
+/// Builds of an `exec` for a private cache, which the service is not to push.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claims {
+    /// A number that this `exec` has chosen.
+    pub exec: u64,
+    /// The derivations that have begun since its last request.
+    pub derivations: Vec<StorePath>,
+    /// Whether this is its last request.
+    pub is_over: bool,
 }
 
 /// A reference of an offered build that is not offered itself.

@@ -91,8 +91,10 @@ impl Publisher {
                 check_required(&latest, &info)?;
             }
             let pushed_at = self.push_time(cache, info.path.hash(), arrival);
+            let is_of_cache = push.is_some_and(|push| push.references.contains(info.path.hash()))
+                && is_signed(cache, &info);
             let mut checked = self.checked_row(cache, info, arrival, pushed_at)?;
-            checked.needs_write |= self.name_pushers(cache, &mut checked.row, push);
+            checked.needs_write |= self.name_pushers(cache, &mut checked.row, push, is_of_cache);
             Ok(checked)
         };
         let outcome = cache.lifecycle.while_alive(|| {
@@ -185,7 +187,7 @@ impl Publisher {
                 if cache.secret.is_some() && !is_signed(cache, &row.info) {
                     sign(cache, &mut row.info);
                 }
-                self.name_pushers(cache, row, Some(push));
+                self.name_pushers(cache, row, Some(push), true);
             };
             for page in noted.chunks(SIGN_PAGE) {
                 self.change_rows(cache, page, push_again)?;
@@ -201,8 +203,14 @@ impl Publisher {
     }
 
     /// Adds `push` to the pushers of a row, after those that the cluster knows. Returns whether they
-    /// have changed.
-    fn name_pushers(&self, cache: &Cache, row: &mut PathRow, push: Option<&Push>) -> bool {
+    /// have changed. The path `is_of_cache` if it was there or had its signature before this push.
+    fn name_pushers(
+        &self,
+        cache: &Cache,
+        row: &mut PathRow,
+        push: Option<&Push>,
+        is_of_cache: bool,
+    ) -> bool {
         let before = row.pushers.clone();
         if before.is_empty()
             && let Some((id, cluster)) = self.cluster.of(cache)
@@ -210,9 +218,11 @@ impl Publisher {
             row.pushers = cluster.pushers(id, &row.info);
         }
         let hash = row.info.path.hash();
+        let came_from_member = is_of_cache || !row.pushers.is_empty();
         match push {
-            // To build on a path does not vouch for it, so the member only repeats who pushed it.
-            Some(push) if push.references.contains(hash) && !row.pushers.is_empty() => {
+            // To build on a path does not vouch for it, so the member only repeats who pushed it. That
+            // is unknown for a build that was only shared.
+            Some(push) if push.references.contains(hash) && came_from_member => {
                 row.pushers = std::mem::take(&mut row.pushers).stated_by(&push.by.node);
             }
             Some(push) => row.pushers.add_latest(push.pusher_of(hash)),
@@ -245,7 +255,7 @@ impl Publisher {
                 mut row,
                 needs_write,
             } = self.checked_row(cache, info, Arrival::Pushed, times.pushed_at)?;
-            let has_new_pushers = self.name_pushers(cache, &mut row, push);
+            let has_new_pushers = self.name_pushers(cache, &mut row, push, false);
             row.published_at = times.used_at;
             if let Some(old) = old {
                 row.published_at = row.published_at.max(old.published_at);

@@ -98,7 +98,7 @@ async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
 /// The handlers leave out what is private.
 fn is_open_to_guests(server: &Server, method: &Method, path: &str) -> bool {
     if method != Method::GET {
-        return path == "/nix-store/private";
+        return matches!(path, "/nix-store/private" | "/queue/claims");
     }
     match path
         .strip_prefix("/caches/")
@@ -358,7 +358,7 @@ async fn remove(
     if let Some(cluster) = cluster
         && reply.shared
         && !is_dry_run
-        && !reply.removed.is_empty()
+        && (!reply.removed.is_empty() || (reply.absent_quarantined && !reply.absent.is_empty()))
     {
         reply.unheard = cluster.is_unheard().await;
     }

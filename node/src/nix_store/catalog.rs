@@ -1,10 +1,10 @@
 //! The valid paths of a Nix store: from its database if that can be read, else from its daemon.
 //! Blocking, and never writes to the store.
 
-use std::collections::HashMap;
-use std::io;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+use std::{fs, io, mem};
 
 use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 use parking_lot::{Mutex, MutexGuard};
@@ -13,6 +13,7 @@ use rusqlite::Connection;
 use crate::nix_store::daemon::Daemon;
 use crate::nix_store::database;
 use crate::nix_store::entry::{CatalogEntry, Details};
+use crate::nix_store::inputs::{InputStore, Registration, ValidPath};
 use crate::nix_store::session::Session;
 use crate::sys::log::chain;
 use crate::sys::sqlite;
@@ -44,6 +45,38 @@ pub(super) struct Version {
 pub(super) enum Visited {
     Final,
     Revisit,
+}
+
+impl InputStore for Catalog {
+    type Error = io::Error;
+
+    fn store_dir(&self) -> StoreDir {
+        StoreDir::default()
+    }
+
+    fn derivation(&self, path: &StorePath) -> Option<String> {
+        let bytes = fs::read(self.location(path)).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    fn closure(&self, paths: &BTreeSet<StorePath>) -> io::Result<Vec<ValidPath>> {
+        let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
+        let mut next: Vec<StorePathHash> = seen.iter().copied().collect();
+        let mut closure = Vec::new();
+        while !next.is_empty() {
+            for details in self.find_all(&mem::take(&mut next))? {
+                let info = details.parse().ok_or(io::ErrorKind::InvalidData)?;
+                let references = info.references.iter().map(|path| *path.hash());
+                next.extend(references.filter(|hash| seen.insert(*hash)));
+                let registration = Registration {
+                    is_ultimate: details.entry.built_here,
+                    at: None,
+                };
+                closure.push(ValidPath { info, registration });
+            }
+        }
+        Ok(closure)
+    }
 }
 
 impl Catalog {

@@ -10,6 +10,7 @@ use std::path::Path;
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
+pub mod claims;
 pub mod dropped;
 pub mod roots;
 
@@ -83,9 +84,14 @@ impl HoldCause {
     }
 
     /// The start of the reason for which `path` is held back. The cause lies in `needed`.
-    pub fn reason(self, path: &StorePath, needed: &StorePath) -> String {
+    pub fn reason(self, path: &StorePath, needed: &StorePath, is_input: bool) -> String {
         if path == needed {
             format!("it {}", self.words())
+        } else if is_input {
+            format!(
+                "it may have parts of its input {needed}, which {}",
+                self.words()
+            )
         } else {
             format!("it needs {needed}, which {}", self.words())
         }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
+use crate::auth::Caller;
 use crate::caches::nar_file::NarFile;
 use crate::caches::publish::{Arrival, Times};
 use crate::caches::{Cache, SharedCache};
@@ -218,7 +219,8 @@ impl Member {
     ) -> (StorePathHash, AnnouncedNar) {
         self.publish_by(cache, number, contents, |services, cache, info| {
             let publisher = &services.local.publisher;
-            let outcomes = publisher.publish(cache, vec![info], Arrival::Put);
+            let push = services.own_push(&Caller::Admin);
+            let outcomes = publisher.publish_for(cache, vec![info], Arrival::Put, Some(&push));
             assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
         })
         .await

@@ -303,7 +303,7 @@ impl<L: Log> Review<'_, L> {
         let Tombstones {
             cache, reason, at, ..
         } = tombstones;
-        tombstones.paths.retain(|hash| {
+        tombstones.retain(|hash| {
             !self
                 .directory
                 .valid_tombstones(cache, *hash)

@@ -606,6 +606,8 @@ impl Directory {
         }
         self.tombstones
             .retain(|tombstone| !authors.contains(&tombstone.by));
+        self.quarantined_builds
+            .retain(|tombstone, _| !authors.contains(&tombstone.by));
         self.ended_keys.retain(|(_, by), _| !authors.contains(by));
         self.notes.retain(|note| !authors.contains(&note.author));
         self.attachments

@@ -11,7 +11,7 @@
 //! A quarantine also ends the pushes that it does not name. Only a record whose author had seen it
 //! brings the path back.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use attic_store::{CacheName, NarHash, StorePathHash};
@@ -65,6 +65,42 @@ impl Directory {
     ) -> Option<UnixTime> {
         let at = self.quarantined_at(cache, hash)?;
         (!self.builds(cache, hash).contains(&nar)).then_some(at)
+    }
+
+    /// The builds of a path that were quarantined, as far as that is known, each with the time.
+    pub fn quarantined_builds(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Vec<(UnixTime, NarTag)> {
+        let mut builds = Vec::new();
+        for tombstone in self.valid_tombstones(cache, hash) {
+            let nars = self.quarantined_builds.get(tombstone).into_iter().flatten();
+            builds.extend(nars.map(|nar| (UnixTime(tombstone.at.into()), *nar)));
+        }
+        builds
+    }
+
+    /// The builds that a quarantine of a path is about: the live ones, or else those that were removed
+    /// or have expired. A checkpoint drops its author's earlier quarantine, so those builds count too.
+    pub fn builds_to_quarantine<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<BTreeSet<NarTag>, LogError> {
+        let mut nars = BTreeSet::from_iter(self.builds(cache, hash));
+        if nars.is_empty() {
+            let records = self.logged_records(log, cache, hash)?;
+            nars.extend(
+                records
+                    .iter()
+                    .map(|record| NarTag::of(&record.info.nar_hash)),
+            );
+        }
+        let earlier = self.quarantined_builds(cache, hash);
+        nars.extend(earlier.into_iter().map(|(_, nar)| nar));
+        Ok(nars)
     }
 
     /// The [`PathRecord::seen_quarantine`] of a push now.
@@ -301,6 +337,7 @@ impl Directory {
             reason: DelReason::Removed,
             at,
             paths: vec![hash],
+            builds: Vec::new(),
         }))
     }
 
@@ -499,23 +536,34 @@ impl Directory {
     pub(super) fn fold_tombstones(&mut self, by: u32, tombstones: &Tombstones) -> Option<()> {
         let cache = self.cache_number(by, tombstones.cache)?;
         let at = seconds(tombstones.at);
+        let mut builds: BTreeMap<StorePathHash, Vec<NarTag>> = BTreeMap::new();
+        for (hash, nar) in &tombstones.builds {
+            builds.entry(*hash).or_default().push(*nar);
+        }
         for hash in &tombstones.paths {
             let older = self
                 .tombstones_of(cache, *hash)
                 .find(|row| row.by == by && row.reason == tombstones.reason);
             match older.copied() {
                 Some(older) if older.at > at => continue,
-                Some(older) => _ = self.tombstones.remove(&older),
+                Some(older) => {
+                    self.tombstones.remove(&older);
+                    self.quarantined_builds.remove(&older);
+                }
                 None => {}
             }
             let reason = tombstones.reason;
-            self.tombstones.insert(Tombstone {
+            let tombstone = Tombstone {
                 cache,
                 hash: *hash.as_bytes(),
                 by,
                 at,
                 reason,
-            });
+            };
+            self.tombstones.insert(tombstone);
+            if let Some(builds) = builds.remove(hash) {
+                self.quarantined_builds.insert(tombstone, builds);
+            }
             // Also without a record: the path may be stored from a peer's answer.
             self.changes.add(Change::Path {
                 cache: tombstones.cache,
@@ -536,7 +584,7 @@ impl Directory {
         }
         let at = seconds(tombstones.at);
         if let Some(cache) = self.cache_numbers.number(&tombstones.cache) {
-            tombstones.paths.retain(|hash| {
+            tombstones.retain(|hash| {
                 self.tombstones_of(cache, *hash)
                     .any(|row| row.by == by && row.at == at)
             });

@@ -445,6 +445,7 @@ fn golden_records_of_copies_and_removals() {
         reason: DelReason::Quarantine,
         at: NOW,
         paths: vec![hash, path_hash(2)],
+        builds: Vec::new(),
     };
     let signatures = test.path(1).info.signatures;
     let notes = Notes {

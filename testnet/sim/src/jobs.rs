@@ -202,6 +202,7 @@ impl Year {
             );
             if reason == DelReason::Removed {
                 records.push(Record::Tombstones(Tombstones {
+                    builds: Vec::new(),
                     cache,
                     reason,
                     at: self.now(),

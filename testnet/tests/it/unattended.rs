@@ -2,6 +2,7 @@
 
 mod fake_nix;
 mod health;
+mod inputs;
 mod workers;
 
 use std::fs::{self, Permissions};

@@ -13,6 +13,7 @@ use crate::exit::{CliError, Result, fail_with};
 use crate::format::{chain, count};
 use crate::nix::LocalStore;
 use crate::nix::built::Built;
+use crate::push::private::PrivatePaths;
 use crate::sending::{BatchPusher, note_nothing_built, observer};
 use crate::show::cluster::show_left;
 use crate::signals::interruptible;
@@ -114,6 +115,7 @@ async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, true))?;
     pusher.claims = Some(job.dir.claims());
     pusher.job_start = job.mark;
+    pusher.private_inputs = PrivatePaths::Report;
     let run = job.run();
     pusher.excluded = Some(run.excluded.clone());
     if let Some(start) = job.mark {

@@ -83,6 +83,7 @@ pub(super) fn add(
             queue: job.run().queue.dir().to_owned(),
             gcroots: store.gcroots(),
             claims: Vec::new(),
+            is_exclusive: false,
         };
         wanted.job_hook = Hook::running(
             hook.script(hook::configured(&settings).filter(|next| !hook::is_of_job(next))),

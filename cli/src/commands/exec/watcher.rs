@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, mem};
 
+use attic_node_core::sys::push_queue::claims::ExecClaims;
 use attic_store::StorePath;
 use tokio::net::UnixListener;
 use tokio::process::Command;
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
@@ -26,7 +27,6 @@ use crate::nix::daemon_proxy::{self, EndedBuild, Reports};
 use crate::nix::effect::Settings;
 use crate::nix::{Extent, LocalStore};
 use crate::queue::backlog::{Batch, QueueEntry};
-use crate::queue::claims::ExecClaims;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::Run;
@@ -51,11 +51,13 @@ enum Way {
 }
 
 impl Watcher {
+    /// With `begun`, the builds are not for the machine's service.
     pub(super) fn start(
         ui: &Ui,
         command: &mut Command,
         store: &LocalStore,
         run: &Run,
+        begun: Option<UnboundedSender<String>>,
     ) -> Result<Watcher> {
         let settings = Settings::of_user().map_err(CliError::NixSettings)?;
         let claims: Vec<ExecClaims> = JobDir::all().iter().map(JobDir::claims).collect();
@@ -79,7 +81,7 @@ impl Watcher {
                 run: run.clone(),
                 claims,
             };
-            let way = queuer.serve(listener, daemon);
+            let way = queuer.serve(listener, daemon, begun);
             Watcher { place, way }
         } else {
             let place = ExecDir::for_hook(store)?;
@@ -88,6 +90,7 @@ impl Watcher {
                 queue: run.queue.dir().to_owned(),
                 gcroots: store.gcroots(),
                 claims: claims.into_iter().map(|claims| claims.0).collect(),
+                is_exclusive: begun.is_some(),
             };
             let next = hook::configured(&settings);
             let file = place.dir.join(HOOK);
@@ -164,11 +167,17 @@ struct Queuer {
 }
 
 impl Queuer {
-    fn serve(self, listener: UnixListener, daemon: PathBuf) -> Way {
+    fn serve(
+        self,
+        listener: UnixListener,
+        daemon: PathBuf,
+        begun: Option<UnboundedSender<String>>,
+    ) -> Way {
         let (ended, builds) = unbounded_channel();
         let (count, running) = watch::channel(0);
         let (stop, stopped) = oneshot::channel();
         let reports = Reports {
+            begun,
             ended,
             running: count,
         };

@@ -44,6 +44,37 @@ fn a_key_that_ended_while_the_node_had_another_port_is_dropped() {
 }
 
 #[test]
+fn a_tenants_cache_is_neither_installed_nor_followed() {
+    let mut world = World::new("");
+    let create_tenants = |world: &mut World, name| {
+        world.create(name);
+        world.node.caches.last_mut().unwrap().is_tenants = true;
+        world.node.clone()
+    };
+    let node = create_tenants(&mut world, "earlier");
+    world.apply(|wanted| node.install(wanted, STORE, true, Some(true)));
+    let node = create_tenants(&mut world, "later");
+    world.apply(|wanted| node.follow(wanted, STORE));
+    let main = node.caches[0].substituter.url.clone();
+    assert_eq!(world.loaded_words("extra-substituters"), [main].into());
+}
+
+#[test]
+fn a_lost_cache_comes_back_only_when_asked_and_unless_it_was_given_up() {
+    let mut world = World::new("");
+    world.create("other");
+    install(&mut world);
+    world.files.insert(CONF.into(), Vec::new());
+    let node = world.node.clone();
+    world.apply(|wanted| node.follow(wanted, STORE));
+    assert_eq!(world.text(CONF), "");
+    world.apply(|wanted| wanted.forget_lost(&node.caches[1].name));
+    world.apply(Setup::restore_caches);
+    let main = node.caches[0].substituter.url.clone();
+    assert_eq!(world.loaded_words("extra-substituters"), [main].into());
+}
+
+#[test]
 fn a_cache_of_the_same_name_with_other_keys_is_left_alone() {
     let mut world = World::new("");
     install(&mut world);

@@ -35,6 +35,8 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
         removed: Vec::new(),
         quarantined: Vec::new(),
         quarantined_at: Default::default(),
+        quarantined_contents: Default::default(),
+        published: Vec::new(),
         in_cluster: Vec::new(),
         untold: Vec::new(),
         skip_signed_by: keys.iter().map(|key| key.public().to_string()).collect(),

@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
+use attic_node_core::sys::push_queue::claims::ExecClaims;
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
@@ -11,7 +12,6 @@ use crate::files;
 use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 use crate::queue::backlog::KEPT_MAX;
-use crate::queue::claims::ExecClaims;
 use crate::unattended::run::state_home;
 use crate::unattended::runner::Identity;
 

@@ -179,7 +179,13 @@ impl PathAnnouncer {
             return Ok(None);
         };
         if cause == Cause::Pushed {
-            record.origin = PathOrigin::Push(self.view.push_time(cache.id, hash, now()));
+            let at = self.view.push_time(cache.id, hash, now());
+            // A push that names no pusher counts as its author's.
+            record.origin = if record.pushers.is_empty() {
+                PathOrigin::Repeat(at)
+            } else {
+                PathOrigin::Push(at)
+            };
             return Ok(Some(record));
         }
         if self.view.is_out_of_touch() {

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
-use attic_p2p::record::DelReason;
+use attic_p2p::record::{DelReason, NarTag};
+use attic_store::record::PathRow;
 use attic_store::references::References;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
@@ -52,6 +53,11 @@ pub(crate) fn remove_paths(
             }
         }
     }
+    if request.quarantine {
+        // Nix stores may still have them.
+        doomed.extend(&reply.absent);
+        reply.absent_quarantined = true;
+    }
     reply.shared = services.shared(cache).is_some();
     if cache.settings.public || services.rights(caller, cache.name.as_str()).pull {
         // Removing must work on a damaged store too.
@@ -74,9 +80,12 @@ pub(crate) fn remove_paths(
             } else {
                 DelReason::Removed
             };
-            cluster.owners.announcer.remove(&shared, &doomed, reason)?;
+            cluster
+                .owners
+                .announcer
+                .remove(&shared, &doomed, &rows, reason)?;
             cluster.owners.promises.withdraw_deleted(&shared, &rows)?;
-        } else if let Err(error) = remember(&services.local, cache, &doomed, request) {
+        } else if let Err(error) = remember(&services.local, cache, &doomed, &rows, request) {
             // Removing must work on a full disk.
             tracing::warn!(
                 cause = chain(&error),
@@ -92,13 +101,20 @@ fn remember(
     local: &Local,
     cache: &Cache,
     hashes: &[StorePathHash],
+    rows: &[PathRow],
     request: &RemoveRequest,
 ) -> io::Result<()> {
     local.write_with_ballast(|| {
         if request.quarantine {
             let now = unix_now();
             let quarantines = hashes.iter().map(|hash| (*hash, now)).collect();
-            local.removals.add_quarantines(&cache.name, &quarantines)?;
+            let build = |PathRow { info, .. }: &PathRow| {
+                (*info.path.hash(), vec![(now, NarTag::of(&info.nar_hash))])
+            };
+            let builds = rows.iter().map(build).collect();
+            local
+                .removals
+                .add_quarantines(&cache.name, &quarantines, &builds)?;
         }
         local.removals.add(&cache.name, hashes)
     })

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::NarTag;
 use attic_store::chunker::{CHUNK_LEN_MAX, ChunkerParams};
 use attic_store::frame::frame_len_max;
 use attic_store::{CacheName, ImportError, Store, StoreError, StorePathHash};
@@ -37,7 +38,8 @@ pub(crate) fn plan(
     plan: &PushPlan,
 ) -> Result<PushSession, Failure> {
     let local = &services.local;
-    let quarantines = QuarantineCheck::of(services, cache)?.among(&plan.paths)?;
+    let check = QuarantineCheck::of(services, cache)?;
+    let quarantines = check.among(&plan.paths)?;
     let mut paths = split(local, plan, &quarantines, plan.recheck)?;
     if !plan.dry_run {
         let sizes = paths.absent.iter().filter_map(|path| path.nar_size);
@@ -89,18 +91,22 @@ pub(crate) fn plan(
     }
     let removed = removed(services, cache, &paths.absent)?;
     let quarantined = quarantines.keys().copied().collect();
+    let quarantined_contents = check.contents(&plan.paths, &quarantines)?;
     let mut quarantined_at = quarantines;
     // A time in the future comes from a clock that is ahead, and would make a new build look old.
     quarantined_at.retain(|_, at| *at <= unix_now());
     let view = cache.view();
     let hindrance = Hindrance::of(services, cache);
-    let planned = plan.paths.iter().map(|path| path.hash).collect();
+    let pushed = plan.paths.iter().filter(|_| !plan.dry_run);
+    let planned = pushed.map(|path| path.hash).collect();
     Ok(PushSession {
         session: granted,
         missing: hashes(&paths.absent),
         removed,
         quarantined,
         quarantined_at,
+        quarantined_contents,
+        published: published(services, cache, &paths.absent),
         in_cluster,
         untold: unannounced,
         skip_signed_by: view.skip_signed_by,
@@ -190,6 +196,19 @@ fn removed(
         }
     }
     Ok(removed)
+}
+
+fn published(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> Vec<StorePathHash> {
+    let Some((shared, cluster)) = services.shared(cache) else {
+        return Vec::new();
+    };
+    let directory = cluster.view.directory();
+    let is_published = |path: &&&PlanPath| {
+        let builds = directory.builds(shared.id, path.hash);
+        builds.contains(&NarTag::of(&path.nar_hash))
+    };
+    let published = absent.iter().filter(is_published);
+    published.map(|path| path.hash).collect()
 }
 
 fn is_in_cluster(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {

@@ -1,5 +1,6 @@
 //! Tells whether the push of a build would lift a quarantine. Blocking.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use attic_p2p::record::NarTag;
@@ -40,6 +41,41 @@ impl<'a> QuarantineCheck<'a> {
             }
         }
         Ok(found)
+    }
+
+    /// Whether the paths among `quarantines` have the contents that were quarantined. Leaves out those
+    /// whose latest quarantine names no contents.
+    pub(super) fn contents(
+        &self,
+        paths: &[PlanPath],
+        quarantines: &Quarantines,
+    ) -> Result<BTreeMap<StorePathHash, bool>, Failure> {
+        let mut contents = BTreeMap::new();
+        if quarantines.is_empty() {
+            return Ok(contents);
+        }
+        let removals = &self.services.local.removals;
+        let unshared = removals.quarantined_builds(&self.cache.name);
+        let mut unshared = unshared.map_err(Failure::internal)?;
+        for path in paths {
+            let Some(latest) = quarantines.get(&path.hash) else {
+                continue;
+            };
+            let mut builds = unshared.remove(&path.hash).unwrap_or_default();
+            if let Some((shared, cluster)) = &self.shared {
+                let logged = cluster
+                    .view
+                    .directory()
+                    .quarantined_builds(shared.id, path.hash);
+                builds.extend(logged.into_iter().map(|(at, nar)| (at.0, nar)));
+            }
+            let own = NarTag::of(&path.nar_hash);
+            let is_same = builds.iter().any(|(_, nar)| *nar == own);
+            if is_same || builds.iter().any(|(at, _)| at == latest) {
+                contents.insert(path.hash, is_same);
+            }
+        }
+        Ok(contents)
     }
 
     /// When a path was quarantined, unless it was pushed with these contents since.

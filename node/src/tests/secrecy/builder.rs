@@ -75,6 +75,24 @@ impl Builder {
         assert_eq!(self.database.execute(insert, paths), Ok(1));
     }
 
+    /// Gives a build a derivation with this input, to which it keeps no reference.
+    pub(super) fn derive(&self, build: StorePathHash, input: StorePathHash) {
+        let derivation = |hash| format!("/nix/store/{hash}-file.drv");
+        let write = |hash, inputs: &str| {
+            let text = format!(
+                r#"Derive([("out","/nix/store/{hash}-file","","")],[{inputs}],[],"s","b",[],[])"#
+            );
+            fs::write(self.root.path().join(&derivation(hash)[1..]), text).unwrap();
+        };
+        if !self.root.path().join(&derivation(input)[1..]).exists() {
+            write(input, "");
+        }
+        write(build, &format!(r#"("{}",["out"])"#, derivation(input)));
+        let update = "UPDATE ValidPaths SET deriver = ? WHERE path = ?";
+        let row = (derivation(build), format!("/nix/store/{build}-file"));
+        assert_eq!(self.database.execute(update, row), Ok(1));
+    }
+
     /// Builds a public path. Once `other` serves that, it knows of all earlier builds.
     pub(super) async fn await_offer_at(&self, other: &Member, number: u8) {
         let hash = StorePathHash::from_bytes([number; 20]);

@@ -65,6 +65,47 @@ async fn a_public_cache_answers_the_same_with_and_without_a_private_build() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_public_cache_answers_the_same_with_and_without_builds_that_copy_a_private_input() {
+    let builder = Builder::new();
+    let founder = &builder.start().await;
+    let reader = Member::with(&[PATIENT]).await;
+    founder.admit(&reader, "*", &[]).await;
+    let secret = Secret::new().await;
+    let [linked, image, open_library, open_app] =
+        [11, 12, 13, 14].map(|number| StorePathHash::from_bytes([number; 20]));
+    let mut copies = Vec::new();
+    for path in [linked, image] {
+        copies.push(Secret {
+            path,
+            ..Secret::new().await
+        });
+    }
+    let all_answers = async || {
+        let mut all = Vec::new();
+        for copy in &copies {
+            all.push(answers(founder, &reader, copy).await);
+        }
+        all
+    };
+    builder.await_offer_at(&reader, 2).await;
+    let before = all_answers().await;
+
+    secret.add_to(founder).await;
+    for path in [secret.path, linked, image] {
+        builder.build(path, &Secret::contents());
+    }
+    builder.derive(linked, secret.path);
+    builder.derive(image, linked);
+    for path in [open_library, open_app] {
+        builder.build(path, b"open");
+    }
+    builder.derive(open_app, open_library);
+    builder.await_offer_at(&reader, 3).await;
+    assert_eq!(all_answers().await, before);
+    assert_eq!(reader.get_narinfo(open_app).await.status(), 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_private_path_is_not_taken_from_a_builder_that_does_not_know_the_cache() {
     let founder = Member::with(&[PATIENT]).await;
     let builder = Builder::new();

@@ -310,6 +310,7 @@ fn push(number: u32) -> Record {
 
 fn tombstone(number: u32) -> Record {
     Record::Tombstones(Tombstones {
+        builds: Vec::new(),
         cache: CLUSTER.cache(),
         reason: DelReason::Removed,
         at: day(1),

@@ -2,7 +2,7 @@
 
 use attic_p2p::directory::Standing;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{DelReason, PathOrigin, PathRecord, Record, Tombstones};
+use attic_p2p::record::{DelReason, NarTag, PathOrigin, PathRecord, RawRecord, Record, Tombstones};
 
 use super::{CLUSTER, fold};
 use crate::cluster::path_hash;
@@ -77,6 +77,7 @@ fn check(
             reason,
             at,
             paths,
+            builds: Vec::new(),
         })]);
     }
     let mut compacted = remover.clone();
@@ -102,6 +103,38 @@ fn check(
         assert_eq!(standing.unwrap() != Standing::Removed, stays, "{case}");
         assert!(stays || !fold.directory.accepts_answer(&record), "{case}");
     }
+}
+
+#[test]
+fn the_builds_of_a_quarantine_outlast_a_checkpoint_and_change_no_other_field() {
+    let nar = NarTag::of(&CLUSTER.path(7).info.nar_hash);
+    let quarantine = |builds| {
+        Record::Tombstones(Tombstones {
+            cache: CLUSTER.cache(),
+            reason: DelReason::Quarantine,
+            at: AT,
+            paths: vec![path_hash(7), path_hash(8)],
+            builds,
+        })
+    };
+    let records = [
+        quarantine(Vec::new()),
+        quarantine(vec![(path_hash(7), nar)]),
+    ];
+    let [older, newer] = records.each_ref().map(|record| record.encode().unwrap());
+    let body = |bytes| RawRecord::take(bytes).unwrap().0.body;
+    assert!(body(&newer).starts_with(body(&older)));
+
+    let mut remover = CLUSTER.writer(2);
+    remover.append(&[CLUSTER.config(1)]);
+    remover.append(&records[1..]);
+    let mut entries = vec![(0, 0, CLUSTER.member(2))];
+    entries.extend(fold(&[&remover]).live(remover.node()));
+    remover.segments.clear();
+    remover.checkpoint(&entries);
+    let directory = fold(&[&remover]).directory;
+    let builds = [7, 8].map(|path| directory.quarantined_builds(CLUSTER.cache(), path_hash(path)));
+    assert_eq!(builds, [vec![(AT, nar)], vec![]]);
 }
 
 const NEVER: UnixTime = UnixTime(0);

@@ -146,6 +146,7 @@ impl World {
         let mut records = Vec::new();
         if leaves_tombstone {
             records.push(Record::Tombstones(Tombstones {
+                builds: Vec::new(),
                 cache: path.cache,
                 reason,
                 at: time,

@@ -1,12 +1,12 @@
 //! Removes paths: from the cluster on request, and from this node once the cluster has lost them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use attic_p2p::directory::Standing;
 use attic_p2p::ids::{CacheId, Dot};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Del, DelReason, Record, Tombstones};
+use attic_p2p::record::{Del, DelReason, NarTag, Record, Tombstones};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 
@@ -15,14 +15,18 @@ use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{Commit, Unlogged};
-use crate::local::removals::Quarantines;
+use crate::local::removals::{QuarantinedBuilds, Quarantines};
+
+type Builds = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
 
 impl PathAnnouncer {
-    /// Removes paths from the cluster, and returns when the log has the removal.
+    /// Removes paths from the cluster, and returns when the log has the removal. `rows` are those that
+    /// this node has stored of them.
     pub(crate) fn remove(
         &self,
         cache: &SharedCache,
         hashes: &[StorePathHash],
+        rows: &[PathRow],
         reason: DelReason,
     ) -> Result<(), ShareError> {
         if hashes.is_empty() {
@@ -38,13 +42,26 @@ impl PathAnnouncer {
         let now = now();
         let mut dots = Vec::new();
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
+        let mut builds = Builds::new();
+        if reason == DelReason::Quarantine {
+            for hash in hashes {
+                let nars = self
+                    .view
+                    .read(|directory, log| directory.builds_to_quarantine(log, cache.id, *hash));
+                builds.insert(*hash, nars?);
+            }
+            for PathRow { info, .. } in rows {
+                let nars = builds.entry(*info.path.hash()).or_default();
+                nars.insert(NarTag::of(&info.nar_hash));
+            }
+        }
         for hash in hashes {
             let (records, at) = self.view.to_remove((cache.id, *hash), now)?;
             dots.extend(records);
             by_time.entry(at).or_default().push(*hash);
         }
         // The tombstones come first, so that no member sees a removal without one.
-        let mut commit = self.write_tombstones(cache, reason, by_time);
+        let mut commit = self.write_tombstones(cache, reason, by_time, &builds);
         commit.add(self.remove_records(&dots, reason));
         Ok(commit.wait()?)
     }
@@ -59,7 +76,12 @@ impl PathAnnouncer {
                 by_time.entry(UnixTime(at)).or_default().push(hash);
             }
         }
-        Ok(self.write_tombstones(cache, DelReason::Quarantine, by_time))
+        let known = self.local.removals.quarantined_builds(&cache.name);
+        let mut builds = Builds::new();
+        for (hash, known) in known.map_err(CacheError::from)? {
+            builds.insert(hash, known.into_iter().map(|(_, nar)| nar).collect());
+        }
+        Ok(self.write_tombstones(cache, DelReason::Quarantine, by_time, &builds))
     }
 
     /// Saves the cluster's quarantines on this node, which is about to leave it.
@@ -67,16 +89,19 @@ impl PathAnnouncer {
         for cache in self.local.caches.shared() {
             let directory = self.view.directory();
             let mut quarantines = Quarantines::new();
+            let mut builds = QuarantinedBuilds::new();
             for hash in directory.paths_ever(cache.id) {
                 if let Some(at) = directory.quarantined_at(cache.id, hash) {
                     quarantines.insert(hash, at.0);
+                    let known = directory.quarantined_builds(cache.id, hash);
+                    builds.insert(hash, known.iter().map(|(at, nar)| (at.0, *nar)).collect());
                 }
             }
             drop(directory);
             self.local.write_with_ballast(|| {
                 self.local
                     .removals
-                    .add_quarantines(&cache.name, &quarantines)
+                    .add_quarantines(&cache.name, &quarantines, &builds)
             })?;
         }
         Ok(())
@@ -87,15 +112,22 @@ impl PathAnnouncer {
         cache: &SharedCache,
         reason: DelReason,
         by_time: BTreeMap<UnixTime, Vec<StorePathHash>>,
+        builds: &Builds,
     ) -> Commit {
         let mut commit = Commit::default();
         for (at, paths) in by_time {
             for paths in paths.chunks(TOMBSTONES_MAX) {
+                let mut of_paths = Vec::new();
+                for hash in paths {
+                    let nars = builds.get(hash).into_iter().flatten().take(BUILDS_MAX);
+                    of_paths.extend(nars.map(|nar| (*hash, *nar)));
+                }
                 let tombstones = Tombstones {
                     cache: cache.id,
                     reason,
                     at,
                     paths: paths.to_vec(),
+                    builds: of_paths,
                 };
                 commit.add(
                     self.writer
@@ -186,4 +218,6 @@ impl PathAnnouncer {
 }
 
 const DOTS_MAX: usize = 64;
-const TOMBSTONES_MAX: usize = 256;
+/// So many paths with so many builds each fit a record.
+const TOMBSTONES_MAX: usize = 128;
+const BUILDS_MAX: usize = 12;

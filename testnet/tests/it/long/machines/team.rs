@@ -224,3 +224,28 @@ fn the_administrator_sees_a_laptop_that_has_lost_a_cache_which_was_made_again() 
     laptop.root_ok("attic-node use main --system");
     until("its end", || !is_reported());
 }
+
+#[test]
+fn the_service_leaves_the_builds_of_a_private_exec_alone_even_if_that_is_killed() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install --push main; attic-node cache create team --private");
+    let token = printed(
+        machine.root("attic-node token create --sub alice --validity 1d --push team --pull team"),
+    );
+    let exec = |name: &str, then: &str| {
+        let build = derivation(name, "echo > $out");
+        machine.user(&format!(
+            "cat > job <<'END'\nnix-build -E '{build}'; {then}\nEND\n\
+             ATTIC_NODE_TOKEN={token} attic-node exec team -- sh job"
+        ))
+    };
+    exec("finished", "true").succeeds();
+    exec("killed", "kill -KILL $PPID").fails();
+    build(&machine, "ordinary");
+    until("the ordinary build", || is_listed(&machine, "-ordinary"));
+    assert!(!is_listed(&machine, "-finished") && !is_listed(&machine, "-killed"));
+
+    machine.root_ok("attic-node share on --builds");
+    exec("shared", "true").succeeds().prints("share pause");
+}

@@ -1,7 +1,7 @@
 //! Reads the text of a derivation.
 
 /// The output paths of a derivation that were known before the build.
-pub(crate) fn outputs(derivation: &str) -> Vec<String> {
+pub fn outputs(derivation: &str) -> Vec<String> {
     let paths = output_fields(derivation)
         .into_iter()
         .map(|[_, path, ..]| path);
@@ -12,7 +12,7 @@ pub(crate) fn outputs(derivation: &str) -> Vec<String> {
 }
 
 /// The name of each output, with its path if that was known before the build.
-pub(crate) fn named_outputs(derivation: &str) -> Vec<(&str, &str)> {
+pub fn named_outputs(derivation: &str) -> Vec<(&str, &str)> {
     let fields = output_fields(derivation).into_iter();
     fields.map(|[name, path, ..]| (name, path)).collect()
 }
@@ -20,7 +20,7 @@ pub(crate) fn named_outputs(derivation: &str) -> Vec<(&str, &str)> {
 /// The derivations that this one needs, each with the names of the outputs that it uses.
 ///
 /// **Shape**: the second list, as in `[("/nix/store/a.drv",["dev","out"])]`.
-pub(crate) fn inputs(derivation: &str) -> Vec<(&str, Vec<&str>)> {
+pub fn inputs(derivation: &str) -> Vec<(&str, Vec<&str>)> {
     let mut inputs = Vec::new();
     let (_, mut rest) = derivation.split_once("],[").unwrap_or_default();
     while rest.starts_with('(')
@@ -36,7 +36,7 @@ pub(crate) fn inputs(derivation: &str) -> Vec<(&str, Vec<&str>)> {
 }
 
 /// The store paths that it needs and that no derivation makes: the third list.
-pub(crate) fn sources(derivation: &str) -> impl Iterator<Item = &str> {
+pub fn sources(derivation: &str) -> impl Iterator<Item = &str> {
     let list = derivation
         .split("],[")
         .nth(2)
@@ -45,20 +45,20 @@ pub(crate) fn sources(derivation: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Splits `a.drv^dev,out`, or `a.drv!dev` as older Nix writes it, into the derivation and the names.
-pub(crate) fn split_outputs(argument: &str) -> Option<(&str, Vec<String>)> {
+pub fn split_outputs(argument: &str) -> Option<(&str, Vec<String>)> {
     let (derivation, names) = argument.rsplit_once(['^', '!'])?;
     let names = names.split(',').map(str::to_owned).collect();
     derivation.ends_with(".drv").then_some((derivation, names))
 }
 
 /// Whether its inputs fix all output paths, and Nix may substitute them.
-pub(crate) fn is_substitutable_by_inputs(derivation: &str) -> bool {
+pub fn is_substitutable_by_inputs(derivation: &str) -> bool {
     let is_plain = |[_, path, algorithm, _]: [&str; 4]| !path.is_empty() && algorithm.is_empty();
     output_fields(derivation).into_iter().all(is_plain) && allows_substitutes(derivation)
 }
 
 /// **Source**: `getBoolAttr` in Nix's `parsed-derivations.cc`, for plain and for structured attributes.
-pub(crate) fn allows_substitutes(derivation: &str) -> bool {
+pub fn allows_substitutes(derivation: &str) -> bool {
     let mut values = derivation.split(r#"("allowSubstitutes","#).skip(1);
     values.all(|value| value.starts_with(r#""1")"#))
         && !derivation.contains(r#"\"allowSubstitutes\":false"#)

@@ -1,0 +1,139 @@
+//! Keeps the builds for a private cache from this machine's service, which may push to a public one.
+//!
+//! If Nix runs in the command's own process, the service's hook sees from its environment that the
+//! build is not for it. A daemon's hook cannot, so the node is told of each build as it begins.
+
+use std::mem;
+
+use attic_node_core::api::sharing::{Claims, ShareState};
+use attic_node_core::sys::push_queue::claims::RENEW_EVERY;
+use attic_store::{CacheName, StorePath};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use crate::context::Context;
+use crate::format::chain;
+use crate::machine::hook;
+use crate::machine::unit::pushed_cache;
+use crate::nix::effect::Settings;
+
+/// Tells the node of builds.
+pub(super) struct Claimer {
+    /// Takes the derivations that begin.
+    pub(super) begun: UnboundedSender<String>,
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+}
+
+impl Claimer {
+    /// Warns where the builds would become public all the same. `None` if nothing else pushes them.
+    pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Claimer> {
+        warn_of_shared_builds(context, cache).await;
+        let settings = Settings::of_user().unwrap_or_default();
+        let service_cache = pushed_cache(&settings);
+        if service_cache.as_ref() == Some(cache)
+            || (service_cache.is_none() && hook::in_use(&settings).is_none_or(hook::is_of_job))
+        {
+            return None;
+        }
+        let mut claims = Claims {
+            exec: std::process::id().into(),
+            ..Claims::default()
+        };
+        if let Err(cause) = send(context, &mut claims).await {
+            let to = service_cache.map_or("its own cache".to_owned(), |name| format!("\"{name}\""));
+            context.ui.warn(format_args!(
+                "this machine may also push these builds to {to}, which may be public: its node cannot be told to leave them out: {cause}"
+            ));
+            context.ui.hint(
+                "start or upgrade the service with `sudo attic-node install`, or end its pushes with `sudo attic-node install --no-push`",
+            );
+        }
+        let (begun, derivations) = unbounded_channel();
+        let (stop, stopped) = oneshot::channel();
+        let task = tokio::spawn(send_all(context.clone(), claims, derivations, stopped));
+        Some(Claimer { begun, stop, task })
+    }
+
+    pub(super) async fn stop(self) {
+        drop(self.stop);
+        // The task only sends, and warns by itself.
+        let _ = self.task.await;
+    }
+}
+
+async fn warn_of_shared_builds(context: &Context, cache: &CacheName) {
+    let Ok(node) = context.own_node() else {
+        return;
+    };
+    if let Ok(sharing) = node.sharing().await
+        && sharing.offer.includes_builds()
+        && !matches!(sharing.offer.state, ShareState::Off | ShareState::Undecided)
+    {
+        context.ui.warn(format_args!(
+            "this machine shares its builds, so members can fetch these through a public cache until they are in \"{cache}\""
+        ));
+        context
+            .ui
+            .hint("to prevent that, run `sudo attic-node share pause` first");
+    }
+}
+
+async fn send_all(
+    context: Context,
+    mut claims: Claims,
+    mut derivations: UnboundedReceiver<String>,
+    mut stopped: oneshot::Receiver<()>,
+) {
+    let mut begun = Vec::new();
+    while !claims.is_over {
+        // A node that restarts must hear of the builds before its pusher gets to them.
+        let pause = if claims.derivations.is_empty() {
+            RENEW_EVERY
+        } else {
+            RENEW_EVERY / 10
+        };
+        tokio::select! {
+            biased;
+            1.. = derivations.recv_many(&mut begun, CLAIMS_MAX) => {}
+            _ = &mut stopped => claims.is_over = true,
+            () = sleep(pause) => {}
+        }
+        let parse = |path: &String| path.rsplit('/').next()?.parse::<StorePath>().ok();
+        claims.derivations.extend(begun.iter().filter_map(parse));
+        begun.clear();
+        if let Err(cause) = send(&context, &mut claims).await
+            && claims.is_over
+            && !claims.derivations.is_empty()
+        {
+            context.ui.warn(format_args!(
+                "this machine's service was not told to leave some builds out: {cause}"
+            ));
+        }
+    }
+}
+
+/// Leaves the derivations in `claims` that the node has not taken.
+async fn send(context: &Context, claims: &mut Claims) -> Result<(), String> {
+    // The node may have restarted with another address or token.
+    let node = context.own_node().map_err(|error| chain(&error))?;
+    loop {
+        let later = claims
+            .derivations
+            .split_off(claims.derivations.len().min(CLAIMS_MAX));
+        let sent = node.claim(claims).await;
+        let tried = mem::replace(&mut claims.derivations, later);
+        if let Err(error) = sent {
+            claims.derivations.extend(tried);
+            return Err(chain(&error));
+        }
+        if claims.derivations.is_empty() {
+            return Ok(());
+        }
+    }
+}
+
+/// So many fit the body of a request.
+const CLAIMS_MAX: usize = 256;

@@ -1,0 +1,161 @@
+//! Finds the paths of a push that were built with a quarantined or private path.
+//!
+//! The inputs go through the same two requests as the paths themselves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use attic_node_core::api::{PlanPath, PushPlan, PushSession};
+use attic_node_core::nix_store::inputs::{Input, Inputs, ValidPath};
+use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
+use tokio::task::spawn_blocking;
+
+use crate::client::ClientError;
+use crate::exit::Result;
+use crate::nix::LocalStore;
+use crate::push::rebuilt::{Quarantine, is_built_since};
+use crate::push::session::request_session;
+use crate::push::{Plan, private};
+use crate::queue::backlog::Batch;
+
+/// The builds that have a bad input, each with one such input.
+pub(crate) struct Tainted {
+    pub(crate) by_quarantined: BTreeMap<StorePath, StorePath>,
+    pub(crate) by_private: BTreeMap<StorePath, StorePath>,
+    /// All that was looked up.
+    pub(crate) inputs: Inputs,
+}
+
+/// The verdicts on inputs, by their places.
+#[derive(Default)]
+struct Verdicts {
+    quarantined: Vec<usize>,
+    private: Vec<usize>,
+    /// Nobody has published these, so their own inputs count too.
+    to_follow: Vec<usize>,
+}
+
+impl Plan {
+    /// Judges the inputs of the paths to send. `batch` has the queue's entries.
+    pub(crate) async fn judge_inputs(&self, store: &LocalStore, batch: &Batch) -> Result<Tainted> {
+        let published: BTreeSet<_> = self.reply.published.iter().collect();
+        let builds = self
+            .to_send()
+            .filter(|path| !published.contains(path.info.path.hash()))
+            .map(|path| ValidPath::from(path.clone()));
+        let (mut inputs, to_follow) = Inputs::of(builds.collect());
+        let mut verdicts = Verdicts {
+            to_follow,
+            ..Verdicts::default()
+        };
+        while !verdicts.to_follow.is_empty() {
+            let store = store.clone();
+            let places = mem::take(&mut verdicts.to_follow);
+            let followed = spawn_blocking(move || {
+                let new = inputs.follow(&store, places);
+                (inputs, new)
+            });
+            let new;
+            (inputs, new) = followed.await?;
+            // A path can be among both, and a request names each only once.
+            let (known, unknown): (Vec<_>, Vec<_>) = new?
+                .map(|place| (place, inputs.get(place)))
+                .partition(|(_, input)| input.valid.is_some());
+            for round in [known, unknown].iter().filter(|round| !round.is_empty()) {
+                let reply = self.plan_only(round).await?;
+                self.sort_out(round, &reply, batch, &mut verdicts);
+                verdicts.private.extend(self.private_among(round).await?);
+            }
+        }
+        Ok(Tainted {
+            by_quarantined: inputs.builds_with(&verdicts.quarantined),
+            by_private: inputs.builds_with(&verdicts.private),
+            inputs,
+        })
+    }
+
+    async fn plan_only(&self, inputs: &[(usize, &Input)]) -> Result<PushSession, ClientError> {
+        let planned = |(_, input): &(usize, &Input)| PlanPath {
+            hash: *input.path.hash(),
+            nar_hash: nar_hash(input),
+            nar_size: None,
+        };
+        let mut request = PushPlan::new(self.cache.clone(), inputs.iter().map(planned).collect());
+        request.dry_run = true;
+        let reply = request_session(&self.client, &request).await?;
+        if let Some(session) = &reply.session {
+            // If this fails, the session expires on its own.
+            let _ = self.client.end_session(&session.id).await;
+        }
+        Ok(reply)
+    }
+
+    fn sort_out(
+        &self,
+        inputs: &[(usize, &Input)],
+        reply: &PushSession,
+        batch: &Batch,
+        verdicts: &mut Verdicts,
+    ) {
+        let quarantined: BTreeSet<&StorePathHash> = reply.quarantined.iter().collect();
+        let mut unpublished: BTreeSet<&StorePathHash> = reply.missing.iter().collect();
+        for hash in &reply.published {
+            unpublished.remove(hash);
+        }
+        for (place, Input { path, valid, .. }) in inputs {
+            let is_new_build = |valid: &ValidPath| {
+                let quarantine = Quarantine::of(reply, path.hash());
+                is_built_since(&valid.info, valid.registration, batch.get(path), quarantine)
+            };
+            if quarantined.contains(path.hash()) && !valid.as_deref().is_some_and(is_new_build) {
+                verdicts.quarantined.push(*place);
+            } else if let Some(valid) = valid
+                && unpublished.contains(path.hash())
+                && !valid.is_fetched_with(|name| self.is_upstream_key(name))
+            {
+                verdicts.to_follow.push(*place);
+            }
+        }
+    }
+
+    /// An input of which nobody can tell is not among them.
+    async fn private_among(&self, inputs: &[(usize, &Input)]) -> Result<Vec<usize>, ClientError> {
+        if !self.reply.check_private {
+            return Ok(Vec::new());
+        }
+        let infos: Vec<PathInfo> = inputs.iter().map(|(_, input)| info_of(input)).collect();
+        let found = private::find(&self.client, &self.cache, infos.iter().collect()).await?;
+        let private = inputs
+            .iter()
+            .filter(|(_, input)| found.private.contains(&input.path));
+        Ok(private.map(|(place, _)| *place).collect())
+    }
+
+    fn is_upstream_key(&self, name: &str) -> bool {
+        let mut keys = self.reply.skip_signed_by.iter();
+        keys.any(|key| key.split(':').next() == Some(name))
+            || self.reply.upstream_key_names.iter().any(|key| key == name)
+    }
+}
+
+/// Unknown contents get a hash that no build has, so that no clean build vouches for them.
+fn nar_hash(input: &Input) -> NarHash {
+    let valid = input.valid.as_ref();
+    valid.map_or_else(|| NarHash::of(b""), |valid| valid.info.nar_hash)
+}
+
+fn info_of(input: &Input) -> PathInfo {
+    match &input.valid {
+        Some(valid) => valid.info.clone(),
+        None => PathInfo {
+            path: input.path.clone(),
+            nar_hash: nar_hash(input),
+            nar_size: 0,
+            references: BTreeSet::new(),
+            deriver: None,
+            ca: None,
+            signatures: Default::default(),
+            other_lines: Default::default(),
+        },
+    }
+}
