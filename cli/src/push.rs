@@ -44,7 +44,7 @@ use crate::client::{Client, ClientError, RetryPolicy};
 use crate::format::bytes;
 use crate::import::NarSource;
 use crate::nix::build_log::BuildLogs;
-use crate::nix::{Closure, LocalPath, realisations};
+use crate::nix::{Closure, LocalPath, NixError, realisations};
 use crate::path_filter::explain;
 use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
@@ -123,6 +123,9 @@ pub struct PlanOptions {
 /// Why a push cannot begin. Nothing has been sent.
 #[derive(Debug, Error)]
 pub enum PushError {
+    /// The inputs of the builds cannot be looked up.
+    #[error("find the inputs of the builds")]
+    Inputs(#[source] NixError),
     /// The node is unreachable or refused the request.
     #[error(transparent)]
     Client(#[from] ClientError),

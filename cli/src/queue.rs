@@ -26,7 +26,8 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use attic_node_core::api::own_builds::QueueTarget;
+use attic_node_core::api::path_filter::QueueTarget;
+use attic_node_core::sys::clock::unix_now;
 pub(crate) use attic_node_core::sys::push_queue::INCOMING;
 use attic_node_core::sys::push_queue::dropped::{DropCause, Dropped};
 use attic_node_core::sys::push_queue::{
@@ -37,7 +38,6 @@ use thiserror::Error;
 
 use crate::files;
 use crate::queue::backlog::{Backlog, Batch};
-use crate::ui::unix_now;
 
 pub(crate) mod backlog;
 mod roots;

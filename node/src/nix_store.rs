@@ -22,7 +22,7 @@ use crate::nix_store::checked::{Check, Checked, Checks, Outcome};
 use crate::nix_store::entry::Details;
 use crate::nix_store::inputs::InputStore;
 use crate::nix_store::inventory::{Inventory, each_offered};
-use crate::nix_store::private_inputs::Judged;
+use crate::nix_store::private_inputs::PrivateInputs;
 use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
@@ -55,7 +55,7 @@ pub(crate) struct NixStore {
     public_keys: TrustedKeys,
     catalog: Catalog,
     checks: Checks,
-    judged: Mutex<Judged>,
+    private_inputs: PrivateInputs,
     inventory: RwLock<Arc<Inventory>>,
     scan: Mutex<Scan>,
     /// Only `unreadable` and `shut_out` are set.
@@ -72,7 +72,7 @@ impl NixStore {
             public_keys: config.public_keys.iter().cloned().collect(),
             catalog: Catalog::new(&config.root),
             checks: Checks::default(),
-            judged: Mutex::default(),
+            private_inputs: PrivateInputs::new(config.public_keys.iter().cloned().collect()),
             inventory: RwLock::default(),
             scan: Mutex::default(),
             errors: Mutex::default(),
@@ -157,6 +157,16 @@ impl NixStore {
             return None;
         }
         self.trusts(cache, &info).then_some(info)
+    }
+
+    fn has_private_input(&self, knowledge: &Knowledge, cache: &Cache, build: &PathInfo) -> bool {
+        let Some(id) = cache.settings.shared_as else {
+            return false;
+        };
+        self.privacy.has_private_caches()
+            && self
+                .private_inputs
+                .has_any(&self.catalog, knowledge, id, build)
     }
 
     /// Whether a path is offered to the readers of `cache`, and why not.

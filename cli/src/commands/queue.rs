@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::own_builds::QueueTarget;
+use attic_node_core::api::path_filter::QueueTarget;
 use attic_node_core::sys::push_queue::claims::ExecClaims;
 use attic_store::store_path::StorePath;
 use serde_json::json;

@@ -11,11 +11,10 @@ use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
 use tokio::task::spawn_blocking;
 
 use crate::client::ClientError;
-use crate::exit::Result;
 use crate::nix::LocalStore;
 use crate::push::rebuilt::{Quarantine, is_built_since};
 use crate::push::session::request_session;
-use crate::push::{Plan, private};
+use crate::push::{Plan, PushError, private};
 use crate::queue::backlog::Batch;
 
 /// The builds that have a bad input, each with one such input.
@@ -37,7 +36,11 @@ struct Verdicts {
 
 impl Plan {
     /// Judges the inputs of the paths to send. `batch` has the queue's entries.
-    pub(crate) async fn judge_inputs(&self, store: &LocalStore, batch: &Batch) -> Result<Tainted> {
+    pub(crate) async fn judge_inputs(
+        &self,
+        store: &LocalStore,
+        batch: &Batch,
+    ) -> Result<Tainted, PushError> {
         let published: BTreeSet<_> = self.reply.published.iter().collect();
         let builds = self
             .to_send()
@@ -56,9 +59,10 @@ impl Plan {
                 (inputs, new)
             });
             let new;
-            (inputs, new) = followed.await?;
+            (inputs, new) = followed.await.expect("reading does not panic");
             // A path can be among both, and a request names each only once.
-            let (known, unknown): (Vec<_>, Vec<_>) = new?
+            let (known, unknown): (Vec<_>, Vec<_>) = new
+                .map_err(PushError::Inputs)?
                 .map(|place| (place, inputs.get(place)))
                 .partition(|(_, input)| input.valid.is_some());
             for round in [known, unknown].iter().filter(|round| !round.is_empty()) {

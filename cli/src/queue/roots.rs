@@ -4,12 +4,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::sys::clock::unix_now;
 use attic_node_core::sys::push_queue::{HoldCause, roots};
 use attic_store::StorePath;
 
 use crate::queue::Queue;
 use crate::queue::backlog::QueueEntry;
-use crate::ui::unix_now;
 
 impl Queue {
     /// The place of the link that keeps a queued path in the store.

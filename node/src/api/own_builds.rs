@@ -11,7 +11,6 @@ use attic_store::{CacheName, StorePathHash};
 use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
-use crate::api::path_filter::PathFilter;
 
 /// The builds that are only on this machine. Without any, all are with the team.
 ///
@@ -64,15 +63,6 @@ pub struct CopiesQuery {
     pub cache: CacheName,
     /// At most [`PLAN_PATHS_MAX`](super::PLAN_PATHS_MAX). `None` means all that was pushed to the node.
     pub paths: Option<Vec<StorePathHash>>,
-}
-
-/// The file in which a worker tells the node what becomes of the paths in its queue.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueueTarget {
-    /// The cache that it pushes to.
-    pub cache: CacheName,
-    /// The paths that it leaves out.
-    pub filter: PathFilter,
 }
 
 impl OwnBuilds {

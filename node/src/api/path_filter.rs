@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_store::{PathInfo, PublicKey, Signature, StoreDir, StorePath, TrustedKeys};
+use attic_store::{CacheName, PathInfo, PublicKey, Signature, StoreDir, StorePath, TrustedKeys};
 use serde::{Deserialize, Serialize};
 
 use crate::api::CacheView;
@@ -16,6 +16,15 @@ pub struct PathFilter {
     pub exclude: Vec<NamePattern>,
     /// Larger NARs are not pushed. In bytes, uncompressed.
     pub size_max: Option<u64>,
+}
+
+/// The file in which a worker tells the node what becomes of the paths in its queue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueTarget {
+    /// The cache that it pushes to.
+    pub cache: CacheName,
+    /// The paths that it leaves out.
+    pub filter: PathFilter,
 }
 
 /// Why a filter matches a path.

@@ -30,13 +30,13 @@ use crate::http::request::{Reply, Shared, caller};
 use crate::http::state::{Server, acquire};
 use crate::service::caches::manage::find_cache;
 use crate::service::push::commit::Committer;
+use crate::service::push::own_builds::awaited;
 use crate::service::push::plan::{
     self, flag_if_full, missing_or_unproven, must_prove, store_chunks,
 };
 use crate::service::push::private::find_private;
 use crate::service::push::uses::note_uses;
 use crate::service::state::sessions::Session;
-use crate::service::status::own_builds::awaited;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
 

@@ -4,34 +4,42 @@ use std::collections::BTreeSet;
 use std::{io, mem};
 
 use attic_p2p::ids::CacheId;
-use attic_store::{PathInfo, StorePathHash};
+use attic_store::{PathInfo, StorePathHash, TrustedKeys};
+use parking_lot::Mutex;
 
-use crate::caches::Cache;
 use crate::caches::privacy::{Knowledge, PrivacyVersion};
-use crate::nix_store::NixStore;
+use crate::nix_store::catalog::Catalog;
 use crate::nix_store::inputs::{Inputs, Registration, ValidPath};
+
+pub(super) struct PrivateInputs {
+    /// The inputs of what these have signed are not followed.
+    public_keys: TrustedKeys,
+    judged: Mutex<Judged>,
+}
 
 /// The builds that were found to have no private input. A member asks several times for one transfer.
 #[derive(Default)]
-pub(super) struct Judged {
+struct Judged {
     version: Option<PrivacyVersion>,
     clean: BTreeSet<(CacheId, StorePathHash)>,
 }
 
-impl NixStore {
-    /// Whether a local build was made with a path that not all readers of `cache` may see.
-    pub(super) fn has_private_input(
+impl PrivateInputs {
+    pub(super) fn new(public_keys: TrustedKeys) -> PrivateInputs {
+        PrivateInputs {
+            public_keys,
+            judged: Mutex::default(),
+        }
+    }
+
+    /// Whether a local build was made with a path that not all readers of the cache may see.
+    pub(super) fn has_any(
         &self,
+        catalog: &Catalog,
         knowledge: &Knowledge,
-        cache: &Cache,
+        id: CacheId,
         build: &PathInfo,
     ) -> bool {
-        let Some(id) = cache.settings.shared_as else {
-            return false;
-        };
-        if !self.privacy.has_private_caches() {
-            return false;
-        }
         let key = (id, *build.path.hash());
         let is_current = |judged: &Judged| judged.version.as_ref() == Some(&knowledge.version);
         {
@@ -40,7 +48,7 @@ impl NixStore {
                 return false;
             }
         }
-        if !matches!(self.find_private_input(knowledge, id, build), Ok(false)) {
+        if !matches!(self.find(catalog, knowledge, id, build), Ok(false)) {
             return true;
         }
         let mut judged = self.judged.lock();
@@ -52,8 +60,9 @@ impl NixStore {
         false
     }
 
-    fn find_private_input(
+    fn find(
         &self,
+        catalog: &Catalog,
         knowledge: &Knowledge,
         cache: CacheId,
         build: &PathInfo,
@@ -67,7 +76,7 @@ impl NixStore {
             },
         }]);
         while !open.is_empty() {
-            for place in inputs.follow(&self.catalog, mem::take(&mut open))? {
+            for place in inputs.follow(catalog, mem::take(&mut open))? {
                 let input = inputs.get(place);
                 let audience = match &input.valid {
                     Some(valid) => knowledge.of_path(&valid.info),

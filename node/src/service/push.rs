@@ -2,6 +2,7 @@
 
 pub(crate) mod commit;
 pub(crate) mod hindrance;
+pub(crate) mod own_builds;
 pub(crate) mod plan;
 pub(crate) mod private;
 mod quarantine;

@@ -4,7 +4,6 @@ pub(crate) mod about;
 pub(crate) mod diagnosis;
 mod health;
 pub(crate) mod overview;
-pub(crate) mod own_builds;
 pub(crate) mod peers;
 pub(crate) mod stalls;
 pub(crate) mod usage;

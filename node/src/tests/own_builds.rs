@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::json;
 
 use crate::api::own_builds::{OnlyHere, OwnBuilds};
-use crate::service::status::own_builds;
+use crate::service::push::own_builds;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 

@@ -23,10 +23,10 @@ use crate::local::Local;
 use crate::local::removals::Quarantines;
 use crate::service::Services;
 use crate::service::push::hindrance::Hindrance;
+use crate::service::push::own_builds::not_with_team;
 use crate::service::push::private;
 use crate::service::push::quarantine::QuarantineCheck;
 use crate::service::state::sessions::Session;
-use crate::service::status::own_builds::not_with_team;
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::BodyReader;
 

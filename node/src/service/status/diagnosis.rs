@@ -18,7 +18,7 @@ use crate::metrics::Origin;
 use crate::resolve::OwnPaths;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::status::own_builds;
+use crate::service::push::own_builds;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
