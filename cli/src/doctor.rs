@@ -1,5 +1,6 @@
 //! Finds out why Nix does not use a cache.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -32,6 +33,8 @@ pub(crate) mod path;
 pub(crate) mod report;
 pub(crate) mod settings;
 mod verdict;
+
+const BALANCER_PROBES: usize = 8;
 
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.
 pub(crate) fn examine(
@@ -78,21 +81,54 @@ pub(crate) async fn prove(client: &Client, cache: &CacheView) -> Result<String, 
     nix::substitute(cache, &path, &[]).map(|()| path)
 }
 
-/// Like [`prove`], without Nix's other substituters, which may be slow or off. `None` if it cannot
-/// be tried, as when the node is off.
-pub(crate) async fn try_alone(client: &Client, cache: &CacheView) -> Option<Result<(), Problem>> {
-    let settings = Settings::of_user().ok()?;
-    let url = url_in_use(&settings, client.endpoint(), &cache.name)?;
+/// What came of having Nix fetch a test path.
+pub(crate) enum Trial {
+    Fetched,
+    Failed(Problem),
+    /// With the reason. Nothing speaks against the cache.
+    Undecided(String),
+}
+
+/// Like [`prove`], without Nix's other substituters, which may be slow or off.
+pub(crate) async fn try_alone(client: &Client, cache: &CacheView) -> Trial {
+    let name = &cache.name;
     if cache.store_dir != store_dir() {
-        return None;
+        return Trial::Failed(Error.of(
+            format!("Nix ignores \"{name}\", which is for another store directory"),
+            format!("{}, and not {}", cache.store_dir, store_dir()),
+            "Use a cache that was created for this store directory.",
+        ));
     }
-    let sample = client.sample(&cache.name).await.ok()?;
+    let settings = match Settings::of_user() {
+        Ok(settings) => settings,
+        Err(error) => return Trial::Undecided(chain(&error)),
+    };
+    let Some(url) = url_in_use(&settings, client.endpoint(), name) else {
+        return Trial::Undecided("it is not among this user's substituters".to_owned());
+    };
+    let sample = match client.sample(name).await {
+        Ok(sample) => sample,
+        Err(error) => return Trial::Undecided(chain(&error)),
+    };
     let path = format!("{}/{sample}", cache.store_dir);
-    let outcome = nix::substitute(cache, &path, &["--option", "substituters", url]);
-    if outcome.is_err() {
-        client.sample(&cache.name).await.ok()?;
+    let Err(problem) = nix::substitute(cache, &path, &["--option", "substituters", url]) else {
+        return Trial::Fetched;
+    };
+    // Only the node that has made the test path has it.
+    let mut is_there = BTreeSet::new();
+    for _ in 0..BALANCER_PROBES {
+        match client.narinfo(name, sample.hash()).await {
+            Err(error) if error.status().is_none() => return Trial::Undecided(chain(&error)),
+            answer => is_there.insert(answer.is_ok()),
+        };
     }
-    Some(outcome)
+    if is_there.len() > 1 {
+        return Trial::Undecided(
+            "several nodes answer in turn; have the load balancer keep a client on one node"
+                .to_owned(),
+        );
+    }
+    Trial::Failed(problem)
 }
 
 /// Says how Nix's commands get the token for a private cache, if only the daemon can read it.
@@ -207,6 +243,12 @@ pub(crate) fn trusted_tenants(about: &About, settings: &Settings) -> Vec<Problem
         .filter(|cache| cache.tenant && is_trusted(cache))
         .map(notice)
         .collect()
+}
+
+/// Whether a tenant's cache is the caller's own. A token of the team may have rights on all caches.
+fn is_callers(about: &About, cache: &CacheView) -> bool {
+    let mut granted = about.caches.iter().filter(|cache| cache.rights.is_any());
+    granted.clone().all(|cache| cache.view.tenant) && granted.any(|own| own.view == *cache)
 }
 
 fn team_caches(about: &About) -> impl Iterator<Item = &CacheView> {

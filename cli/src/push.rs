@@ -320,6 +320,16 @@ impl Plan {
         private::hold_back(&mut self.paths, &self.unknown, HoldCause::Unknown);
     }
 
+    /// Holds back paths that no private cache has yet, and their referrers.
+    pub(crate) fn hold_back_private(&mut self, is_private: impl Fn(&LocalPath) -> bool) {
+        let held = self
+            .to_send()
+            .filter(|path| is_private(path))
+            .map(|path| path.info.path.clone())
+            .collect();
+        private::hold_back(&mut self.paths, &held, HoldCause::Private);
+    }
+
     /// The paths to send that would lift a quarantine.
     pub(crate) fn quarantined(&self) -> impl Iterator<Item = (&LocalPath, Quarantine)> {
         let quarantined: BTreeSet<_> = self.reply.quarantined.iter().collect();

@@ -40,6 +40,7 @@ use crate::files;
 use crate::queue::backlog::{Backlog, Batch};
 
 pub(crate) mod backlog;
+pub(crate) mod owner;
 mod roots;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

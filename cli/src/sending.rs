@@ -18,6 +18,7 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, chain, count};
+use crate::machine::service;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::built::Mark;
 use crate::nix::{Closure, Extent, LocalPath, LocalStore};
@@ -163,7 +164,13 @@ pub(crate) async fn report_private_push(context: &Context, plan: &Plan) {
         let Ok(node) = context.own_node() else {
             return;
         };
-        if node.remember_private(paths).await.is_err() {
+        if let Err(error) = node.remember_private(paths).await {
+            if error.status().is_none() && service::is_set_up() {
+                context.ui.warn(format_args!(
+                    "this machine's node is off, and may later take these paths for public: once it runs, push them to \"{}\" again",
+                    plan.cache
+                ));
+            }
             return;
         }
     }
@@ -459,6 +466,16 @@ impl<'a> BatchPusher<'a> {
             plan.unknown.retain(|path| !own.contains(path));
         }
         plan.hold_back_unknown();
+        if let Some(claims) = &self.claims
+            && self.private_inputs == PrivatePaths::HoldBack
+            && !plan.is_private()
+        {
+            // Another build may need one that its `exec` has yet to push.
+            plan.hold_back_private(|LocalPath { info, .. }| {
+                let mut names = info.deriver.iter().chain([&info.path]);
+                names.any(|name| claims.contains(name))
+            });
+        }
         plan.hold_back_quarantined(|path, quarantine| {
             let entry = batch.get(&path.info.path);
             is_built_since(&path.info, path.registration, entry, quarantine)

@@ -472,13 +472,17 @@ fn bucket(table: &Table) -> Result<Option<S3Config>, ConfigError> {
     let Err(error) = s3::options(&config, Credentials::new("", "")).check() else {
         return Ok(Some(config));
     };
-    let (key, value) = match &error {
-        S3OptionsError::Endpoint(value) => ("s3.endpoint", value),
-        S3OptionsError::Bucket(value) => ("s3.bucket", value),
-        S3OptionsError::Prefix(value) => ("s3.prefix", value),
-        S3OptionsError::Region(value) => ("s3.region", value),
+    let (key, value, wanted) = match &error {
+        S3OptionsError::Endpoint(value) => ("s3.endpoint", value, "http:// or https:// and a host"),
+        S3OptionsError::Bucket(value) => ("s3.bucket", value, "3 to 63 of a-z, 0-9, `-` and `.`"),
+        S3OptionsError::Prefix(value) => (
+            "s3.prefix",
+            value,
+            "a short prefix of letters, digits, `-`, `.`, `_` and `/` that does not begin with `/`",
+        ),
+        S3OptionsError::Region(value) => ("s3.region", value, "a region such as eu-central-1"),
     };
-    Err(table.bad_value(key, value, &error.to_string()))
+    Err(table.bad_value(key, value, wanted))
 }
 
 fn oidc(table: &Table) -> Result<OidcConfig, ConfigError> {

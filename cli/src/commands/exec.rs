@@ -78,11 +78,17 @@ async fn run_and_push(
         status = pushing => status,
     };
     let queued = watcher.stop().await;
+    let has_claimed = claimer.is_some();
     if let Some(claimer) = claimer {
         claimer.stop().await;
     }
     let status = status?;
     let has_missed = mark.is_some_and(|mark| warn_of_unseen(ui, run, &store, mark));
+    if has_missed && has_claimed {
+        ui.warn(
+            "this machine's service may push those builds to its own cache, which may be public",
+        );
+    }
     let pushed = run.push_rest(ui, pusher, started, PUSH_MAX).await;
     let pushed = pushed.and_then(|paths| {
         queued?;

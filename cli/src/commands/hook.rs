@@ -25,7 +25,7 @@ use crate::nix::build_log::BuildLogs;
 use crate::nix::roots::{add_indirect_root, add_queue_root, ensure_link};
 use crate::nix::{LocalStore, build_time};
 use crate::queue::backlog::{Batch, QueueEntry};
-use crate::queue::{Queue, QueueError};
+use crate::queue::{Queue, QueueError, owner};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::run::Run;
 
@@ -194,15 +194,9 @@ fn as_user(
     group: u32,
     work: impl FnOnce() -> Result<(), HookError> + Send,
 ) -> io::Result<Result<(), HookError>> {
-    use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
-
-    let user = Uid::from_raw(user);
-    let group = Gid::from_raw(group);
     thread::scope(|scope| {
         let worker = thread::Builder::new().spawn_scoped(scope, || {
-            set_thread_groups(&[])?;
-            set_thread_res_gid(group, group, group)?;
-            set_thread_res_uid(user, user, user)?;
+            owner::switch_thread(user, group, &[])?;
             Ok(work())
         })?;
         worker
@@ -220,9 +214,7 @@ fn as_user(
 ) -> io::Result<Result<(), HookError>> {
     use std::os::unix::process::CommandExt;
 
-    let mut again = process::Command::new(env::current_exe()?);
-    again.args(env::args_os().skip(1));
-    again.uid(user).gid(group).status()?;
+    owner::same_command()?.uid(user).gid(group).status()?;
     Ok(Ok(()))
 }
 

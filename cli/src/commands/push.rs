@@ -143,6 +143,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     }
     failed.extend(too_large);
     awaited.retain(|path| failed.iter().all(|(failed, _)| failed != path));
+    let awaits_any = !awaited.is_empty();
     let mut not_durable = Vec::new();
     match args.wait {
         Some(PushWait::Copied) => {
@@ -165,9 +166,9 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     concluded?;
     match args.wait {
         _ if args.json => {}
-        Some(PushWait::Copied) => ui.note("The paths are with the team."),
+        Some(PushWait::Copied) if awaits_any => ui.note("The paths are with the team."),
         None if is_only_here => ui.note(ui.advice(ONLY_HERE)),
-        Some(PushWait::Durable) | None => {}
+        _ => {}
     }
     for path in &not_durable {
         ui.note(format_args!("not durable: {path}"));

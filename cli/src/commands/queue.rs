@@ -17,8 +17,8 @@ use crate::exit::{CliError, Result};
 use crate::format::{chain, count, date, span};
 use crate::machine::service;
 use crate::machine::unit::push_filter;
-use crate::queue::Queue;
 use crate::queue::backlog::QueueEntry;
+use crate::queue::{Queue, owner};
 use crate::sending::{BatchPusher, is_unavailable, observer};
 use crate::signals::{Signals, interruptible};
 use crate::steps::copies;
@@ -135,6 +135,7 @@ async fn start_over(queue: &Queue, refusal: Option<String>) -> Result<()> {
 
 /// Pushes the currently queued paths.
 async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
+    leave_to_owner(&Queue::new(context.queue_dir(&args.run.queue)?))?;
     let queue = open(context, &args.run.queue)?;
     let observer = observer(&context.ui, args.run.json, true);
     let send = send_args(&queue, &args.run.send);
@@ -181,6 +182,18 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     copies::wait(ui, &context.client()?, cache, None, deadline).await?;
     conclude(ui, args, &pushed)?;
     ui.note("All that was pushed here is with the team.");
+    Ok(())
+}
+
+/// Only root gets at the service's queue, but must not write among another user's files.
+fn leave_to_owner(queue: &Queue) -> Result<()> {
+    if rustix::process::geteuid().is_root()
+        && let Some((user, group)) = queue.owner()?
+    {
+        let home = queue.dir().parent().unwrap_or(queue.dir());
+        let error = owner::run_again_as(user, group, home);
+        return Err(CliError::file("act as the owner of", queue.dir())(error));
+    }
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use crate::args::UseArgs;
 use crate::client::Client;
 use crate::context::{Context, user_nix_conf};
 use crate::doctor;
+use crate::doctor::Trial;
 use crate::doctor::in_use::{check_effect, show_success};
 use crate::exit::{CliError, Result, fail_with};
 use crate::machine::apply::Restart;
@@ -123,13 +124,13 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
 /// Has Nix fetch a test path, and prints the outcome. Returns whether nothing speaks against the cache.
 async fn try_cache(ui: &Ui, client: &Client, cache: &CacheView, conf: &Path) -> bool {
     match doctor::try_alone(client, cache).await {
-        Some(Ok(())) => show_success(ui, &cache.name, conf),
-        Some(Err(problem)) => {
+        Trial::Fetched => show_success(ui, &cache.name, conf),
+        Trial::Failed(problem) => {
             ui.notes(doctor::describe(&problem).map(|line| ui.advice(&line)));
             return false;
         }
-        None => ui.note(format_args!(
-            "\"{}\" is in {}, but Nix could not try it",
+        Trial::Undecided(reason) => ui.note(format_args!(
+            "\"{}\" is in {}, but Nix could not try it: {reason}",
             cache.name,
             conf.display()
         )),

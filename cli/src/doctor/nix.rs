@@ -215,7 +215,9 @@ pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Res
     } else if detail.contains("unable to download") && !detail.contains("HTTP error") {
         "Nix does not reach an address: check its proxy variables. A Nix daemon has its own."
             .to_owned()
-    } else if cache.public || service::is_from_module() {
+    } else if detail.contains("HTTP error 5") || detail.contains("does not exist in binary cache") {
+        "The node, or a proxy in front of it, does not deliver: see their messages.".to_owned()
+    } else if cache.public || detail.contains("signature") || service::is_from_module() {
         set_up(cache)
     } else if let Some(netrc) = assignments(&["netrc-file"]).pop()
         && !Path::new(&netrc.place).starts_with(system_conf_dir())

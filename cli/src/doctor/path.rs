@@ -5,8 +5,9 @@ use std::path::Path;
 use std::{fs, mem};
 
 use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
-use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Notice};
+use attic_node_core::api::insight::{Problem, Severity};
+use attic_node_core::api::own_builds::OnlyHere;
 use attic_node_core::api::path_filter::{Availability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
@@ -72,9 +73,11 @@ impl<'a> Search<'a> {
         let mut problems = Vec::new();
         for path in &paths {
             let (more_facts, more_problems) = self.explain(&wanted.path, path, &mut needs).await?;
-            facts.extend(more_facts);
             problems.extend(more_problems);
-            problems.extend(self.only_here(path).await);
+            if !more_facts.is_empty() {
+                problems.extend(self.only_here(path, Notice).await);
+            }
+            facts.extend(more_facts);
         }
         // Nix would miss the sources that the derivation supplies.
         let supplies_sources = is_derivation(&wanted.path)
@@ -103,7 +106,7 @@ impl<'a> Search<'a> {
     }
 
     /// For a build of this machine that colleagues cannot get while it is off.
-    async fn only_here(&self, path: &StorePath) -> Option<Problem> {
+    async fn only_here(&self, path: &StorePath, severity: Severity) -> Option<Problem> {
         if !is_here(path) || !self.client.is_of_machine() {
             return None;
         }
@@ -111,10 +114,15 @@ impl<'a> Search<'a> {
             if let Ok(diagnosis) = self.viewer.diagnosis(&cache.name, path.hash()).await
                 && let Some(builds) = diagnosis.only_here
             {
-                return Some(Notice.of(
+                let remedy = if builds.count(&[OnlyHere::HeldBack]) > 0 {
+                    "`attic-node queue list` shows why, and the way out."
+                } else {
+                    "`attic-node status` tells when it is."
+                };
+                return Some(severity.of(
                     format!("{} is not with the team yet", path.name()),
                     own_builds::only_here(&builds),
-                    "`attic-node status` tells when it is.",
+                    remedy,
                 ));
             }
         }
@@ -176,7 +184,8 @@ impl<'a> Search<'a> {
                     );
                     return Ok((vec![place], problems));
                 }
-                match self.excluded_from_push(path).await? {
+                let queued = self.only_here(path, Error).await;
+                match self.excluded_from_push(path).await?.or(queued) {
                     Some(problem) => problems.push(problem),
                     None => problems.extend(self.why_missing(path, diagnoses).await),
                 }
@@ -662,7 +671,8 @@ pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)>
             "add the key to `nix-store.public-keys`",
         ),
         StoreOffer::Excluded => (
-            "it is excluded, or belongs to a private cache".to_owned(),
+            "it is excluded, or belongs to a private cache, or was built with a path that does"
+                .to_owned(),
             "change `nix-store.exclude`",
         ),
         StoreOffer::Damaged => (

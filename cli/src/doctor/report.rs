@@ -10,8 +10,8 @@ use crate::doctor::nix::DISTRUST;
 use crate::doctor::path::{Search, Wanted};
 use crate::doctor::settings::out_of_date;
 use crate::doctor::{
-    build_once, describe, examine, is_tenant, prove, remembered_misses, token_of_daemon,
-    trusted_tenants, unchecked, unreachable, unused, unused_private,
+    build_once, describe, examine, is_callers, is_tenant, prove, remembered_misses,
+    token_of_daemon, trusted_tenants, unchecked, unreachable, unused, unused_private,
 };
 use crate::exit::{CliError, Result};
 use crate::machine::caches::{NodeCaches, in_use};
@@ -52,8 +52,8 @@ impl Report {
             let has_token = report.is_for_tenant && client.token_text().is_some();
             let meant = about.caches.iter().filter(|cache| match name {
                 Some(name) => *name == cache.view.name,
-                None if has_token => cache.rights.is_any(),
-                None => !cache.view.tenant,
+                None if cache.view.tenant => has_token && is_callers(&about, &cache.view),
+                None => !has_token || cache.rights.is_any(),
             });
             caches = meant.map(|cache| &cache.view).collect();
         }
@@ -136,7 +136,7 @@ impl Report {
             .caches
             .iter()
             .filter(|cache| {
-                let is_own = report.is_for_tenant && cache.rights.is_any();
+                let is_own = report.is_for_tenant && is_callers(&about, &cache.view);
                 !cache.view.tenant || is_own || used.contains(&&cache.view)
             })
             .map(|cache| &cache.view)

@@ -100,6 +100,13 @@ impl NodeCaches {
                 let renames = self.renamed.iter().filter(|cache| cache.from == used.name);
                 for name in renames.map(|cache| &cache.to).chain([&used.name]) {
                     match self.get(name) {
+                        // A tenant has taken the name of a destroyed cache.
+                        Some(cache)
+                            if cache.is_tenants
+                                && !cache.has_had_any(&used.substituter.public_keys) =>
+                        {
+                            setup.remove_cache(name, url);
+                        }
                         Some(cache) => setup.use_cache(name, &cache.substituter),
                         None if self.is_complete => setup.remove_cache(name, url),
                         None => {}

@@ -147,6 +147,14 @@ impl Builds {
                         ended(path);
                     }
                 }
+                // Nix may end the activity only with the request, but the outputs are valid by now.
+                Ok(Message::HookStarted(path)) => {
+                    let before = self.running.len();
+                    self.running.retain(|_, running| *running != path);
+                    if self.running.len() < before {
+                        ended(path);
+                    }
+                }
                 Ok(Message::Finished) => is_finished = true,
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
                 Ok(Message::Other) | Err(_) => {}
@@ -163,6 +171,8 @@ enum Message {
     /// The id of an activity, and the derivation that it builds.
     Started(u64, String),
     Stopped(u64),
+    /// The post-build hook runs for this derivation.
+    HookStarted(String),
     /// The result of a request follows, or its error.
     Finished,
     Other,
@@ -178,17 +188,18 @@ fn read_message(bytes: &[u8]) -> io::Result<Message> {
     }
     let id = reader.number()?;
     let _level = reader.number()?;
-    if reader.number()? != BUILD {
+    let kind = reader.number()?;
+    if kind != BUILD && kind != POST_BUILD_HOOK {
         return Ok(Message::Other);
     }
     let _message = reader.text()?;
     let _fields = reader.number()?;
     let _field_type = reader.number()?;
     let path = reader.text()?;
-    Ok(if path.ends_with(".drv") {
-        Message::Started(id, path)
-    } else {
-        Message::Other
+    Ok(match kind {
+        _ if !path.ends_with(".drv") => Message::Other,
+        BUILD => Message::Started(id, path),
+        _ => Message::HookStarted(path),
     })
 }
 
@@ -197,6 +208,7 @@ const STOP_ACTIVITY: u64 = 0x5354_4f50;
 const LAST: u64 = 0x616c_7473;
 const ERROR: u64 = 0x6378_7470;
 const BUILD: u64 = 105;
+const POST_BUILD_HOOK: u64 = 110;
 const TEXT_LEN_MAX: u32 = 4096;
 
 #[cfg(test)]
@@ -241,6 +253,18 @@ mod tests {
             assert_eq!(ended, ["/a.drv"]);
             assert_eq!(builds.running.into_values().collect::<Vec<_>>(), ["/c.drv"]);
         }
+    }
+
+    #[test]
+    fn a_build_ends_once_when_its_post_build_hook_starts() {
+        let mut builds = Builds::default();
+        let mut ended = Vec::new();
+        for (id, kind) in [(1, BUILD), (2, POST_BUILD_HOOK)] {
+            builds.scan(&start(id, kind, b"/a.drv\0\0"), |path| ended.push(path));
+        }
+        assert_eq!(ended, ["/a.drv"]);
+        builds.scan(&words(&[STOP_ACTIVITY, 1]), |path| ended.push(path));
+        assert_eq!(ended, ["/a.drv"]);
     }
 
     #[tokio::test]

@@ -48,7 +48,7 @@ groups! {
         queue_paths: Level = "push_queue_paths", "Builds of this machine that wait to be pushed";
         only_here_paths: Level = "push_only_here_paths", "Builds of this machine that no other member and no bucket has yet";
         only_here_bytes: Level = "push_only_here_bytes", "NAR bytes of those builds";
-        queue_stalled: Level = "push_queue_stalled", "1 while their pushes fail, or nothing pushes them";
+        queue_stalled: Level = "push_queue_stalled", "1 while their pushes fail or are held back, or nothing pushes them";
     }
     GcMetrics {
         runs: Counter = "gc_runs", "Garbage collections finished";

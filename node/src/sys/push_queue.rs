@@ -186,19 +186,32 @@ impl QueueHealth {
             entries,
         }
     }
+
+    /// The paths that were held back at their last attempt, with the reasons.
+    pub(crate) fn held_back(&self, now: u64) -> impl Iterator<Item = (&StorePath, &str)> {
+        self.entries
+            .iter()
+            .filter(move |(_, entry)| {
+                HoldCause::of(entry).is_some() && now.abs_diff(entry.since) >= GRACE_SECONDS
+            })
+            .filter_map(|(path, entry)| Some((path, entry.reason.as_deref()?)))
+    }
 }
 
 fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Option<QueueStall> {
     // A time in the future came from a wrong clock, and must not hide a stall.
     let age = |time: u64| now.abs_diff(time);
-    for (path, entry) in entries {
+    let waiting = entries
+        .iter()
+        .filter(|(_, entry)| HoldCause::of(entry).is_none());
+    for (path, entry) in waiting.clone() {
         if let Some(reason) = &entry.reason
             && age(entry.since) >= GRACE_SECONDS
         {
             return Some(QueueStall::Failing(format!("{}: {reason}", path.name())));
         }
     }
-    let mut idle = entries.values().map(|entry| age(entry.since)).max()?;
+    let mut idle = waiting.map(|(_, entry)| age(entry.since)).max()?;
     // Each turn ends by writing this file.
     if let Ok(pending) = fs::metadata(dir.join(PENDING)) {
         idle = idle.min(age(pending.mtime().cast_unsigned()));

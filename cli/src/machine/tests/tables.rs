@@ -60,6 +60,24 @@ fn a_tenants_cache_is_neither_installed_nor_followed() {
 }
 
 #[test]
+fn a_tenant_who_takes_the_name_of_a_destroyed_cache_is_not_trusted() {
+    let mut world = World::new("");
+    world.create("scratch");
+    install(&mut world);
+    let correct = |world: &mut World| {
+        world.node.caches[1].is_tenants = true;
+        let node = world.node.clone();
+        world.apply(|wanted| node.correct(wanted, |_| false));
+        world.loaded_words("extra-trusted-public-keys")
+    };
+    assert_eq!(correct(&mut world).len(), 2, "a mark alone removes no key");
+    world.node.caches.pop();
+    world.create("scratch");
+    let main = world.node.caches[0].substituter.public_keys[0].clone();
+    assert_eq!(correct(&mut world), [main].into());
+}
+
+#[test]
 fn a_lost_cache_comes_back_only_when_asked_and_unless_it_was_given_up() {
     let mut world = World::new("");
     world.create("other");

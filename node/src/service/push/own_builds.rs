@@ -131,7 +131,7 @@ pub(crate) fn not_with_team(
 }
 
 /// `None` until a worker has run.
-fn queue_target(services: &Services) -> Option<QueueTarget> {
+pub(crate) fn queue_target(services: &Services) -> Option<QueueTarget> {
     let text = fs::read(services.local.data.queue().join(TARGET)).ok()?;
     serde_json::from_slice(&text).ok()
 }

@@ -4,6 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_store::StorePath;
+
 use crate::api::insight::Problem;
 use crate::api::insight::Severity::{Notice, Warning};
 use crate::api::own_builds::OwnBuilds;
@@ -23,7 +25,9 @@ use crate::sys::worker::Worker;
 
 pub(crate) struct Stalls {
     queue: Arc<QueueHealth>,
+    held_back: Option<Problem>,
     hindrance: Option<Hindrance>,
+    is_cut_off: bool,
     logs: Vec<Problem>,
     lost: Lost,
     pub(crate) own_builds: Option<OwnBuilds>,
@@ -39,6 +43,11 @@ impl Stalls {
                 Stalls {
                     own_builds: own_builds::all(services, &queue.entries),
                     dropped: Dropped::of(&dir, unix_now()),
+                    held_back: held_back(services, &queue),
+                    is_cut_off: services
+                        .cluster
+                        .get()
+                        .is_some_and(|cluster| cluster.context.connected().is_empty()),
                     hindrance: services
                         .local
                         .caches
@@ -57,15 +66,17 @@ impl Stalls {
         let push = &metrics.push;
         let own = self.own_builds.clone().unwrap_or_default();
         push.queue_paths.set(self.queue.entries.len() as u64);
-        push.queue_stalled.set(self.queue.stall.is_some().into());
+        let is_stalled = self.queue.stall.is_some() || self.held_back.is_some();
+        push.queue_stalled.set(is_stalled.into());
         push.only_here_paths.set(own.only_here_paths);
         push.only_here_bytes.set(own.only_here_bytes);
         metrics.logs_stalled.set(u64::from(!self.logs.is_empty()));
     }
 
     pub(crate) fn problems(self) -> impl Iterator<Item = Problem> {
-        unpushed(&self.queue, self.hindrance)
+        unpushed(&self.queue, self.hindrance, self.is_cut_off)
             .into_iter()
+            .chain(self.held_back)
             .chain(lost_lines(self.lost))
             .chain(dropped(self.dropped))
             .chain(self.logs)
@@ -89,7 +100,7 @@ fn lost_lines(lost: Lost) -> Vec<Problem> {
             "Builds are not pushed, because Nix runs another post-build-hook",
             other,
             format!(
-                "Nix runs only one. Add the line `{ours}` to that script, or remove its setting. Then run `sudo attic-node install`."
+                "Nix runs only one. Add the line `[ ! -x {ours} ] || {ours}` to that script, or remove its setting. Then run `sudo attic-node install`."
             ),
         ));
     }
@@ -121,14 +132,43 @@ fn dropped(dropped: Dropped) -> Option<Problem> {
     ))
 }
 
-fn unpushed(queue: &QueueHealth, hindrance: Option<Hindrance>) -> Option<Problem> {
+/// A path that was pushed by hand stays in the queue until its next attempt, and does not count.
+fn held_back(services: &Services, queue: &QueueHealth) -> Option<Problem> {
+    let target = own_builds::queue_target(services);
+    let is_pushed = |path: &StorePath| {
+        target.as_ref().is_some_and(|target| {
+            let listed = services.local.store.listed_path(&target.cache, path.hash());
+            listed.is_ok_and(|row| row.is_some())
+        })
+    };
+    let (path, reason) = queue
+        .held_back(unix_now())
+        .find(|(path, _)| !is_pushed(path))?;
+    Some(Warning.of(
+        "Builds are not pushed, because they are held back",
+        format!("{}: {reason}", path.name()),
+        "`attic-node queue list` shows why, and the way out.",
+    ))
+}
+
+fn unpushed(
+    queue: &QueueHealth,
+    hindrance: Option<Hindrance>,
+    is_cut_off: bool,
+) -> Option<Problem> {
     let waiting = format!("{} in the queue", queue.entries.len());
     if let Some(hindrance) = hindrance
         && !queue.entries.is_empty()
         && queue.stall != Some(QueueStall::NoWorker)
     {
         let title = format!("Builds wait in the queue, because {}", hindrance.cause());
-        return Some(Warning.of(title, waiting, hindrance.remedy()));
+        // A laptop that is away from the team is not unhealthy.
+        let severity = if is_cut_off && hindrance == Hindrance::NoSigner {
+            Notice
+        } else {
+            Warning
+        };
+        return Some(severity.of(title, waiting, hindrance.remedy()));
     }
     let restart =
         format!("{RESTART_PUSHER} for the service, or else `attic-node queue run CACHE`.");

@@ -243,7 +243,8 @@ fn the_service_leaves_the_builds_of_a_private_exec_alone_even_if_that_is_killed(
     exec("finished", "true").succeeds();
     exec("killed", "kill -KILL $PPID").fails();
     build(&machine, "ordinary");
-    until("the ordinary build", || is_listed(&machine, "-ordinary"));
+    machine.root_ok("attic-node queue flush main --wait");
+    assert!(is_listed(&machine, "-ordinary"));
     assert!(!is_listed(&machine, "-finished") && !is_listed(&machine, "-killed"));
 
     machine.root_ok("attic-node share on --builds");

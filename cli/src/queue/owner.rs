@@ -1,0 +1,55 @@
+//! Lets root act as the user who owns a queue.
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::{env, io};
+
+/// Makes the calling thread that of `user`, for good.
+#[cfg(target_os = "linux")]
+pub(crate) fn switch_thread(user: u32, group: u32, groups: &[u32]) -> io::Result<()> {
+    use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+    let user = Uid::from_raw(user);
+    let group = Gid::from_raw(group);
+    let groups: Vec<Gid> = groups.iter().copied().map(Gid::from_raw).collect();
+    set_thread_groups(&groups)?;
+    set_thread_res_gid(group, group, group)?;
+    set_thread_res_uid(user, user, user)?;
+    Ok(())
+}
+
+/// This program with its arguments.
+pub(crate) fn same_command() -> io::Result<Command> {
+    let mut command = Command::new(env::current_exe()?);
+    command.args(env::args_os().skip(1));
+    Ok(command)
+}
+
+/// Replaces this process by the same command of `user`. Returns only if that fails.
+pub(crate) fn run_again_as(user: u32, group: u32, home: &Path) -> io::Error {
+    let mut command = match same_command() {
+        Ok(command) => command,
+        Err(error) => return error,
+    };
+    // The Nix daemon may admit only the members of a group, and `Command` would drop them all.
+    #[cfg(target_os = "linux")]
+    if let Err(error) = switch_thread(user, group, &groups_of(user)) {
+        return error;
+    }
+    #[cfg(not(target_os = "linux"))]
+    command.uid(user).gid(group);
+    command.env("HOME", home).exec()
+}
+
+/// Empty for a user without an account.
+#[cfg(target_os = "linux")]
+fn groups_of(user: u32) -> Vec<u32> {
+    let Ok(listed) = Command::new("id").args(["-G", &user.to_string()]).output() else {
+        return Vec::new();
+    };
+    String::from_utf8_lossy(&listed.stdout)
+        .split_whitespace()
+        .filter_map(|group| group.parse().ok())
+        .collect()
+}
