@@ -6,7 +6,8 @@ use std::sync::Arc;
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, Clearance, StorePathHash};
 
-use crate::cluster::paths::eviction::{clearance, is_upstream};
+use crate::cluster::directory::provenance::is_upstream;
+use crate::cluster::paths::eviction::clearance;
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::Local;
 

@@ -9,8 +9,8 @@ use attic_p2p::link_speed::RATE_UNKNOWN;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
+use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::eviction::is_upstream;
 use crate::download::spec::NarEncoding;
 use crate::exchange::Exchange;
 use crate::source::RemotePath;

@@ -14,7 +14,7 @@ use attic_store::StorePathHash;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::cluster::paths::eviction::is_upstream;
+use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::requests::finder::Finder;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;

@@ -6,6 +6,7 @@ use attic_store::{NarHash, StorePathHash};
 use http_body_util::BodyExt;
 use serde_json::json;
 
+use crate::auth::Caller;
 use crate::caches::publish::Arrival;
 use crate::caches::samples::nar_of_file;
 use crate::exchange::announced::AnnouncedNar;
@@ -35,10 +36,9 @@ async fn a_writers_wrong_manifest_reaches_the_client_and_not_the_store() {
     let info = path_info(hash, nar, right.len() as u64);
     let cache = writer.cache("main");
     let published = writer.work(move |services| {
-        services
-            .local
-            .publisher
-            .publish(&cache, vec![info], Arrival::Put)
+        let push = services.own_push(&Caller::Admin);
+        let publisher = &services.local.publisher;
+        publisher.publish_for(&cache, vec![info], Arrival::Put, Some(&push))
     });
     published.await.remove(0).unwrap();
 

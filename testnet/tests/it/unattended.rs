@@ -246,9 +246,13 @@ fn the_hook_acts_as_the_owner_of_the_queue() {
     assert!(text.contains(base_name(&path)), "{text}");
     let node = TestNode::start();
     let queue = queue.display().to_string();
-    node.run(&["queue", "flush", "main", "--queue", &queue])
+    node.run(&["queue", "run", "main", "--queue", &queue])
         .exits_with(1)
         .prints("hint: run as that user");
+    // A flush goes on as the owner, who cannot read root's token.
+    node.run(&["queue", "flush", "main", "--queue", &queue])
+        .exits_with(1)
+        .prints("admin-token: Permission denied");
 }
 
 /// A directory's owner controls its symlinks, so root's hook must not follow them to a place that

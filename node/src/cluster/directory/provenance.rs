@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::record::{NarTag, PathOrigin, PathRecord};
 use attic_p2p::wire::Object;
+use attic_store::{PathInfo, TrustedKeys};
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
@@ -208,6 +209,15 @@ impl Permission for Provenance {
             Access::Downloading
         }
     }
+}
+
+/// Whether the path could be fetched again: one of the cache's upstreams signed it.
+pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool {
+    let all = local.config.upstreams.iter();
+    let upstreams = all.filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
+    let keys = TrustedKeys::new(upstreams.flat_map(|upstream| upstream.public_keys.clone()));
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
 /// Whether `author` took the push. A member also repeats the records of others, without their bytes.

@@ -30,6 +30,7 @@ use tokio::sync::Notify;
 
 use crate::caches::SharedCache;
 use crate::caches::announce::{Cause, GROUP};
+use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::{Members, now};
 use crate::cluster::paths::outbox::{Entries, Outbox};
@@ -180,8 +181,10 @@ impl PathAnnouncer {
         };
         if cause == Cause::Pushed {
             let at = self.view.push_time(cache.id, hash, now());
-            // A push that names no pusher counts as its author's.
-            record.origin = if record.pushers.is_empty() {
+            // A push that names no pusher counts as its author's. That is right only for a download.
+            let is_of_unknown_member =
+                record.pushers.is_empty() && !is_upstream(&self.local, cache, &record.info);
+            record.origin = if is_of_unknown_member {
                 PathOrigin::Repeat(at)
             } else {
                 PathOrigin::Push(at)

@@ -2,13 +2,13 @@
 
 use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;
-use attic_store::{Clearance, PathInfo, Store, TrustedKeys};
+use attic_store::{Clearance, PathInfo, Store};
 
-use crate::caches::{Cache, SharedCache};
+use crate::caches::SharedCache;
+use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
-use crate::local::Local;
 
 /// Whether a stored path of a shared cache may be evicted even if no upstream has it.
 pub(crate) fn clearance(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> Clearance {
@@ -31,15 +31,6 @@ pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: 
     let path = (cache.id, *info.path.hash());
     promises.bucket_copies.clearance(path) != Clearance::Refused
         || is_upstream(&promises.context.local, cache, info)
-}
-
-/// Whether the path could be fetched again: one of the cache's upstreams signed it.
-pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool {
-    let all = local.config.upstreams.iter();
-    let upstreams = all.filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
-    let keys = TrustedKeys::new(upstreams.flat_map(|upstream| upstream.public_keys.clone()));
-    let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
 /// With no bucket and no other member, the node evicts like a standalone one.

@@ -5,7 +5,7 @@ use attic_store::{PathInfo, StorePathHash};
 
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::SharedCache;
-use crate::cluster::paths::eviction::is_upstream;
+use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::paths::promises::Promises;
 
 /// Looks at the paths of one cache.

@@ -6,9 +6,10 @@ use attic_store::{StorePath, StorePathHash};
 
 use crate::api::cluster::{LostPath, LostPaths};
 use crate::caches::SharedCache;
+use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::eviction::{is_alone, is_upstream};
+use crate::cluster::paths::eviction::is_alone;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::promises::shortage::Lost;
 

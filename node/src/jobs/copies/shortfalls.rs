@@ -8,9 +8,9 @@ use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
 use crate::caches::SharedCache;
+use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::directory::view::Logs;
 use crate::cluster::network::path_build::Build;
-use crate::cluster::paths::eviction::is_upstream;
 use crate::cluster::paths::promises::shortage::SolePushes;
 use crate::cluster::paths::promises::{Census, Promises};
 use crate::cluster::paths::sole::SoleCopies;

@@ -26,7 +26,9 @@ fn only_an_administrator_sees_a_members_trouble_and_the_savings_of_all() {
         let peers = cluster[0].run_ok(&["peers"]);
         assert!(!peers.stdout.contains("Builds are not pushed"), "{peers}");
         peers.stderr.contains("Builds are not pushed")
-            && peers.stderr.contains("Saved on 3 machines: 2 builds")
+            && peers
+                .stderr
+                .contains("Saved on 3 machines, without 1 member that did not answer: 2 builds")
     });
     run_on_terminal(&cluster[0].cli().command(&["peers"])).prints("HEALTH");
     assert!(
