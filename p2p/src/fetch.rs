@@ -4,10 +4,10 @@
 //! go in, actions come out, time is an argument, randomness is a seed. The caller moves the bytes
 //! and verifies every chunk before it reports it.
 //!
-//! - A client reads in order, so the [`WINDOW`] of segments at the reader comes first and in order.
+//! - A client reads in order, so the [`WINDOW`] of sections at the reader comes first and in order.
 //!   Everything behind it, up to the read-ahead the caller allows, comes rarest first with ties
 //!   broken by the seed: so that nodes fetching the same NAR hold different pieces and can trade.
-//! - A request covers a block of one segment. [`PeerTable`] bounds the bytes in flight per peer, and
+//! - A request covers a block of one section. [`PeerTable`] bounds the bytes in flight per peer, and
 //!   [`ACTIVE_MAX`] the number of peers. The better of two random sources gets the request, so that
 //!   nodes with the same information do not all choose the same peer.
 //! - Downloads share a peer by [`Urgency`]. A request that is queued behind others is not late:
@@ -16,8 +16,8 @@
 //!   of the NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of
 //!   wrong bytes is banned.
 //! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks
-//!   one node to fetch each scarce segment. The others wait, and take over if nothing moves.
-//! - Near sources come before far ones. A node *claims* the segments that it asks of a far source, and
+//!   one node to fetch each scarce section. The others wait, and take over if nothing moves.
+//! - Near sources come before far ones. A node *claims* the sections that it asks of a far source, and
 //!   its neighbours wait for them, so that each crosses their line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
@@ -45,19 +45,19 @@ use attic_store::NarHash;
 use attic_store::split_mix::SplitMix64;
 
 use crate::fetch::chunks::ChunkMap;
-use crate::fetch::claims::SegmentClaims;
+use crate::fetch::claims::SectionClaims;
 use crate::fetch::rendezvous::Rendezvous;
 use crate::fetch::requests::{Requests, Settled};
 use crate::fetch::sources::Sources;
 use crate::ids::NodeId;
 use crate::peer_stats::{PeerTable, Urgency};
-use crate::wire::{Have, Layout, SegmentSet};
+use crate::wire::{Have, Layout, SectionSet};
 
 pub use claims::CLAIM_LASTS;
 pub use event::{Action, BanReason, Event, FetchError, FetchStats, RequestId, Tier};
 pub use sources::SOURCES_MAX;
 
-/// Segments at the reader that are fetched strictly in order.
+/// Sections at the reader that are fetched strictly in order.
 pub const WINDOW: u32 = 4;
 /// The most sources that are asked at a time for one NAR.
 pub const ACTIVE_MAX: usize = 6;
@@ -83,7 +83,7 @@ pub struct FetchOptions {
     /// How it is cut.
     pub layout: Arc<Layout>,
     /// Bytes of frames that may be fetched beyond the reader's chunk; `u64::MAX` when every chunk
-    /// goes to disk. The reader's own segment is always fetched.
+    /// goes to disk. The reader's own section is always fetched.
     pub read_ahead: u64,
     /// Breaks ties; different at every node, or all fetch in the same order.
     pub seed: u64,
@@ -99,7 +99,7 @@ pub struct Fetch {
     sources: Sources,
     requests: Requests,
     rendezvous: Rendezvous,
-    claims: SegmentClaims,
+    claims: SectionClaims,
     random: SplitMix64,
     reader: u32,
     hedge_left: u64,
@@ -129,10 +129,10 @@ impl Fetch {
             me: options.me,
             read_ahead: options.read_ahead,
             chunks: ChunkMap::new(layout.clone()),
-            sources: Sources::new(options.nar, layout.segments()),
+            sources: Sources::new(options.nar, layout.sections()),
             requests: Requests::default(),
             rendezvous: Rendezvous::new(now),
-            claims: SegmentClaims::default(),
+            claims: SectionClaims::default(),
             random: SplitMix64::new(options.seed),
             layout,
             reader: 0,
@@ -151,7 +151,7 @@ impl Fetch {
         }
     }
 
-    /// Marks chunks as held before anything is asked for. Segments that become complete are in
+    /// Marks chunks as held before anything is asked for. Sections that become complete are in
     /// [`Fetch::held`], without an action.
     pub fn hold(&mut self, chunks: impl IntoIterator<Item = u32>) {
         for chunk in chunks {
@@ -199,7 +199,7 @@ impl Fetch {
         !has_choice
             && self
                 .needed()
-                .all(|segment| self.chunks.open_in(segment) == 0)
+                .all(|section| self.chunks.open_in(section) == 0)
     }
 
     /// Ends the download and cancels all requests.
@@ -210,8 +210,8 @@ impl Fetch {
         std::mem::take(&mut self.actions)
     }
 
-    /// The segments of which every chunk is held.
-    pub fn held(&self) -> &SegmentSet {
+    /// The sections of which every chunk is held.
+    pub fn held(&self) -> &SectionSet {
         &self.chunks.held
     }
 
@@ -229,7 +229,7 @@ impl Fetch {
     fn apply(&mut self, now: Duration, event: Event, peers: &mut PeerTable) -> bool {
         match event {
             Event::Source { node, .. } if node == self.me || peers.snapshot(now, &node).banned => {}
-            Event::Source { node, tier, have } => match self.segments(have) {
+            Event::Source { node, tier, have } => match self.sections(have) {
                 Some(have) => {
                     self.sources.set(node, tier, have);
                     self.rendezvous.moved = now;
@@ -242,8 +242,8 @@ impl Fetch {
                     self.lose(node, peers);
                 }
             },
-            Event::Gained { node, segments } => self.gained(now, node, &segments),
-            Event::Claimed { node, segments } => self.claimed(now, node, segments),
+            Event::Gained { node, sections } => self.gained(now, node, &sections),
+            Event::Claimed { node, sections } => self.claimed(now, node, sections),
             Event::Gone { node } => self.lose(node, peers),
             Event::Resuming => self.sourceless_since = None,
             Event::Arrived {
@@ -280,7 +280,7 @@ impl Fetch {
                 chunk,
             } => match chunk.filter(|chunk| *chunk < self.layout.chunks()) {
                 Some(chunk) => {
-                    self.sources.lose(node, self.layout.segment_of(chunk));
+                    self.sources.lose(node, self.layout.section_of(chunk));
                     if self.requests.settle(request, node, chunk).is_some() {
                         self.released(node, &[chunk], peers);
                     }
@@ -304,20 +304,20 @@ impl Fetch {
         true
     }
 
-    /// The segments that a peer announced; `None` if the peer is no source.
-    fn segments(&self, have: Have) -> Option<SegmentSet> {
+    /// The sections that a peer announced; `None` if the peer is no source.
+    fn sections(&self, have: Have) -> Option<SectionSet> {
         match have {
-            Have::Complete => Some(SegmentSet::full(self.layout.segments())),
-            Have::Partial(have) if have.len() == self.layout.segments() => Some(have),
+            Have::Complete => Some(SectionSet::full(self.layout.sections())),
+            Have::Partial(have) if have.len() == self.layout.sections() => Some(have),
             Have::Partial(_) | Have::Nothing => None,
         }
     }
 
-    fn gained(&mut self, now: Duration, node: NodeId, segments: &[u32]) {
-        for &segment in segments {
-            let was_scarce = self.sources.is_scarce(segment);
-            self.sources.gain(node, segment);
-            if was_scarce && !self.sources.is_scarce(segment) && !self.held().contains(segment) {
+    fn gained(&mut self, now: Duration, node: NodeId, sections: &[u32]) {
+        for &section in sections {
+            let was_scarce = self.sources.is_scarce(section);
+            self.sources.gain(node, section);
+            if was_scarce && !self.sources.is_scarce(section) && !self.held().contains(section) {
                 self.rendezvous.moved = now;
             }
         }
@@ -370,8 +370,8 @@ impl Fetch {
             return;
         }
         let twice = self.chunks.request_count(chunk) > 0;
-        if let Some(segment) = self.chunks.hold(chunk) {
-            self.actions.push(Action::Complete { segment });
+        if let Some(section) = self.chunks.hold(chunk) {
+            self.actions.push(Action::Complete { section });
         }
         self.progressed = now;
         if twice {

@@ -148,8 +148,8 @@ impl Provider {
                     requester.unsent = requester.unsent.saturating_sub(bytes);
                 }
             }
-            Event::Gained { object, segments } => self.gained(object, &segments),
-            Event::Claimed { object, segments } => self.claimed(now, object, segments),
+            Event::Gained { object, sections } => self.gained(object, &sections),
+            Event::Claimed { object, sections } => self.claimed(now, object, sections),
             Event::Tick => self.expire(now),
         }
         self.serve(now);

@@ -14,7 +14,7 @@
 //! | 1 | [`Hello`] | both, once, first | protocol `u16`, capabilities `u32`, window `u32`, cluster 16 |
 //! | 2 | [`Frame::HaveQuery`] | requester | object |
 //! | 3 | [`Frame::Have`] | responder | [`Have`] |
-//! | 4 | [`Frame::HaveDelta`] | responder | segments, `u32` each |
+//! | 4 | [`Frame::HaveDelta`] | responder | sections, `u32` each |
 //! | 5 | [`Frame::Get`] | requester | object, priority `u8`, deadline `u32` ms, ranges (`u32`, `u32`) |
 //! | 6 | [`Frame::GetMany`] | requester | objects |
 //! | 7 | [`Frame::Data`] | responder | chunk `u32`, the chunk's frame; flag 1: last of the request |
@@ -29,7 +29,7 @@
 //! | 16 | – | requester | cache 16: the cache that the next frame refers to |
 //! | 17 | [`BaseRegions`] of the next `Get` | requester | store path hash 20, NarHash 32, regions (offset `u64`, length `u32`) |
 //! | 18 | [`Frame::Delta`] | responder | chunk `u32`, the delta; flag 1: last of the request |
-//! | 19 | [`Frame::Claim`] | responder | segments, `u32` each |
+//! | 19 | [`Frame::Claim`] | responder | sections, `u32` each |
 //!
 //! An object is a NarHash and a manifest id, 64 bytes. A request's base and its cache are sent in
 //! separate frames before it, which older versions skip.
@@ -39,7 +39,7 @@ mod decoder;
 mod encode;
 mod frame;
 mod payload;
-mod segments;
+mod sections;
 
 #[cfg(test)]
 mod tests;
@@ -52,4 +52,4 @@ pub use frame::{
     MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, OBJECTS_MAX, OTHERS_MAX, Object, PAYLOAD_LEN_MAX,
     PROTOCOL, Priority, RANGES_MAX, REGIONS_MAX, RequestNumber, WireError,
 };
-pub use segments::{Layout, LayoutError, SEGMENT_LEN_MAX, SEGMENT_LEN_MIN, SegmentSet};
+pub use sections::{Layout, LayoutError, SECTION_LEN_MAX, SECTION_LEN_MIN, SectionSet};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::{ChunkRange, Have, Layout, Object, SegmentSet};
+use attic_p2p::wire::{ChunkRange, Have, Layout, Object, SectionSet};
 use attic_store::bucket::pack::BucketPlace;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
@@ -210,23 +210,23 @@ impl BucketChunks {
     }
 }
 
-/// The available segments of a NAR. `None` if it has no layout.
+/// The available sections of a NAR. `None` if it has no layout.
 fn have(manifest: &Manifest, places: &[Option<BucketPlace>]) -> Option<Have> {
     if places.iter().all(Option::is_some) {
         return Some(Have::Complete);
     }
     let layout = Layout::of(manifest).ok()?;
-    let mut segments = SegmentSet::empty(layout.segments());
-    for segment in 0..layout.segments() {
-        let mut chunks = layout.chunks_of(segment);
+    let mut sections = SectionSet::empty(layout.sections());
+    for section in 0..layout.sections() {
+        let mut chunks = layout.chunks_of(section);
         if chunks.all(|chunk| places[chunk as usize].is_some()) {
-            segments.insert(segment);
+            sections.insert(section);
         }
     }
-    Some(if segments.is_empty() {
+    Some(if sections.is_empty() {
         Have::Nothing
     } else {
-        Have::Partial(segments)
+        Have::Partial(sections)
     })
 }
 

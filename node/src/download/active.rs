@@ -164,9 +164,9 @@ impl Download {
     }
 
     pub(crate) fn have(&self) -> Have {
-        match &self.state.borrow().segments {
-            Some(segments) if segments.is_full() => Have::Complete,
-            Some(segments) => Have::Partial(segments.clone()),
+        match &self.state.borrow().sections {
+            Some(sections) if sections.is_full() => Have::Complete,
+            Some(sections) => Have::Partial(sections.clone()),
             None => Have::Nothing,
         }
     }

@@ -1,4 +1,4 @@
-//! The chunks of a NAR whose manifest is known, and their division into segments.
+//! The chunks of a NAR whose manifest is known, and their division into sections.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::SegmentSet;
+use attic_p2p::wire::SectionSet;
 
 use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
@@ -13,8 +13,8 @@ use crate::download::spec::{Holdback, NarEncoding, Purpose};
 
 pub(super) struct DownloadState {
     slots: Vec<Slot>,
-    /// The segments whose chunks have all arrived, once the manifest is known.
-    pub(super) segments: Option<SegmentSet>,
+    /// The sections whose chunks have all arrived, once the manifest is known.
+    pub(super) sections: Option<SectionSet>,
     is_pass_through: bool,
     pub(super) holdback: Holdback,
     /// Whether every block has arrived or has a source.
@@ -63,7 +63,7 @@ impl DownloadState {
     pub(super) fn new(holdback: Holdback, is_pass_through: bool) -> DownloadState {
         DownloadState {
             slots: Vec::new(),
-            segments: None,
+            sections: None,
             is_pass_through,
             holdback,
             is_available: false,
@@ -101,7 +101,7 @@ impl DownloadState {
                 }
             })
             .collect();
-        self.segments = Some(SegmentSet::empty(map.layout.segments()));
+        self.sections = Some(SectionSet::empty(map.layout.sections()));
     }
 
     pub(super) fn put(&mut self, map: &ChunkMap, chunk: u32, block: Block) {
@@ -109,12 +109,12 @@ impl DownloadState {
             return;
         }
         self.slots[chunk as usize].block.get_or_insert(block);
-        let segment = map.layout.segment_of(chunk);
-        let mut chunks = map.layout.chunks_of(segment).rev();
+        let section = map.layout.section_of(chunk);
+        let mut chunks = map.layout.chunks_of(section).rev();
         if chunks.all(|chunk| self.block(chunk as usize).is_some())
-            && let Some(segments) = &mut self.segments
+            && let Some(sections) = &mut self.sections
         {
-            segments.insert(segment);
+            sections.insert(section);
         }
     }
 
@@ -220,7 +220,7 @@ impl DownloadState {
             self.slots.len()
         };
         let read = self.positions().min().unwrap_or(unread);
-        let is_chunked_pass_through = self.is_pass_through && self.segments.is_some();
+        let is_chunked_pass_through = self.is_pass_through && self.sections.is_some();
         self.is_partial |= is_chunked_pass_through && !self.was_read && read > self.checked;
         let end = if self.is_partial {
             read

@@ -35,7 +35,7 @@ use crate::exchange::traffic::Traffic;
 /// A request to a peer.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    /// The segments that the peer holds, with later updates.
+    /// The sections that the peer holds, with later updates.
     Have(Object),
     /// The encoded manifest.
     Manifest(Object),
@@ -91,9 +91,9 @@ pub(crate) struct Response {
 
 pub(crate) enum ResponseBody {
     Have(Have),
-    /// More segments.
+    /// More sections.
     Gained(Vec<u32>),
-    /// Segments that the peer is fetching from a far source.
+    /// Sections that the peer is fetching from a far source.
     Claim(Vec<u32>),
     /// Other nodes fetching the object.
     Others(Vec<NodeId>),
@@ -464,8 +464,8 @@ fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, Respo
     let is_delta = matches!(frame, Frame::Delta { .. });
     Some(match frame {
         Frame::Have { req, have } => (req, ResponseBody::Have(have), false),
-        Frame::HaveDelta { req, segments } => (req, ResponseBody::Gained(segments), false),
-        Frame::Claim { req, segments } => (req, ResponseBody::Claim(segments), false),
+        Frame::HaveDelta { req, sections } => (req, ResponseBody::Gained(sections), false),
+        Frame::Claim { req, sections } => (req, ResponseBody::Claim(sections), false),
         Frame::Others { req, nodes } => (req, ResponseBody::Others(nodes), false),
         Frame::Data {
             req,
@@ -580,7 +580,7 @@ const OPEN_PATIENCE: Duration = Duration::from_secs(10);
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Maximum queued requests. Beyond this the peer counts as stuck.
 const OUTBOX_MAX: usize = 4096;
-/// Maximum answers to one `Have` query. Each segment is reported once.
+/// Maximum answers to one `Have` query. Each section is reported once.
 const HAVES_MAX: u32 = 1 << 16;
 /// The shortest part of a manifest, except for its last. Tiny parts would pass for progress.
 pub(crate) const MANIFEST_PART_LEN_MIN: usize = 64 << 10;

@@ -47,7 +47,7 @@ pub(crate) struct ChunkProviderParts {
     pub(crate) exchange: Exchange,
     pub(crate) permission: Arc<dyn Permission>,
     pub(crate) deltas: Arc<DeltaEncoder>,
-    /// The start of each download of chunks, and its new segments.
+    /// The start of each download of chunks, and its new sections.
     pub(crate) gained: mpsc::Receiver<Event>,
     /// The streams that peers open. Each replaces any earlier stream of the same peer.
     pub(crate) streams: mpsc::Receiver<BulkStream>,

@@ -43,7 +43,7 @@ mod transfer;
 pub(crate) struct ChunkFetcher(Arc<ChunkContext>);
 
 impl ChunkFetcher {
-    /// The receiver gets each transfer's start and its new segments, for the peers that wait for
+    /// The receiver gets each transfer's start and its new sections, for the peers that wait for
     /// them.
     pub(crate) fn new(
         exchange: Exchange,

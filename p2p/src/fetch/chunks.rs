@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::wire::{ChunkRange, Layout, RANGES_MAX, SegmentSet};
+use crate::wire::{ChunkRange, Layout, RANGES_MAX, SectionSet};
 
 /// The state of every chunk of one NAR.
 ///
@@ -12,23 +12,23 @@ pub(super) struct ChunkMap {
     layout: Arc<Layout>,
     /// Number of requests for each chunk, or [`HELD`].
     requested: Vec<u8>,
-    /// Chunks of each segment that are not held.
+    /// Chunks of each section that are not held.
     missing: Vec<u32>,
-    /// Chunks of each segment that are open.
+    /// Chunks of each section that are open.
     open: Vec<u32>,
-    pub(super) held: SegmentSet,
+    pub(super) held: SectionSet,
 }
 
 impl ChunkMap {
     pub(super) fn new(layout: Arc<Layout>) -> ChunkMap {
-        let counts: Vec<u32> = (0..layout.segments())
-            .map(|segment| layout.chunks_of(segment).len() as u32)
+        let counts: Vec<u32> = (0..layout.sections())
+            .map(|section| layout.chunks_of(section).len() as u32)
             .collect();
         ChunkMap {
             requested: vec![0; layout.chunks() as usize],
             missing: counts.clone(),
             open: counts,
-            held: SegmentSet::empty(layout.segments()),
+            held: SectionSet::empty(layout.sections()),
             layout,
         }
     }
@@ -45,33 +45,33 @@ impl ChunkMap {
         }
     }
 
-    /// How many chunks of a segment are open.
-    pub(super) fn open_in(&self, segment: u32) -> u32 {
-        self.open[segment as usize]
+    /// How many chunks of a section are open.
+    pub(super) fn open_in(&self, section: u32) -> u32 {
+        self.open[section as usize]
     }
 
-    /// Whether some chunks of a segment are held or asked for.
-    pub(super) fn is_started(&self, segment: u32) -> bool {
-        (self.open_in(segment) as usize) < self.layout.chunks_of(segment).len()
+    /// Whether some chunks of a section are held or asked for.
+    pub(super) fn is_started(&self, section: u32) -> bool {
+        (self.open_in(section) as usize) < self.layout.chunks_of(section).len()
     }
 
-    /// Marks a chunk as held, unless it is out of range. Returns the segment that this completes.
+    /// Marks a chunk as held, unless it is out of range. Returns the section that this completes.
     pub(super) fn hold(&mut self, chunk: u32) -> Option<u32> {
         let request_count = std::mem::replace(self.requested.get_mut(chunk as usize)?, HELD);
         if request_count == HELD {
             return None;
         }
-        let segment = self.layout.segment_of(chunk);
-        self.open[segment as usize] -= u32::from(request_count == 0);
-        self.missing[segment as usize] -= 1;
-        (self.missing[segment as usize] == 0 && self.held.insert(segment)).then_some(segment)
+        let section = self.layout.section_of(chunk);
+        self.open[section as usize] -= u32::from(request_count == 0);
+        self.missing[section as usize] -= 1;
+        (self.missing[section as usize] == 0 && self.held.insert(section)).then_some(section)
     }
 
     /// Adds a request for the chunk, which must not be held.
     pub(super) fn add_request(&mut self, chunk: u32) {
         let requested = &mut self.requested[chunk as usize];
         if *requested == 0 {
-            self.open[self.layout.segment_of(chunk) as usize] -= 1;
+            self.open[self.layout.section_of(chunk) as usize] -= 1;
         }
         *requested = (*requested + 1).min(HELD - 1);
     }
@@ -83,19 +83,19 @@ impl ChunkMap {
             0 | HELD => {}
             1 => {
                 *requested = 0;
-                self.open[self.layout.segment_of(chunk) as usize] += 1;
+                self.open[self.layout.section_of(chunk) as usize] += 1;
             }
             _ => *requested -= 1,
         }
     }
 
-    /// The first open chunks of a segment, as many as fit into `bytes` but at least one, in at most
+    /// The first open chunks of a section, as many as fit into `bytes` but at least one, in at most
     /// [`RANGES_MAX`] runs.
-    pub(super) fn block(&self, segment: u32, bytes: u64) -> Vec<u32> {
+    pub(super) fn block(&self, section: u32, bytes: u64) -> Vec<u32> {
         let mut block: Vec<u32> = Vec::new();
         let mut len = 0;
         let mut runs = 0;
-        for chunk in self.layout.chunks_of(segment) {
+        for chunk in self.layout.chunks_of(section) {
             if self.requested[chunk as usize] != 0 {
                 continue;
             }

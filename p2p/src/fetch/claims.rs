@@ -1,4 +1,4 @@
-//! Claims: the segments that nodes of the local network are fetching from a far source.
+//! Claims: the sections that nodes of the local network are fetching from a far source.
 //!
 //! A claim is repeated while its source delivers, and lapses soon otherwise. So a node waits as long
 //! as a slow line takes, but not for a neighbour that has fallen asleep.
@@ -13,7 +13,7 @@ use crate::wire::DELTA_MAX;
 pub const CLAIM_LASTS: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
-pub(super) struct SegmentClaims {
+pub(super) struct SectionClaims {
     own: BTreeSet<u32>,
     renew_at: Duration,
     /// At most one for each source.
@@ -22,15 +22,15 @@ pub(super) struct SegmentClaims {
 
 #[derive(Debug, Default)]
 struct Claim {
-    segments: BTreeSet<u32>,
+    sections: BTreeSet<u32>,
     renewed_at: Duration,
     /// The neighbour's first claim since it last sent a chunk.
     owed_since: Option<Duration>,
 }
 
-impl SegmentClaims {
-    pub(super) fn add_own(&mut self, segment: u32) {
-        if self.own.insert(segment) {
+impl SectionClaims {
+    pub(super) fn add_own(&mut self, section: u32) {
+        if self.own.insert(section) {
             self.renew_at = Duration::ZERO;
         }
     }
@@ -39,8 +39,8 @@ impl SegmentClaims {
         self.own.retain(keep);
     }
 
-    pub(super) fn is_own(&self, segment: u32) -> bool {
-        self.own.contains(&segment)
+    pub(super) fn is_own(&self, section: u32) -> bool {
+        self.own.contains(&section)
     }
 
     /// This node's claim, if it has grown or has to be repeated.
@@ -52,9 +52,9 @@ impl SegmentClaims {
         Some(self.own.iter().copied().take(DELTA_MAX).collect())
     }
 
-    pub(super) fn set(&mut self, now: Duration, node: NodeId, segments: Vec<u32>) {
+    pub(super) fn set(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
         let claim = self.neighbours.entry(node).or_default();
-        claim.segments = segments.into_iter().collect();
+        claim.sections = sections.into_iter().collect();
         claim.renewed_at = now;
         claim.owed_since.get_or_insert(now);
     }
@@ -69,13 +69,13 @@ impl SegmentClaims {
         self.neighbours.remove(node);
     }
 
-    /// Whether this node leaves a segment to a neighbour.
-    pub(super) fn is_taken(&self, now: Duration, segment: u32) -> bool {
-        !self.is_own(segment)
+    /// Whether this node leaves a section to a neighbour.
+    pub(super) fn is_taken(&self, now: Duration, section: u32) -> bool {
+        !self.is_own(section)
             && self
                 .neighbours
                 .values()
-                .any(|claim| claim.holds(now) && claim.segments.contains(&segment))
+                .any(|claim| claim.holds(now) && claim.sections.contains(&section))
     }
 }
 

@@ -11,11 +11,11 @@ use crate::wire::{ChunkRange, Have};
 /// Network distance of a source. Nearer sources are preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Tier {
-    /// On the same network segment.
+    /// On the same local network.
     Lan,
-    /// On the same segment, but many nodes there fetch from it, so they share its cable.
+    /// On the same local network, but many nodes there fetch from it, so they share its cable.
     Crowded,
-    /// On the same segment by Wi-Fi, where its bytes take air time from all others.
+    /// On the same local network by Wi-Fi, where its bytes take air time from all others.
     Wireless,
     /// At the same site.
     Site,
@@ -53,7 +53,7 @@ impl RequestId {
 /// An input to a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A peer announced its segments, replacing its earlier announcement. A peer that is still
+    /// A peer announced its sections, replacing its earlier announcement. A peer that is still
     /// fetching sends [`Have::Partial`], even if empty. A bitmap of the wrong length disqualifies
     /// the peer.
     Source {
@@ -61,22 +61,22 @@ pub enum Event {
         node: NodeId,
         /// Its distance.
         tier: Tier,
-        /// Its segments.
+        /// Its sections.
         have: Have,
     },
-    /// A source gained segments.
+    /// A source gained sections.
     Gained {
         /// The source.
         node: NodeId,
-        /// The new segments. Out-of-range segments are ignored.
-        segments: Vec<u32>,
+        /// The new sections. Out-of-range sections are ignored.
+        sections: Vec<u32>,
     },
-    /// A source is fetching segments from a far source. Replaces its earlier claim.
+    /// A source is fetching sections from a far source. Replaces its earlier claim.
     Claimed {
         /// The source. Ignored unless it is on the local network.
         node: NodeId,
-        /// The segments.
-        segments: Vec<u32>,
+        /// The sections.
+        sections: Vec<u32>,
     },
     /// The connection to a source ended.
     Gone {
@@ -151,7 +151,7 @@ pub enum Action {
         node: NodeId,
         /// Identifies the responses.
         request: RequestId,
-        /// At most [`RANGES_MAX`](crate::wire::RANGES_MAX) chunk ranges of one segment.
+        /// At most [`RANGES_MAX`](crate::wire::RANGES_MAX) chunk ranges of one section.
         ranges: Vec<ChunkRange>,
         /// The request timeout.
         deadline: Duration,
@@ -172,17 +172,17 @@ pub enum Action {
         /// The reason.
         why: BanReason,
     },
-    /// A segment is complete. Announce it to interested peers.
+    /// A section is complete. Announce it to interested peers.
     Complete {
-        /// The segment's index.
-        segment: u32,
+        /// The section's index.
+        section: u32,
     },
-    /// Tell interested peers that these segments are on their way from a far source.
+    /// Tell interested peers that these sections are on their way from a far source.
     Claim {
         /// Not empty.
-        segments: Vec<u32>,
+        sections: Vec<u32>,
     },
-    /// Look for more sources: no usable source holds a needed segment. At most once a second.
+    /// Look for more sources: no usable source holds a needed section. At most once a second.
     FindSources,
     /// Every chunk is held. The last action.
     Done,

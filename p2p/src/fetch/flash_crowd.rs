@@ -24,10 +24,10 @@ impl Fetch {
         if self.scarce(now).next().is_none() {
             return;
         }
-        // A node finishes its own segments before it takes over those of others.
+        // A node finishes its own sections before it takes over those of others.
         let has_own = self
             .scarce(now)
-            .any(|segment| self.rendezvous.ranks[segment as usize] == 0);
+            .any(|section| self.rendezvous.ranks[section as usize] == 0);
         let rank_max = if has_own {
             0
         } else {
@@ -47,37 +47,37 @@ impl Fetch {
             return (UNCLAIMED_TAKEOVER_AFTER, UNCLAIMED_LEFT_OUT_AFTER);
         }
         // Behind a slow link the others are as slow as this node, and have not failed.
-        let takeover_after = TAKEOVER_AFTER.max(2 * self.segment_time(now, peers));
+        let takeover_after = TAKEOVER_AFTER.max(2 * self.section_time(now, peers));
         (takeover_after, LEFT_OUT_AFTER.max(2 * takeover_after))
     }
 
-    /// The time that a segment takes from the fastest complete source; zero until it is measured.
-    fn segment_time(&self, now: Duration, peers: &PeerTable) -> Duration {
+    /// The time that a section takes from the fastest complete source; zero until it is measured.
+    fn section_time(&self, now: Duration, peers: &PeerTable) -> Duration {
         let complete = self.sources.iter().filter(|(_, source)| source.complete);
         let goodput = complete
             .map(|(node, _)| peers.snapshot(now, node).goodput)
             .max();
-        let len = self.layout.bytes() / u64::from(self.layout.segments());
+        let len = self.layout.bytes() / u64::from(self.layout.sections());
         let millis = goodput.and_then(|goodput| (len * 1000).checked_div(goodput));
-        Duration::from_millis(millis.unwrap_or(0)).min(SEGMENT_TIME_MAX)
+        Duration::from_millis(millis.unwrap_or(0)).min(SECTION_TIME_MAX)
     }
 
-    /// Whether the crowd lets this node ask `source` for `segment`.
-    pub(super) fn rendezvous_allows(&self, source: &Source, segment: u32) -> bool {
+    /// Whether the crowd lets this node ask `source` for `section`.
+    pub(super) fn rendezvous_allows(&self, source: &Source, section: u32) -> bool {
         let is_shared = source.complete || (self.rendezvous.shares_line && source.tier.is_far());
-        if !is_shared || self.claims.is_own(segment) {
+        if !is_shared || self.claims.is_own(section) {
             return true;
         }
         self.rendezvous.rank_max.is_none_or(|max| {
-            self.sources.is_scarce(segment) && self.rendezvous.ranks[segment as usize] <= max
+            self.sources.is_scarce(section) && self.rendezvous.ranks[section as usize] <= max
         })
     }
 
-    /// Missing segments that complete sources alone hold, and that no neighbour has claimed.
+    /// Missing sections that complete sources alone hold, and that no neighbour has claimed.
     fn scarce(&self, now: Duration) -> impl Iterator<Item = u32> + '_ {
-        let missing = (0..self.layout.segments()).filter(|s| !self.held().contains(*s));
-        missing.filter(move |segment| {
-            self.sources.is_scarce(*segment) && !self.claims.is_taken(now, *segment)
+        let missing = (0..self.layout.sections()).filter(|s| !self.held().contains(*s));
+        missing.filter(move |section| {
+            self.sources.is_scarce(*section) && !self.claims.is_taken(now, *section)
         })
     }
 }
@@ -90,4 +90,4 @@ const LEFT_OUT_AFTER: Duration = Duration::from_millis(1_500);
 const UNCLAIMED_TAKEOVER_AFTER: Duration = Duration::from_millis(750);
 const UNCLAIMED_LEFT_OUT_AFTER: Duration = Duration::from_secs(10);
 /// Keeps all waits for the crowd below the time after which a download fails.
-const SEGMENT_TIME_MAX: Duration = Duration::from_secs(5);
+const SECTION_TIME_MAX: Duration = Duration::from_secs(5);

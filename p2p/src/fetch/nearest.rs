@@ -1,4 +1,4 @@
-//! Keeps requests off far and paused sources while nearer ones have the segment, or soon will.
+//! Keeps requests off far and paused sources while nearer ones have the section, or soon will.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::ids::NodeId;
 use crate::peer_stats::{PeerSnapshot, PeerTable, Urgency};
 
 impl Fetch {
-    /// The sources whose segments `node` is not asked for.
+    /// The sources whose sections `node` is not asked for.
     pub(super) fn preferred_to(
         &self,
         now: Duration,
@@ -78,23 +78,23 @@ impl Fetch {
     pub(super) fn claim_requests_to(&mut self, node: NodeId) {
         for request in self.requests.live.values() {
             if request.node == node {
-                self.claims.add_own(request.segment);
+                self.claims.add_own(request.section);
             }
         }
     }
 
-    /// Takes a neighbour's claim. Of two nodes that claim a segment at once, the lower id goes on.
-    pub(super) fn claimed(&mut self, now: Duration, node: NodeId, segments: Vec<u32>) {
+    /// Takes a neighbour's claim. Of two nodes that claim a section at once, the lower id goes on.
+    pub(super) fn claimed(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
         if self.sources.tier(&node) != Some(Tier::Lan) {
             return;
         }
         if node < self.me {
-            self.claims.retain_own(|own| !segments.contains(own));
+            self.claims.retain_own(|own| !sections.contains(own));
         }
-        self.claims.set(now, node, segments);
+        self.claims.set(now, node, sections);
         if self
             .needed()
-            .any(|segment| self.claims.is_taken(now, segment))
+            .any(|section| self.claims.is_taken(now, section))
         {
             self.deferred_at = now;
         }
@@ -104,26 +104,26 @@ impl Fetch {
     pub(super) fn renew_claim(&mut self, now: Duration, peers: &PeerTable) {
         self.claims
             .retain_own(|own| !self.chunks.held.contains(*own));
-        let Some(mut segments) = self.claims.take_due(now) else {
+        let Some(mut sections) = self.claims.take_due(now) else {
             return;
         };
-        segments.retain(|segment| self.is_on_its_way(now, *segment, peers));
-        self.claims.retain_own(|own| segments.contains(own));
-        if !segments.is_empty() {
-            self.actions.push(Action::Claim { segments });
+        sections.retain(|section| self.is_on_its_way(now, *section, peers));
+        self.claims.retain_own(|own| sections.contains(own));
+        if !sections.is_empty() {
+            self.actions.push(Action::Claim { sections });
         }
     }
 
-    fn is_on_its_way(&self, now: Duration, segment: u32, peers: &PeerTable) -> bool {
+    fn is_on_its_way(&self, now: Duration, section: u32, peers: &PeerTable) -> bool {
         match self
             .requests
             .live
             .values()
-            .find(|request| request.segment == segment)
+            .find(|request| request.section == section)
         {
             Some(request) => !is_stalled(now, request, peers),
             // A copy yields to all other downloads, so its next request may be far off.
-            None => self.urgency != Urgency::Copy && self.sources.offer(segment),
+            None => self.urgency != Urgency::Copy && self.sources.offer(section),
         }
     }
 }

@@ -1,20 +1,20 @@
-//! This node's rank for each segment among the nodes that fetch the same NAR.
+//! This node's rank for each section among the nodes that fetch the same NAR.
 
 use std::time::Duration;
 
 /// The result of rendezvous hashing over the sources that are still fetching.
 #[derive(Debug)]
 pub(super) struct Rendezvous {
-    /// When a scarce segment last came into circulation, or the crowd changed.
+    /// When a scarce section last came into circulation, or the crowd changed.
     pub(super) moved: Duration,
     /// Version of the sources the ranks are of.
     pub(super) version: u64,
-    /// How many fetching nodes come before this one for each segment.
+    /// How many fetching nodes come before this one for each section.
     pub(super) ranks: Vec<u16>,
-    /// Limits requests at complete sources to scarce segments of at most this rank. `None` if there
+    /// Limits requests at complete sources to scarce sections of at most this rank. `None` if there
     /// is no crowd, or everything is in circulation.
     pub(super) rank_max: Option<u16>,
-    /// Whether this node comes first for some scarce segment, so that the crowd waits for it.
+    /// Whether this node comes first for some scarce section, so that the crowd waits for it.
     pub(super) has_own: bool,
     /// Whether the crowd shares a line, so that the limit holds at all far sources.
     pub(super) shares_line: bool,

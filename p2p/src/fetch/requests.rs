@@ -10,7 +10,7 @@ use crate::ids::NodeId;
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) node: NodeId,
-    pub(super) segment: u32,
+    pub(super) section: u32,
     /// Outstanding chunks, ascending.
     pub(super) chunks: Vec<u32>,
     pub(super) issued: Duration,

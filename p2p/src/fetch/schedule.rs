@@ -14,7 +14,7 @@ struct Candidate {
     node: NodeId,
     score: u64,
     block: u64,
-    /// The nearer sources that it leaves their segments to.
+    /// The nearer sources that it leaves their sections to.
     preferred: Vec<NodeId>,
 }
 
@@ -27,27 +27,27 @@ impl Fetch {
             if open.is_empty() {
                 return;
             }
-            let Some(segment) = self.next_segment(now, &open) else {
+            let Some(section) = self.next_section(now, &open) else {
                 return;
             };
-            let Some(chosen) = self.choose(now, segment, &open) else {
+            let Some(chosen) = self.choose(now, section, &open) else {
                 return;
             };
-            let chunks = self.chunks.block(segment, chosen.block);
+            let chunks = self.chunks.block(section, chosen.block);
             if self.sources.tier(&chosen.node).is_some_and(Tier::is_far) {
-                self.claims.add_own(segment);
+                self.claims.add_own(section);
             }
             self.request(now, chosen.node, chunks, false, peers);
         }
     }
 
-    /// Incomplete segments within the read-ahead limit.
+    /// Incomplete sections within the read-ahead limit.
     pub(super) fn needed(&self) -> impl Iterator<Item = u32> + '_ {
-        let missing = (0..self.layout.segments()).filter(|s| !self.held().contains(*s));
-        missing.filter(|segment| self.within_reach(*segment))
+        let missing = (0..self.layout.sections()).filter(|s| !self.held().contains(*s));
+        missing.filter(|section| self.within_reach(*section))
     }
 
-    /// Sends one request for open or, as a hedge, asked chunks of one segment.
+    /// Sends one request for open or, as a hedge, asked chunks of one section.
     pub(super) fn request(
         &mut self,
         now: Duration,
@@ -69,7 +69,7 @@ impl Fetch {
         let ranges = ranges(&chunks);
         let request = self.requests.insert(Request {
             node,
-            segment: self.layout.segment_of(first),
+            section: self.layout.section_of(first),
             chunks,
             issued: now,
             hedged: hedge,
@@ -83,16 +83,16 @@ impl Fetch {
         });
     }
 
-    /// The reader's segment, or the last segment if the reader is done.
-    pub(super) fn reader_segment(&self) -> u32 {
+    /// The reader's section, or the last section if the reader is done.
+    pub(super) fn reader_section(&self) -> u32 {
         let last = self.layout.chunks() - 1;
-        self.layout.segment_of(self.reader.min(last))
+        self.layout.section_of(self.reader.min(last))
     }
 
-    fn within_reach(&self, segment: u32) -> bool {
-        let begin = self.layout.offset(self.layout.chunks_of(segment).start);
+    fn within_reach(&self, section: u32) -> bool {
+        let begin = self.layout.offset(self.layout.chunks_of(section).start);
         let reader = self.layout.offset(self.reader);
-        begin < reader.saturating_add(self.read_ahead) || segment == self.reader_segment()
+        begin < reader.saturating_add(self.read_ahead) || section == self.reader_section()
     }
 
     /// Sources that can take a request. At the limit of active sources, no idle source is added;
@@ -144,10 +144,10 @@ impl Fetch {
             return;
         }
         for (node, source) in self.sources.iter() {
-            let is_wanted = |segment| {
-                self.chunks.open_in(segment) > 0
-                    && source.have.contains(segment)
-                    && !self.claims.is_taken(now, segment)
+            let is_wanted = |section| {
+                self.chunks.open_in(section) > 0
+                    && source.have.contains(section)
+                    && !self.claims.is_taken(now, section)
             };
             let must_wait =
                 !has_room(&peers.snapshot(now, node)) || peers.is_outranked(self.urgency, node);
@@ -172,60 +172,60 @@ impl Fetch {
         }
     }
 
-    /// The most urgent segment with open chunks that a source in `open` can serve.
-    fn next_segment(&self, now: Duration, open: &[Candidate]) -> Option<u32> {
-        let head = self.reader_segment();
-        let window = head..head.saturating_add(WINDOW).min(self.layout.segments());
-        let requestable = |&segment: &u32| {
-            self.chunks.open_in(segment) > 0
-                && self.within_reach(segment)
-                && open.iter().any(|open| self.may_request(now, open, segment))
+    /// The most urgent section with open chunks that a source in `open` can serve.
+    fn next_section(&self, now: Duration, open: &[Candidate]) -> Option<u32> {
+        let head = self.reader_section();
+        let window = head..head.saturating_add(WINDOW).min(self.layout.sections());
+        let requestable = |&section: &u32| {
+            self.chunks.open_in(section) > 0
+                && self.within_reach(section)
+                && open.iter().any(|open| self.may_request(now, open, section))
         };
         window.clone().find(requestable).or_else(|| {
-            let others = (0..window.start).chain(window.end..self.layout.segments());
+            let others = (0..window.start).chain(window.end..self.layout.sections());
             others.filter(requestable).min_by_key(|at| self.rank(*at))
         })
     }
 
-    /// Priority of a segment beyond the window, lowest first. Started segments lead, since only
+    /// Priority of a section beyond the window, lowest first. Started sections lead, since only
     /// complete ones can be shared; then the rarest, with random tie-breaking.
-    fn rank(&self, segment: u32) -> (bool, u16, u64) {
-        let untouched = !self.chunks.is_started(segment);
-        let holders = self.sources.usable_holders(segment);
-        (untouched, holders, self.random.tie(segment))
+    fn rank(&self, section: u32) -> (bool, u16, u64) {
+        let untouched = !self.chunks.is_started(section);
+        let holders = self.sources.usable_holders(section);
+        (untouched, holders, self.random.tie(section))
     }
 
     /// The better of two randomly chosen sources.
     fn choose<'a>(
         &mut self,
         now: Duration,
-        segment: u32,
+        section: u32,
         open: &'a [Candidate],
     ) -> Option<&'a Candidate> {
         let fit = open
             .iter()
-            .filter(|open| self.may_request(now, open, segment));
+            .filter(|open| self.may_request(now, open, section));
         let mut fit: Vec<&Candidate> = fit.collect();
         let mut draw = || (!fit.is_empty()).then(|| fit.swap_remove(self.random.index(fit.len())));
         let one = draw()?;
         draw().filter(|other| other.score > one.score).or(Some(one))
     }
 
-    /// Whether a source holds a segment and is the kind of source to ask for it.
-    fn may_request(&self, now: Duration, open: &Candidate, segment: u32) -> bool {
+    /// Whether a source holds a section and is the kind of source to ask for it.
+    fn may_request(&self, now: Duration, open: &Candidate, section: u32) -> bool {
         let Some(source) = self.sources.get(&open.node) else {
             return false;
         };
-        let usable = !source.demoted || self.sources.usable_holders(segment) == 0;
+        let usable = !source.demoted || self.sources.usable_holders(section) == 0;
         usable
-            && source.have.contains(segment)
-            && self.rendezvous_allows(source, segment)
-            && !(source.tier.is_far() && self.claims.is_taken(now, segment))
+            && source.have.contains(section)
+            && self.rendezvous_allows(source, section)
+            && !(source.tier.is_far() && self.claims.is_taken(now, section))
             && !open
                 .preferred
                 .iter()
                 .filter_map(|near| self.sources.get(near))
-                .any(|near| near.have.contains(segment))
+                .any(|near| near.have.contains(section))
     }
 }
 

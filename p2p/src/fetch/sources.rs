@@ -1,4 +1,4 @@
-//! The sources of a NAR and their segments.
+//! The sources of a NAR and their sections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use attic_store::split_mix::mix;
 use crate::fetch::Tier;
 use crate::ids::NodeId;
 use crate::placement;
-use crate::wire::SegmentSet;
+use crate::wire::SectionSet;
 
 /// The most sources of one NAR that are kept; further ones are ignored until some are gone.
 pub const SOURCES_MAX: usize = 64;
@@ -18,7 +18,7 @@ pub const SOURCES_MAX: usize = 64;
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) tier: Tier,
-    pub(super) have: SegmentSet,
+    pub(super) have: SectionSet,
     /// Holds the whole NAR and is not fetching.
     pub(super) complete: bool,
     /// Bytes that this download has in flight from the source.
@@ -27,14 +27,14 @@ pub(super) struct Source {
     pub(super) active_at: Duration,
     /// No requests are sent before this time.
     pub(super) retry_at: Duration,
-    /// Used only for segments that no other source has.
+    /// Used only for sections that no other source has.
     pub(super) demoted: bool,
     /// When the source became much slower than comparable sources.
     pub(super) slow_since: Option<Duration>,
     /// Its first refusal since it last sent a chunk.
     busy_since: Option<Duration>,
     errors: u32,
-    /// Its weight in rendezvous, before the segment is mixed in.
+    /// Its weight in rendezvous, before the section is mixed in.
     key: u64,
 }
 
@@ -62,7 +62,7 @@ impl Source {
 pub(super) struct Sources {
     nar: NarHash,
     map: BTreeMap<NodeId, Source>,
-    /// Sources that hold each segment, demoted ones left out.
+    /// Sources that hold each section, demoted ones left out.
     holders: Vec<u16>,
     /// Of these, how many are fetching themselves.
     fetching: Vec<u16>,
@@ -71,24 +71,24 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    pub(super) fn new(nar: NarHash, segments: u32) -> Sources {
+    pub(super) fn new(nar: NarHash, sections: u32) -> Sources {
         Sources {
             nar,
             map: BTreeMap::new(),
-            holders: vec![0; segments as usize],
-            fetching: vec![0; segments as usize],
+            holders: vec![0; sections as usize],
+            fetching: vec![0; sections as usize],
             version: 0,
         }
     }
 
-    pub(super) fn set(&mut self, node: NodeId, tier: Tier, have: SegmentSet) {
+    pub(super) fn set(&mut self, node: NodeId, tier: Tier, have: SectionSet) {
         if self.map.len() >= SOURCES_MAX && !self.map.contains_key(&node) {
             return;
         }
         let complete = have.is_full();
         let source = self.map.entry(node).or_insert_with(|| Source {
             tier,
-            have: SegmentSet::empty(0),
+            have: SectionSet::empty(0),
             complete,
             in_flight: 0,
             active_at: Duration::ZERO,
@@ -105,13 +105,13 @@ impl Sources {
         self.recount();
     }
 
-    pub(super) fn gain(&mut self, node: NodeId, segment: u32) {
+    pub(super) fn gain(&mut self, node: NodeId, section: u32) {
         let Some(source) = self.map.get_mut(&node) else {
             return;
         };
-        if source.have.insert(segment) && !source.demoted {
-            self.holders[segment as usize] += 1;
-            self.fetching[segment as usize] += u16::from(!source.complete);
+        if source.have.insert(section) && !source.demoted {
+            self.holders[section as usize] += 1;
+            self.fetching[section as usize] += u16::from(!source.complete);
         }
         if source.have.is_full() && !source.complete {
             // Done fetching, it no longer takes part in the crowd's choice.
@@ -120,9 +120,9 @@ impl Sources {
         }
     }
 
-    pub(super) fn lose(&mut self, node: NodeId, segment: u32) {
+    pub(super) fn lose(&mut self, node: NodeId, section: u32) {
         if let Some(source) = self.map.get_mut(&node)
-            && source.have.remove(segment)
+            && source.have.remove(section)
         {
             self.recount();
         }
@@ -212,19 +212,19 @@ impl Sources {
         })
     }
 
-    /// How many sources hold a segment, demoted ones left out.
-    pub(super) fn usable_holders(&self, segment: u32) -> u16 {
-        self.holders[segment as usize]
+    /// How many sources hold a section, demoted ones left out.
+    pub(super) fn usable_holders(&self, section: u32) -> u16 {
+        self.holders[section as usize]
     }
 
-    /// Whether any source holds a segment.
-    pub(super) fn offer(&self, segment: u32) -> bool {
-        self.iter().any(|(_, source)| source.have.contains(segment))
+    /// Whether any source holds a section.
+    pub(super) fn offer(&self, section: u32) -> bool {
+        self.iter().any(|(_, source)| source.have.contains(section))
     }
 
-    /// Whether complete sources alone hold a segment.
-    pub(super) fn is_scarce(&self, segment: u32) -> bool {
-        self.fetching.get(segment as usize) == Some(&0)
+    /// Whether complete sources alone hold a section.
+    pub(super) fn is_scarce(&self, section: u32) -> bool {
+        self.fetching.get(section as usize) == Some(&0)
     }
 
     /// Whether the fetching nodes should divide the work: they are at least as many as the complete
@@ -271,12 +271,12 @@ impl Sources {
         nearest
     }
 
-    /// How many of the fetching sources come before `me` for each segment.
+    /// How many of the fetching sources come before `me` for each section.
     pub(super) fn ranks(&self, me: &NodeId) -> Vec<u16> {
         let mine = placement::weight(self.nar.as_bytes(), me);
         let keys: Vec<u64> = self.crowd().map(|source| source.key).collect();
-        let rank = |segment: u64| {
-            let weight = |key: u64| mix(key ^ mix(segment));
+        let rank = |section: u64| {
+            let weight = |key: u64| mix(key ^ mix(section));
             let own = weight(mine);
             keys.iter().filter(|key| weight(**key) > own).count() as u16
         };
@@ -290,9 +290,9 @@ impl Sources {
         let crowd_tier = self.crowd_tier();
         for source in usable(&self.map) {
             let fetching = u16::from(!source.complete && source.tier <= crowd_tier);
-            for segment in source.have.iter() {
-                self.holders[segment as usize] += 1;
-                self.fetching[segment as usize] += fetching;
+            for section in source.have.iter() {
+                self.holders[section as usize] += 1;
+                self.fetching[section as usize] += fetching;
             }
         }
     }

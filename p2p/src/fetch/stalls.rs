@@ -82,7 +82,7 @@ impl Fetch {
         let silent = |(node, source): &(&NodeId, &Source)| {
             let usual = self.requests.usual(source.tier) * LATE_THOUGH_BUSY;
             let chunk = chunk_time(peers.snapshot(now, node).goodput);
-            // The origin is asked only for segments that no peer can send instead.
+            // The origin is asked only for sections that no peer can send instead.
             source.tier != Tier::Origin
                 && source.is_silent(now, SUSPECTED_AFTER.max(usual).max(chunk))
         };
@@ -112,7 +112,7 @@ impl Fetch {
             self.sources.iter().any(|(other, source)| {
                 *other != node
                     && self.may_move(now, request, source.tier, peers)
-                    && source.have.contains(request.segment)
+                    && source.have.contains(request.section)
                     && self.is_outrun(now, request, other, peers)
             })
         })
@@ -159,10 +159,10 @@ impl Fetch {
 
     /// Requests the reader will need soon and that take longer than usual, at quiet sources.
     fn late(&self, now: Duration) -> Vec<(RequestId, NodeId)> {
-        let head = self.reader_segment();
+        let head = self.reader_section();
         let end_game = self.needed().all(|at| self.chunks.open_in(at) == 0);
         self.requests.matching(|request| {
-            let soon = (head..head.saturating_add(WINDOW)).contains(&request.segment);
+            let soon = (head..head.saturating_add(WINDOW)).contains(&request.section);
             (soon || end_game) && !request.hedged && self.is_late(now, request)
         })
     }
@@ -210,7 +210,7 @@ impl Fetch {
                 && self.may_move(now, late, source.tier, peers)
                 && !(is_crowd && source.complete)
                 && is_responsive(source, now)
-                && source.have.contains(late.segment)
+                && source.have.contains(late.section)
         };
         let fit = self.sources.iter().filter(fit);
         let snapshots = fit

@@ -24,7 +24,7 @@ impl Fetch {
             self.progressed = now;
             return None;
         }
-        let has_source = self.needed().any(|segment| self.sources.offer(segment));
+        let has_source = self.needed().any(|section| self.sources.offer(section));
         let since = *self.starved_since.get_or_insert(now);
         let may_search = self.searched.is_none_or(|at| now >= at + SEARCH_EVERY);
         if may_search && (!has_source || now >= since + SEARCH_AFTER) {
@@ -57,7 +57,7 @@ impl Fetch {
         }
         let is_queued = self.sources.iter().any(|(node, source)| {
             now < peers.snapshot(now, node).link.trickles_at(since)
-                && self.needed().any(|segment| source.have.contains(segment))
+                && self.needed().any(|section| source.have.contains(section))
         });
         (!is_queued).then_some(FetchError::NoProgress)
     }

@@ -110,17 +110,17 @@ fn a_new_download_may_begin_while_another_keeps_the_peer_busy() {
 fn nothing_beyond_the_read_ahead_is_asked_for() {
     let (mut fetch, mut peers) = fetch(200, 0);
     let mut actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
-    let segment = fetch.layout.chunks_of(0);
+    let section = fetch.layout.chunks_of(0);
     let got = answer(&mut fetch, &mut peers, &mut actions);
-    assert_eq!(got, segment.clone().collect::<Vec<_>>());
-    let event = Event::Reader { chunk: segment.end };
+    assert_eq!(got, section.clone().collect::<Vec<_>>());
+    let event = Event::Reader { chunk: section.end };
     assert!(!requested(&fetch.handle(at(10), event, &mut peers)).is_empty());
 }
 
 #[test]
 fn the_nearest_source_is_asked() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
-    let have = Have::Partial(SegmentSet::empty(fetch.layout.segments()));
+    let have = Have::Partial(SectionSet::empty(fetch.layout.sections()));
     let nothing_yet = Event::Source {
         node: node(3),
         tier: Tier::Origin,
@@ -136,13 +136,13 @@ fn the_nearest_source_is_asked() {
     assert!(!requested(&gone).is_empty());
 }
 
-/// A download of one segment, which a neighbour has claimed, and its far holder.
+/// A download of one section, which a neighbour has claimed, and its far holder.
 fn behind_a_claim() -> (Fetch, PeerTable) {
     let (mut fetch, mut peers) = fetch(3, u64::MAX);
     let neighbour = Event::Source {
         node: node(1),
         tier: Tier::Lan,
-        have: Have::Partial(SegmentSet::empty(1)),
+        have: Have::Partial(SectionSet::empty(1)),
     };
     for event in [neighbour, claim(), source(2, Tier::Site)] {
         assert!(requested(&fetch.handle(at(0), event, &mut peers)).is_empty());
@@ -153,7 +153,7 @@ fn behind_a_claim() -> (Fetch, PeerTable) {
 fn claim() -> Event {
     Event::Claimed {
         node: node(1),
-        segments: vec![0],
+        sections: vec![0],
     }
 }
 
@@ -174,7 +174,7 @@ fn the_claim_of_a_neighbour_that_is_gone_is_taken_over_at_once() {
     let (mut fetch, mut peers) = behind_a_claim();
     let actions = fetch.handle(at(1), Event::Gone { node: node(1) }, &mut peers);
     assert_eq!(requested(&actions)[0].0, node(2));
-    assert!(actions.contains(&Action::Claim { segments: vec![0] }));
+    assert!(actions.contains(&Action::Claim { sections: vec![0] }));
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn a_claim_is_not_repeated_once_its_source_is_silent() {
     fetch.handle(at(0), source(2, Tier::Site), &mut peers);
     assert_eq!(
         fetch.handle(at(500), Event::Tick, &mut peers),
-        [Action::Claim { segments: vec![0] }]
+        [Action::Claim { sections: vec![0] }]
     );
     assert_eq!(fetch.handle(STALLED_AFTER, Event::Tick, &mut peers), []);
 }
@@ -197,7 +197,7 @@ fn a_request_is_claimed_when_its_source_turns_out_to_be_crowded() {
     );
     assert_eq!(
         fetch.handle(at(1), source(2, Tier::Crowded), &mut peers),
-        [Action::Claim { segments: vec![0] }]
+        [Action::Claim { sections: vec![0] }]
     );
 }
 
@@ -365,8 +365,8 @@ fn event() -> impl Strategy<Value = Event> {
     let have = prop_oneof![
         Just(Have::Nothing),
         Just(Have::Complete),
-        (0u32..45).prop_map(|len| Have::Partial(SegmentSet::empty(len))),
-        (0u32..45).prop_map(|len| Have::Partial(SegmentSet::full(len))),
+        (0u32..45).prop_map(|len| Have::Partial(SectionSet::empty(len))),
+        (0u32..45).prop_map(|len| Have::Partial(SectionSet::full(len))),
     ];
     let tier = prop_oneof![
         Just(Tier::Lan),
@@ -377,9 +377,9 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         2 => (who(), tier, have).prop_map(|(node, tier, have)| Event::Source { node, tier, have }),
         1 => (who(), prop::collection::vec(0u32..50, 0..9))
-            .prop_map(|(node, segments)| Event::Gained { node, segments }),
+            .prop_map(|(node, sections)| Event::Gained { node, sections }),
         1 => (who(), prop::collection::vec(0u32..50, 0..9))
-            .prop_map(|(node, segments)| Event::Claimed { node, segments }),
+            .prop_map(|(node, sections)| Event::Claimed { node, sections }),
         1 => who().prop_map(|node| Event::Gone { node }),
         9 => (who(), request(), chunk())
             .prop_map(|(node, request, chunk)| Event::Arrived { node, request, chunk, delta_len: (chunk % 3 == 0).then_some(chunk) }),

@@ -17,7 +17,7 @@ pub struct JobId(pub(super) u64);
 pub struct LocalCopy {
     /// The object's chunk layout.
     pub layout: Arc<Layout>,
-    /// The held segments. Use [`Event::Absent`] instead of [`Have::Nothing`].
+    /// The held sections. Use [`Event::Absent`] instead of [`Have::Nothing`].
     pub have: Have,
     /// The encoded manifest.
     pub manifest: Bytes,
@@ -96,15 +96,15 @@ pub enum Event {
     Gained {
         /// The object.
         object: Object,
-        /// Its new segments.
-        segments: Vec<u32>,
+        /// Its new sections.
+        sections: Vec<u32>,
     },
-    /// This node is fetching segments from a far source.
+    /// This node is fetching sections from a far source.
     Claimed {
         /// The object.
         object: Object,
-        /// All such segments: at least one, and at most [`DELTA_MAX`](crate::wire::DELTA_MAX).
-        segments: Vec<u32>,
+        /// All such sections: at least one, and at most [`DELTA_MAX`](crate::wire::DELTA_MAX).
+        sections: Vec<u32>,
     },
     /// Time passed; at least once a second while peers are served.
     Tick,

@@ -32,7 +32,7 @@ pub(super) struct Requester {
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) object: Object,
-    /// Segments gained before the query is answered; `None` once it is.
+    /// Sections gained before the query is answered; `None` once it is.
     pub(super) early: Option<Vec<u32>>,
     /// Whether the object changed during the lookup.
     pub(super) stale: bool,

@@ -7,7 +7,7 @@ use super::requester::PART_LEN;
 use super::*;
 use crate::ids::ManifestId;
 use crate::wire::BaseName;
-use crate::wire::{CREDIT_WINDOW, Have, Layout, OTHERS_MAX, SegmentSet};
+use crate::wire::{CREDIT_WINDOW, Have, Layout, OTHERS_MAX, SectionSet};
 
 const CHUNK_LEN: u32 = 100_000;
 const BUSY: Frame = Frame::Busy {
@@ -36,10 +36,10 @@ fn have(req: u32, have: Have) -> Frame {
     Frame::Have { req, have }
 }
 
-fn gained(segment: u32) -> Event {
+fn gained(section: u32) -> Event {
     let object = object();
-    let segments = vec![segment];
-    Event::Gained { object, segments }
+    let sections = vec![section];
+    Event::Gained { object, sections }
 }
 
 /// A provider with idle streams and a store that holds one object.
@@ -74,7 +74,7 @@ impl AutoProvider {
                     Action::LookUp { job, .. } => {
                         let copy = LocalCopy {
                             layout: self.layout.clone(),
-                            have: Have::Partial(SegmentSet::empty(self.layout.segments())),
+                            have: Have::Partial(SectionSet::empty(self.layout.sections())),
                             manifest: Bytes::from(vec![7; 600_000]),
                         };
                         events.push_back(Event::Found { job, copy });
@@ -250,8 +250,8 @@ fn watchers_receive_gains_until_they_cancel() {
     let mut served = AutoProvider::new(100);
     served.receive(1, query(9));
     served.feed(gained(3));
-    let segments = vec![3];
-    assert_eq!(served.last(), &Frame::HaveDelta { req: 9, segments });
+    let sections = vec![3];
+    assert_eq!(served.last(), &Frame::HaveDelta { req: 9, sections });
     served.receive(1, Frame::Cancel { req: 9 });
     let before = served.sent.len();
     served.feed(gained(3));
@@ -265,8 +265,8 @@ fn gains_before_the_answer_follow_it() {
     let job = manual.request(1, 9);
     assert!(manual.feed(gained(4)).is_empty());
     let req = 9;
-    let segments = vec![4];
-    let expected = [have(req, Have::Nothing), Frame::HaveDelta { req, segments }];
+    let sections = vec![4];
+    let expected = [have(req, Have::Nothing), Frame::HaveDelta { req, sections }];
     assert_eq!(sent(manual.feed(Event::Absent { job })), expected);
 }
 
@@ -400,7 +400,7 @@ fn watchers_are_notified_when_a_fetch_starts() {
     let [Action::LookUp { job, .. }] = manual.feed(begun())[..] else {
         panic!("it is looked up again");
     };
-    let partial = Have::Partial(SegmentSet::empty(1));
+    let partial = Have::Partial(SectionSet::empty(1));
     let frames = manual.find(job, partial.clone());
     let have = have(9, partial.clone());
     assert_eq!(frames, std::slice::from_ref(&have));

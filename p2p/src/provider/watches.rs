@@ -1,4 +1,4 @@
-//! Subscriptions of fetching peers to the segments that this node gains.
+//! Subscriptions of fetching peers to the sections that this node gains.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::ids::NodeId;
 use crate::wire::{DELTA_MAX, Frame, Have, OTHERS_MAX, Object, RequestNumber};
 
 impl Provider {
-    /// Answers a query and subscribes the peer to the object's new segments.
+    /// Answers a query and subscribes the peer to the object's new sections.
     pub(super) fn watch(&mut self, peer: NodeId, req: RequestNumber, object: Object) {
         let watches = &mut self.requester(peer).watches;
         let answered = match watches.get(&req) {
@@ -40,7 +40,7 @@ impl Provider {
         }
     }
 
-    /// Sends the held segments, then the segments gained during the lookup, then the other
+    /// Sends the held sections, then the sections gained during the lookup, then the other
     /// watchers.
     pub(super) fn respond_to_watch(&mut self, peer: NodeId, req: RequestNumber, have: Have) {
         let Some(watch) = self.requester(peer).watches.get_mut(&req) else {
@@ -53,8 +53,8 @@ impl Provider {
         watch.answered = true;
         let early = watch.early.take().unwrap_or_default();
         // The peer waits for no more than the `Have` before it turns to a far source.
-        if let Some((segments, _)) = self.claims.get(&object).cloned() {
-            self.send(peer, Frame::Claim { req, segments });
+        if let Some((sections, _)) = self.claims.get(&object).cloned() {
+            self.send(peer, Frame::Claim { req, sections });
         }
         self.send(peer, Frame::Have { req, have });
         self.send_delta(peer, req, &early);
@@ -94,19 +94,19 @@ impl Provider {
         distinct.take(OTHERS_MAX).collect()
     }
 
-    /// Announces an object's new segments to its watchers.
-    pub(super) fn gained(&mut self, object: Object, segments: &[u32]) {
+    /// Announces an object's new sections to its watchers.
+    pub(super) fn gained(&mut self, object: Object, sections: &[u32]) {
         for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
             let watch = self.requester(peer).watches.get_mut(&req);
             match watch.and_then(|watch| watch.early.as_mut()) {
-                Some(early) => early.extend_from_slice(segments),
-                None => self.send_delta(peer, req, segments),
+                Some(early) => early.extend_from_slice(sections),
+                None => self.send_delta(peer, req, sections),
             }
         }
     }
 
     /// Passes a claim on to the authorised watchers.
-    pub(super) fn claimed(&mut self, now: Duration, object: Object, segments: Vec<u32>) {
+    pub(super) fn claimed(&mut self, now: Duration, object: Object, sections: Vec<u32>) {
         for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
             if self
                 .requester(peer)
@@ -114,16 +114,16 @@ impl Provider {
                 .get(&req)
                 .is_some_and(|watch| watch.answered)
             {
-                let segments = segments.clone();
-                self.send(peer, Frame::Claim { req, segments });
+                let sections = sections.clone();
+                self.send(peer, Frame::Claim { req, sections });
             }
         }
-        self.claims.insert(object, (segments, now + CLAIM_LASTS));
+        self.claims.insert(object, (sections, now + CLAIM_LASTS));
     }
 
-    fn send_delta(&mut self, peer: NodeId, req: RequestNumber, segments: &[u32]) {
-        for segments in segments.chunks(DELTA_MAX).map(<[u32]>::to_vec) {
-            self.send(peer, Frame::HaveDelta { req, segments });
+    fn send_delta(&mut self, peer: NodeId, req: RequestNumber, sections: &[u32]) {
+        for sections in sections.chunks(DELTA_MAX).map(<[u32]>::to_vec) {
+            self.send(peer, Frame::HaveDelta { req, sections });
         }
     }
 }

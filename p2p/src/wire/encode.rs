@@ -91,15 +91,15 @@ impl Frame {
                 put_have(out, have);
                 (kind::HAVE, 0, *req)
             }
-            Frame::HaveDelta { req, segments } => {
-                for segment in segments {
-                    out.put_u32(*segment);
+            Frame::HaveDelta { req, sections } => {
+                for section in sections {
+                    out.put_u32(*section);
                 }
                 (kind::HAVE_DELTA, 0, *req)
             }
-            Frame::Claim { req, segments } => {
-                for segment in segments {
-                    out.put_u32(*segment);
+            Frame::Claim { req, sections } => {
+                for section in sections {
+                    out.put_u32(*section);
                 }
                 (kind::CLAIM, 0, *req)
             }
@@ -217,10 +217,10 @@ fn put_have(out: &mut BytesMut, have: &Have) {
     match have {
         Have::Nothing => out.put_slice(&[0, 0, 0, 0, 0]),
         Have::Complete => out.put_slice(&[1, 0, 0, 0, 0]),
-        Have::Partial(segments) => {
+        Have::Partial(sections) => {
             out.put_u8(2);
-            out.put_u32(segments.len());
-            out.put_slice(&segments.to_bytes());
+            out.put_u32(sections.len());
+            out.put_slice(&sections.to_bytes());
         }
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
-use crate::wire::segments::SegmentSet;
+use crate::wire::sections::SectionSet;
 
 /// The version of the stream that [`Hello`] states.
 pub const PROTOCOL: u16 = 1;
@@ -23,7 +23,7 @@ pub const RANGES_MAX: usize = 64;
 pub const REGIONS_MAX: usize = 1024;
 /// The most objects of one [`Frame::GetMany`].
 pub const OBJECTS_MAX: usize = 256;
-/// The most segments of one [`Frame::HaveDelta`].
+/// The most sections of one [`Frame::HaveDelta`].
 pub const DELTA_MAX: usize = 1024;
 /// The most nodes of one [`Frame::Others`].
 pub const OTHERS_MAX: usize = 64;
@@ -76,15 +76,15 @@ pub struct Hello {
     pub cluster: ClusterId,
 }
 
-/// Which segments of an object a node holds.
+/// Which sections of an object a node holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Have {
-    /// No segments, and the node is not fetching.
+    /// No sections, and the node is not fetching.
     Nothing,
-    /// All segments.
+    /// All sections.
     Complete,
-    /// Some segments; more will follow.
-    Partial(SegmentSet),
+    /// Some sections; more will follow.
+    Partial(SectionSet),
 }
 
 /// A run of chunks of one object.
@@ -125,7 +125,7 @@ pub enum ErrorCode {
 pub enum Frame {
     /// The sender's version and window.
     Hello(Hello),
-    /// Subscribes to the peer's segments of an object. Answered by [`Frame::Have`], then by deltas
+    /// Subscribes to the peer's sections of an object. Answered by [`Frame::Have`], then by deltas
     /// until cancelled. Repeating it with the same number gets a fresh answer.
     HaveQuery {
         /// Number of the request.
@@ -133,26 +133,26 @@ pub enum Frame {
         /// The object.
         object: Object,
     },
-    /// Announces the held segments, replacing earlier announcements.
+    /// Announces the held sections, replacing earlier announcements.
     Have {
         /// Number of the request.
         req: RequestNumber,
-        /// The held segments.
+        /// The held sections.
         have: Have,
     },
-    /// Segments held in addition.
+    /// Sections held in addition.
     HaveDelta {
         /// Number of the request.
         req: RequestNumber,
         /// At most [`DELTA_MAX`].
-        segments: Vec<u32>,
+        sections: Vec<u32>,
     },
-    /// Segments that the responder is fetching from a far source, so that its neighbours need not.
+    /// Sections that the responder is fetching from a far source, so that its neighbours need not.
     Claim {
         /// Number of the request.
         req: RequestNumber,
         /// At most [`DELTA_MAX`].
-        segments: Vec<u32>,
+        sections: Vec<u32>,
     },
     /// Other nodes that queried the object and so are fetching it. Only a hint.
     Others {
@@ -328,5 +328,5 @@ pub(super) const NODE_LEN: usize = 32;
 pub(super) const HELLO_LEN: usize = 2 + 4 + 4 + 16;
 pub(super) const RANGE_LEN: usize = 8;
 pub(super) const GET_HEAD_LEN: usize = OBJECT_LEN + 1 + 4;
-/// State of a [`Have`] and its number of segments, before the bitmap.
+/// State of a [`Have`] and its number of sections, before the bitmap.
 pub(super) const HAVE_HEAD_LEN: usize = 5;

@@ -10,14 +10,14 @@ use attic_store::{NarHash, StorePathHash};
 use bytes::{Buf, Bytes};
 
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
-use crate::wire::SegmentSet;
+use crate::wire::SectionSet;
 use crate::wire::frame::{
     BASE_NAME_LEN, BaseName, BaseRegions, CACHE_LEN, ChunkRange, DELTA_MAX, ErrorCode, FLAG_LAST,
     Frame, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, Have, Header, Hello, MANIFEST_LEN_MAX,
     MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, Object, Priority,
     RANGE_LEN, RANGES_MAX, REGION_LEN, REGIONS_MAX, kind,
 };
-use crate::wire::segments::bitmap_len;
+use crate::wire::sections::bitmap_len;
 
 /// What the frames before a request have said about it.
 #[derive(Debug, Default)]
@@ -68,11 +68,11 @@ pub(super) fn read(header: Header, prefixes: Prefixes, payload: &mut Bytes) -> O
         },
         kind::HAVE_DELTA => Frame::HaveDelta {
             req,
-            segments: list(payload, |bytes| bytes.try_get_u32().ok())?,
+            sections: list(payload, |bytes| bytes.try_get_u32().ok())?,
         },
         kind::CLAIM => Frame::Claim {
             req,
-            segments: list(payload, |bytes| bytes.try_get_u32().ok())?,
+            sections: list(payload, |bytes| bytes.try_get_u32().ok())?,
         },
         kind::GET => Frame::Get {
             req,
@@ -171,7 +171,7 @@ fn have(payload: &mut Bytes) -> Option<Have> {
         (1, 0) => Some(Have::Complete),
         (2, _) if len as usize <= CHUNKS_MAX => {
             let bitmap = payload.split_to(payload.len());
-            SegmentSet::from_bytes(len, &bitmap).map(Have::Partial)
+            SectionSet::from_bytes(len, &bitmap).map(Have::Partial)
         }
         (_, _) => None,
     }

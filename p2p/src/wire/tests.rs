@@ -23,9 +23,9 @@ fn millis() -> impl Strategy<Value = Duration> {
 
 fn have() -> impl Strategy<Value = Have> {
     let partial = prop::collection::vec(any::<bool>(), 0..300).prop_map(|members| {
-        let mut set = SegmentSet::empty(members.len() as u32);
-        for (segment, _) in (0u32..).zip(members).filter(|(_, member)| *member) {
-            set.insert(segment);
+        let mut set = SectionSet::empty(members.len() as u32);
+        for (section, _) in (0u32..).zip(members).filter(|(_, member)| *member) {
+            set.insert(section);
         }
         Have::Partial(set)
     });
@@ -76,14 +76,14 @@ fn frame() -> impl Strategy<Value = Frame> {
     let bytes = prop::collection::vec(any::<u8>(), 1..2_000).prop_map(Bytes::from);
     let priority = prop_oneof![Just(Priority::Client), Just(Priority::Background)];
     let objects = prop::collection::vec(any::<u8>().prop_map(object), 1..=OBJECTS_MAX);
-    let segments = prop::collection::vec(any::<u32>(), 1..=DELTA_MAX);
+    let sections = prop::collection::vec(any::<u32>(), 1..=DELTA_MAX);
     let node = any::<[u8; 32]>().prop_map(NodeId::from_bytes);
     let nodes = prop::collection::vec(node, 1..=OTHERS_MAX);
     let part = (any::<u32>(), 0u32..1 << 20, 0u32..1 << 20, bytes.clone());
     prop_oneof![
         short_frame(),
         (any::<u32>(), have()).prop_map(|(req, have)| Frame::Have { req, have }),
-        (any::<u32>(), segments).prop_map(|(req, segments)| Frame::HaveDelta { req, segments }),
+        (any::<u32>(), sections).prop_map(|(req, sections)| Frame::HaveDelta { req, sections }),
         (any::<u32>(), nodes).prop_map(|(req, nodes)| Frame::Others { req, nodes }),
         (
             any::<u32>(),
@@ -241,7 +241,7 @@ fn fields_out_of_bounds_are_malformed() {
         part(0, MANIFEST_LEN_MAX as u32 + 1),
         Frame::HaveDelta {
             req: 1,
-            segments: vec![],
+            sections: vec![],
         },
         Frame::Others {
             req: 1,

@@ -39,7 +39,7 @@ use attic_p2p::record::{
 use attic_p2p::segment::{ForkProof, Place, Segment, SegmentId};
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::{
-    ChunkRange, Decoder, ErrorCode, Frame, Have, Hello as StreamHello, Object, Priority, SegmentSet,
+    ChunkRange, Decoder, ErrorCode, Frame, Have, Hello as StreamHello, Object, Priority, SectionSet,
 };
 use attic_store::{NarHash, SecretKey, StoreDir};
 use bytes::Bytes;
@@ -676,9 +676,9 @@ fn golden_frames() {
         ..object
     };
     let req = 0x0102_0304;
-    let mut some = SegmentSet::empty(11);
-    for segment in [0, 3, 10] {
-        some.insert(segment);
+    let mut some = SectionSet::empty(11);
+    for section in [0, 3, 10] {
+        some.insert(section);
     }
     let bytes = Bytes::from_static(b"chunk");
     let hello = StreamHello {
@@ -727,7 +727,7 @@ fn golden_frames() {
     let have = |have| Frame::Have { req, have };
     let not_found = |chunk| Frame::NotFound { req, chunk };
     let error = |code| Frame::Error { req, code };
-    let segments = vec![1, 700];
+    let sections = vec![1, 700];
     let objects = vec![object, object];
     let retry = Duration::from_millis(250);
     let nodes = vec![NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32])];
@@ -742,10 +742,10 @@ fn golden_frames() {
             "claim",
             Frame::Claim {
                 req,
-                segments: segments.clone(),
+                sections: sections.clone(),
             },
         ),
-        ("have-delta", Frame::HaveDelta { req, segments }),
+        ("have-delta", Frame::HaveDelta { req, sections }),
         ("get", get(object, None)),
         ("get-with-base", get(of_cache, Some(Box::new(base)))),
         ("delta", delta),

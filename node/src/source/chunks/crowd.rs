@@ -1,6 +1,6 @@
 //! Finds the holders whose cable a crowd shares.
 //!
-//! A crowd divides the segments of a large NAR. A small one is on its way before its fetchers have
+//! A crowd divides the sections of a large NAR. A small one is on its way before its fetchers have
 //! met. So a holder that had a crowd lately counts as far for small NARs: the node asks its
 //! neighbours first, and waits for their claims.
 

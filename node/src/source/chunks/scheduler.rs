@@ -32,7 +32,7 @@ pub(super) struct Scheduler {
     calls: BTreeMap<CallId, RequestId>,
     /// Frames to be verified. Bounded by the memory that all links share.
     pub(super) arrivals: VecDeque<UncheckedFrame>,
-    /// Completed segments not yet reported.
+    /// Completed sections not yet reported.
     pub(super) gained: Vec<u32>,
     /// The latest claim, unless it was reported.
     pub(super) claim: Option<Vec<u32>>,
@@ -266,8 +266,8 @@ impl Scheduler {
                         .enforce_ban(node, time, BanCause::WrongBytes, why);
                 }
             },
-            Action::Complete { segment } => self.gained.push(segment),
-            Action::Claim { segments } => self.claim = Some(segments),
+            Action::Complete { section } => self.gained.push(section),
+            Action::Claim { sections } => self.claim = Some(sections),
             Action::FindSources => self.searching = true,
             Action::Done => self.outcome = Some(Ok(())),
             Action::Failed(error) => self.outcome = Some(Err(error)),
@@ -292,5 +292,5 @@ impl Drop for Scheduler {
 
 /// Requests that are over and may still be answered.
 const LATE_CALLS_MAX: usize = 1024;
-/// Compressed bytes that a pass-through fetches ahead of its reader, plus up to one segment.
+/// Compressed bytes that a pass-through fetches ahead of its reader, plus up to one section.
 const PASS_THROUGH_AHEAD_MAX: u64 = 2 << 20;

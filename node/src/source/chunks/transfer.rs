@@ -7,7 +7,7 @@ use std::time::Duration;
 use attic_p2p::fetch::{Event, FetchError, Tier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider;
-use attic_p2p::wire::{Have, SegmentSet};
+use attic_p2p::wire::{Have, SectionSet};
 use attic_store::StoreError;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -336,7 +336,7 @@ impl ChunkSession {
             let have = match peer.have.clone() {
                 // A neighbour whose manifest is still on the line already takes its share.
                 Some(Have::Nothing) if is_joining || claim.is_some() => {
-                    Have::Partial(SegmentSet::empty(scheduler.map.layout.segments()))
+                    Have::Partial(SectionSet::empty(scheduler.map.layout.sections()))
                 }
                 Some(have) => have,
                 None => continue,
@@ -344,8 +344,8 @@ impl ChunkSession {
             if !std::mem::replace(&mut peer.is_scheduled, true) {
                 scheduler.step(Event::Source { node, tier, have });
             }
-            if let Some(segments) = claim {
-                scheduler.step(Event::Claimed { node, segments });
+            if let Some(sections) = claim {
+                scheduler.step(Event::Claimed { node, sections });
             }
         }
     }
@@ -367,14 +367,14 @@ impl ChunkSession {
 
     /// Reports a claim to the provider. If its queue is full, the next renewal makes up for that.
     fn report_claim(&self, scheduler: &mut Scheduler) {
-        if let Some(segments) = scheduler.claim.take()
+        if let Some(sections) = scheduler.claim.take()
             && !self.download.is_pass_through()
         {
             let object = self.nar.object();
             let _ = self
                 .context
                 .progress
-                .try_send(provider::Event::Claimed { object, segments });
+                .try_send(provider::Event::Claimed { object, sections });
         }
     }
 
@@ -395,7 +395,7 @@ impl ChunkSession {
         }
     }
 
-    /// Lets readers begin once every segment is local or has a source.
+    /// Lets readers begin once every section is local or has a source.
     fn report_available(&self, scheduler: &Scheduler) {
         if self.download.is_available() {
             return;
@@ -403,7 +403,7 @@ impl ChunkSession {
         let mut covered = scheduler.fetch.held().clone();
         for peer in self.peers.values() {
             match &peer.have {
-                Some(Have::Complete) => covered = SegmentSet::full(covered.len()),
+                Some(Have::Complete) => covered = SectionSet::full(covered.len()),
                 Some(Have::Partial(have)) => insert_all(&mut covered, have.iter()),
                 Some(Have::Nothing) | None => {}
             }
@@ -413,7 +413,7 @@ impl ChunkSession {
         }
     }
 
-    /// Reports the start, then new segments, to the provider. If its queue is full, the next
+    /// Reports the start, then new sections, to the provider. If its queue is full, the next
     /// call retries.
     fn report_gained(&mut self, scheduler: &mut Scheduler) {
         let has_news = !(self.is_reported && scheduler.gained.is_empty());
@@ -422,10 +422,10 @@ impl ChunkSession {
             && let Ok(slot) = self.context.progress.try_reserve()
         {
             let object = self.nar.object();
-            let segments = std::mem::take(&mut scheduler.gained);
-            // On `Begun`, the receiver looks up the segments already present.
+            let sections = std::mem::take(&mut scheduler.gained);
+            // On `Begun`, the receiver looks up the sections already present.
             slot.send(if std::mem::replace(&mut self.is_reported, true) {
-                provider::Event::Gained { object, segments }
+                provider::Event::Gained { object, sections }
             } else {
                 provider::Event::Begun { object }
             });
@@ -458,24 +458,24 @@ impl ChunkSession {
                 peer.is_scheduled = false;
                 return;
             }
-            (ResponseBody::Claim(segments), known) => {
+            (ResponseBody::Claim(sections), known) => {
                 peer.is_scheduled &= *known != Some(Have::Nothing);
-                peer.claim = Some(segments);
+                peer.claim = Some(sections);
                 return;
             }
-            (ResponseBody::Gained(segments), Some(Have::Partial(have))) => {
-                insert_all(have, segments.iter().copied());
-                Event::Gained { node, segments }
+            (ResponseBody::Gained(sections), Some(Have::Partial(have))) => {
+                insert_all(have, sections.iter().copied());
+                Event::Gained { node, sections }
             }
             // The peer has started fetching.
-            (ResponseBody::Gained(segments), known @ Some(Have::Nothing)) => {
+            (ResponseBody::Gained(sections), known @ Some(Have::Nothing)) => {
                 let Some(map) = self.download.chunk_map() else {
-                    // The segment count is still unknown, so query the peer again later.
+                    // The section count is still unknown, so query the peer again later.
                     self.peers.remove(&node);
                     return;
                 };
-                let mut have = SegmentSet::empty(map.layout.segments());
-                insert_all(&mut have, segments);
+                let mut have = SectionSet::empty(map.layout.sections());
+                insert_all(&mut have, sections);
                 *known = Some(Have::Partial(have));
                 peer.is_scheduled = false;
                 return;
@@ -505,9 +505,9 @@ impl ChunkSession {
     }
 }
 
-fn insert_all(set: &mut SegmentSet, segments: impl IntoIterator<Item = u32>) {
-    for segment in segments {
-        set.insert(segment);
+fn insert_all(set: &mut SectionSet, sections: impl IntoIterator<Item = u32>) {
+    for section in sections {
+        set.insert(section);
     }
 }
 

@@ -129,11 +129,11 @@ impl World {
                 };
                 self.drive_download(at, req, fetch::Event::Source { node, tier, have });
             }
-            Frame::Claim { req, segments } => {
-                self.drive_download(at, req, fetch::Event::Claimed { node, segments });
+            Frame::Claim { req, sections } => {
+                self.drive_download(at, req, fetch::Event::Claimed { node, sections });
             }
-            Frame::HaveDelta { req, segments } => {
-                self.drive_download(at, req, fetch::Event::Gained { node, segments });
+            Frame::HaveDelta { req, sections } => {
+                self.drive_download(at, req, fetch::Event::Gained { node, sections });
             }
             Frame::Data {
                 req, chunk, bytes, ..
@@ -334,9 +334,9 @@ impl World {
                     self.ban(at, other, time);
                 }
             }
-            fetch::Action::Complete { segment } => {
-                let segments = vec![segment];
-                self.drive_provider(at, provider::Event::Gained { object, segments });
+            fetch::Action::Complete { section } => {
+                let sections = vec![section];
+                self.drive_provider(at, provider::Event::Gained { object, sections });
             }
             // No simulated member counts as far.
             fetch::Action::Claim { .. } => {}

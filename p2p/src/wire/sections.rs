@@ -1,4 +1,4 @@
-//! Segments: runs of chunks, the unit of scheduling and of announcements.
+//! Sections: runs of chunks, the unit of scheduling and of announcements.
 //!
 //! Never a unit of trust: chunks alone are verified.
 
@@ -7,28 +7,28 @@ use std::ops::Range;
 use attic_store::manifest::{CHUNKS_MAX, Manifest};
 use thiserror::Error;
 
-/// The byte offsets of a NAR's chunks and segments within its concatenated frames.
+/// The byte offsets of a NAR's chunks and sections within its concatenated frames.
 ///
-/// Both ends derive it from the manifest, so segment numbers mean the same everywhere. A segment is
-/// a run of chunks of at least a 256th of the NAR, but at least [`SEGMENT_LEN_MIN`] and at most
-/// [`SEGMENT_LEN_MAX`] bytes up to the chunk that crosses the mark; the last may be shorter.
+/// Both ends derive it from the manifest, so section numbers mean the same everywhere. A section is
+/// a run of chunks of at least a 256th of the NAR, but at least [`SECTION_LEN_MIN`] and at most
+/// [`SECTION_LEN_MAX`] bytes up to the chunk that crosses the mark; the last may be shorter.
 ///
-/// The methods panic for a chunk or segment that is out of range.
+/// The methods panic for a chunk or section that is out of range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
     /// The start of each chunk, then the end of the last chunk.
     offsets: Vec<u64>,
-    /// First chunk of each segment, and one past the last chunk.
+    /// First chunk of each section, and one past the last chunk.
     firsts: Vec<u32>,
-    /// The segment of each chunk.
-    segments: Vec<u32>,
+    /// The section of each chunk.
+    sections: Vec<u32>,
 }
 
 /// Small enough for several peers to share a NAR of a few megabytes.
-pub const SEGMENT_LEN_MIN: u64 = 512 << 10;
+pub const SECTION_LEN_MIN: u64 = 512 << 10;
 /// Large enough for the bitmap of a large NAR to stay small: 32 bytes for a gigabyte.
-pub const SEGMENT_LEN_MAX: u64 = 4 << 20;
-const SEGMENTS_WANTED: u64 = 256;
+pub const SECTION_LEN_MAX: u64 = 4 << 20;
+const SECTIONS_WANTED: u64 = 256;
 
 /// Invalid frame lengths for a NAR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -59,25 +59,25 @@ impl Layout {
         if end == 0 {
             return Err(LayoutError::Empty);
         }
-        let mark = (end / SEGMENTS_WANTED).clamp(SEGMENT_LEN_MIN, SEGMENT_LEN_MAX);
+        let mark = (end / SECTIONS_WANTED).clamp(SECTION_LEN_MIN, SECTION_LEN_MAX);
         let mut firsts = vec![0];
-        let mut segments = Vec::with_capacity(offsets.len() - 1);
+        let mut sections = Vec::with_capacity(offsets.len() - 1);
         let mut start = 0;
         for (chunk, end) in (0u32..).zip(&offsets[1..]) {
-            segments.push(firsts.len() as u32 - 1);
+            sections.push(firsts.len() as u32 - 1);
             if end - start >= mark {
                 start = *end;
                 firsts.push(chunk + 1);
             }
         }
-        let chunks = segments.len() as u32;
+        let chunks = sections.len() as u32;
         if firsts.last() != Some(&chunks) {
             firsts.push(chunks);
         }
         Ok(Layout {
             offsets,
             firsts,
-            segments,
+            sections,
         })
     }
 
@@ -88,11 +88,11 @@ impl Layout {
 
     /// Number of chunks; at least one.
     pub fn chunks(&self) -> u32 {
-        self.segments.len() as u32
+        self.sections.len() as u32
     }
 
-    /// Number of segments; at least one.
-    pub fn segments(&self) -> u32 {
+    /// Number of sections; at least one.
+    pub fn sections(&self) -> u32 {
         self.firsts.len() as u32 - 1
     }
 
@@ -115,47 +115,47 @@ impl Layout {
         chunks.iter().map(|chunk| self.chunk_len(*chunk)).sum()
     }
 
-    /// The segment of a chunk.
-    pub fn segment_of(&self, chunk: u32) -> u32 {
-        self.segments[chunk as usize]
+    /// The section of a chunk.
+    pub fn section_of(&self, chunk: u32) -> u32 {
+        self.sections[chunk as usize]
     }
 
-    /// The chunks of a segment.
-    pub fn chunks_of(&self, segment: u32) -> Range<u32> {
-        self.firsts[segment as usize]..self.firsts[segment as usize + 1]
+    /// The chunks of a section.
+    pub fn chunks_of(&self, section: u32) -> Range<u32> {
+        self.firsts[section as usize]..self.firsts[section as usize + 1]
     }
 }
 
-/// A set of segments of one NAR.
+/// A set of sections of one NAR.
 ///
-/// Invariant: no member is at or beyond [`SegmentSet::len`].
+/// Invariant: no member is at or beyond [`SectionSet::len`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SegmentSet {
+pub struct SectionSet {
     words: Vec<u64>,
     len: u32,
     count: u32,
 }
 
-impl SegmentSet {
-    /// An empty set over `len` segments.
-    pub fn empty(len: u32) -> SegmentSet {
-        SegmentSet {
+impl SectionSet {
+    /// An empty set over `len` sections.
+    pub fn empty(len: u32) -> SectionSet {
+        SectionSet {
             words: vec![0; len.div_ceil(WORD) as usize],
             len,
             count: 0,
         }
     }
 
-    /// All of `len` segments.
-    pub fn full(len: u32) -> SegmentSet {
-        let mut set = SegmentSet::empty(len);
-        for segment in 0..len {
-            set.insert(segment);
+    /// All of `len` sections.
+    pub fn full(len: u32) -> SectionSet {
+        let mut set = SectionSet::empty(len);
+        for section in 0..len {
+            set.insert(section);
         }
         set
     }
 
-    /// How many segments there are, members or not.
+    /// How many sections there are, members or not.
     pub fn len(&self) -> u32 {
         self.len
     }
@@ -170,40 +170,40 @@ impl SegmentSet {
         self.count == 0
     }
 
-    /// Whether all segments are members.
+    /// Whether all sections are members.
     pub fn is_full(&self) -> bool {
         self.count == self.len
     }
 
-    /// Whether `segment` is a member. False if it is out of range.
-    pub fn contains(&self, segment: u32) -> bool {
-        let word = self.words.get((segment / WORD) as usize);
-        word.is_some_and(|word| word >> (segment % WORD) & 1 == 1)
+    /// Whether `section` is a member. False if it is out of range.
+    pub fn contains(&self, section: u32) -> bool {
+        let word = self.words.get((section / WORD) as usize);
+        word.is_some_and(|word| word >> (section % WORD) & 1 == 1)
     }
 
-    /// Adds `segment`; `false` if it was a member already or does not exist.
-    pub fn insert(&mut self, segment: u32) -> bool {
-        if segment >= self.len || self.contains(segment) {
+    /// Adds `section`; `false` if it was a member already or does not exist.
+    pub fn insert(&mut self, section: u32) -> bool {
+        if section >= self.len || self.contains(section) {
             return false;
         }
-        self.words[(segment / WORD) as usize] |= 1 << (segment % WORD);
+        self.words[(section / WORD) as usize] |= 1 << (section % WORD);
         self.count += 1;
         true
     }
 
-    /// Removes `segment`; `false` if it was not a member.
-    pub fn remove(&mut self, segment: u32) -> bool {
-        if !self.contains(segment) {
+    /// Removes `section`; `false` if it was not a member.
+    pub fn remove(&mut self, section: u32) -> bool {
+        if !self.contains(section) {
             return false;
         }
-        self.words[(segment / WORD) as usize] &= !(1 << (segment % WORD));
+        self.words[(section / WORD) as usize] &= !(1 << (section % WORD));
         self.count -= 1;
         true
     }
 
     /// The members in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
-        (0..self.len).filter(|&segment| self.contains(segment))
+        (0..self.len).filter(|&section| self.contains(section))
     }
 
     /// **Shape**: one bit each, lowest bit of the first byte first, zeros to the end of the last.
@@ -212,8 +212,8 @@ impl SegmentSet {
         bytes.take(bitmap_len(self.len)).collect()
     }
 
-    /// Reads what [`SegmentSet::to_bytes`] wrote; `None` for another length or a bit too many.
-    pub(crate) fn from_bytes(len: u32, bytes: &[u8]) -> Option<SegmentSet> {
+    /// Reads what [`SectionSet::to_bytes`] wrote; `None` for another length or a bit too many.
+    pub(crate) fn from_bytes(len: u32, bytes: &[u8]) -> Option<SectionSet> {
         if bytes.len() != bitmap_len(len) {
             return None;
         }
@@ -228,11 +228,11 @@ impl SegmentSet {
             used => words.last()? >> used,
         };
         let count = words.iter().map(|word| word.count_ones()).sum();
-        (beyond == 0).then_some(SegmentSet { words, len, count })
+        (beyond == 0).then_some(SectionSet { words, len, count })
     }
 }
 
-/// Bytes of the bitmap of `len` segments.
+/// Bytes of the bitmap of `len` sections.
 pub(crate) fn bitmap_len(len: u32) -> usize {
     len.div_ceil(8) as usize
 }
@@ -246,9 +246,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gigabyte_has_about_256_segments() {
+    fn a_gigabyte_has_about_256_sections() {
         let layout = Layout::new(vec![165 << 10; 6_355]).unwrap();
-        assert!((240..=256).contains(&layout.segments()), "{layout:?}");
+        assert!((240..=256).contains(&layout.sections()), "{layout:?}");
     }
 
     #[test]
@@ -261,24 +261,24 @@ mod tests {
     }
 
     #[test]
-    fn a_bit_beyond_the_last_segment_is_refused() {
-        assert!(SegmentSet::from_bytes(9, &[0xff, 1]).is_some());
-        assert!(SegmentSet::from_bytes(9, &[0xff, 2]).is_none());
-        assert!(SegmentSet::from_bytes(9, &[0xff]).is_none());
-        assert!(SegmentSet::from_bytes(8, &[0xff, 0]).is_none());
+    fn a_bit_beyond_the_last_section_is_refused() {
+        assert!(SectionSet::from_bytes(9, &[0xff, 1]).is_some());
+        assert!(SectionSet::from_bytes(9, &[0xff, 2]).is_none());
+        assert!(SectionSet::from_bytes(9, &[0xff]).is_none());
+        assert!(SectionSet::from_bytes(8, &[0xff, 0]).is_none());
     }
 
     proptest! {
         #[test]
-        fn segments_partition_the_chunks(lens in prop::collection::vec(1u32..600_000, 1..400)) {
+        fn sections_partition_the_chunks(lens in prop::collection::vec(1u32..600_000, 1..400)) {
             let layout = Layout::new(lens.iter().copied()).unwrap();
             let mut next = 0;
-            for segment in 0..layout.segments() {
-                let chunks = layout.chunks_of(segment);
+            for section in 0..layout.sections() {
+                let chunks = layout.chunks_of(section);
                 prop_assert_eq!(chunks.start, next);
                 prop_assert!(!chunks.is_empty());
                 for chunk in chunks.clone() {
-                    prop_assert_eq!(layout.segment_of(chunk), segment);
+                    prop_assert_eq!(layout.section_of(chunk), section);
                     prop_assert_eq!(layout.chunk_len(chunk), u64::from(lens[chunk as usize]));
                 }
                 next = chunks.end;
@@ -288,13 +288,13 @@ mod tests {
 
         #[test]
         fn bitmaps_round_trip(len in 0u32..300, members in prop::collection::vec(0u32..300, 0..99)) {
-            let mut set = SegmentSet::empty(len);
+            let mut set = SectionSet::empty(len);
             for &member in &members {
                 let new = member < len && !set.contains(member);
                 prop_assert_eq!(set.insert(member), new);
             }
             prop_assert_eq!(set.iter().count() as u32, set.count());
-            prop_assert_eq!(SegmentSet::from_bytes(len, &set.to_bytes()), Some(set));
+            prop_assert_eq!(SectionSet::from_bytes(len, &set.to_bytes()), Some(set));
         }
     }
 }
