@@ -47,7 +47,7 @@ use std::collections::BTreeSet;
 
 use attic_store::PackId;
 
-use crate::collector::claims::PackClaims;
+use crate::collector::dependencies::PackDependencies;
 use crate::collector::reading::Reading;
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, condemnations_key, read_condemnations_key};
@@ -61,7 +61,7 @@ pub use crate::collector::references::{References, ReferencesFull};
 pub use crate::collector::writer::{CheckPacks, Done, List, Read, WriteReferences, Writer};
 pub use crate::directory::Liveness;
 
-mod claims;
+mod dependencies;
 mod plan;
 mod reading;
 mod references;
@@ -131,11 +131,11 @@ pub struct CheckReplacements {
     packs: BTreeSet<PackId>,
 }
 
-/// The condemned packs under review, with the claims on them that the journals hold.
+/// The condemned packs under review, with the dependencies on them that the journals hold.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Review {
     step: ReadJournals,
-    claims: PackClaims,
+    dependencies: PackDependencies,
 }
 
 /// The next step is deleting packs, which can no longer be saved.
@@ -235,8 +235,12 @@ impl ReadJournals {
         references: &References,
         liveness: impl FnMut(&Dot) -> Liveness,
     ) -> Collector {
-        let claims = references.claims(&self.sets, liveness);
-        Review { step: self, claims }.compare()
+        let dependencies = references.dependencies(&self.sets, liveness);
+        Review {
+            step: self,
+            dependencies,
+        }
+        .compare()
     }
 
     /// Saves all condemned packs, because an unreadable journal object may refer to them.
@@ -264,7 +268,7 @@ fn write_after(version: u64, sets: Condemnations, is_decided: bool) -> Collector
 impl Review {
     /// Goes on to check the alternatives, if there are any.
     fn compare(self) -> Collector {
-        if self.claims.alternatives().is_empty() {
+        if self.dependencies.alternatives().is_empty() {
             self.doom()
         } else {
             Collector::List(ListCondemnations { review: self })
@@ -278,8 +282,8 @@ impl Review {
                 reading,
             });
         }
-        self.claims = self.claims.without(&reading.condemned);
-        let packs = self.claims.alternatives();
+        self.dependencies = self.dependencies.without(&reading.condemned);
+        let packs = self.dependencies.alternatives();
         if packs.is_empty() {
             self.doom()
         } else {
@@ -292,13 +296,13 @@ impl Review {
 
     /// Drops all alternatives, since an unreadable object may condemn any of them.
     fn without_alternatives(mut self) -> Collector {
-        let all = self.claims.alternatives();
-        self.claims = self.claims.without(&all);
+        let all = self.dependencies.alternatives();
+        self.dependencies = self.dependencies.without(&all);
         self.doom()
     }
 
     fn doom(self) -> Collector {
-        self.step.doom(&self.claims.saved)
+        self.step.doom(&self.dependencies.saved)
     }
 }
 
@@ -322,7 +326,7 @@ impl ReadCondemnations {
 
     /// Continues with the object's content.
     pub fn read(mut self, condemnations: &Condemnations) -> Collector {
-        let packs = self.review.claims.alternatives();
+        let packs = self.review.dependencies.alternatives();
         self.reading.read(condemnations, packs.into_iter());
         self.review.read(self.reading)
     }
@@ -344,7 +348,7 @@ impl CheckReplacements {
     /// read.
     pub fn checked(mut self, there: &BTreeSet<PackId>) -> Collector {
         let gone: BTreeSet<PackId> = self.packs.difference(there).copied().collect();
-        self.review.claims = self.review.claims.without(&gone);
+        self.review.dependencies = self.review.dependencies.without(&gone);
         self.review.doom()
     }
 }

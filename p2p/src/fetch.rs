@@ -17,16 +17,16 @@
 //!   wrong bytes is banned.
 //! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks
 //!   one node to fetch each scarce section. The others wait, and take over if nothing moves.
-//! - Near sources come before far ones. A node *claims* the sections that it asks of a far source, and
+//! - Near sources come before far ones. A node announces an *intent* for the sections that it asks of a far source, and
 //!   its neighbours wait for them, so that each crosses their line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
 //! [`SOURCES_MAX`] and the bytes that may be under way.
 
 mod chunks;
-mod claims;
 mod event;
 mod flash_crowd;
+mod intents;
 mod nearest;
 mod rendezvous;
 mod requests;
@@ -45,7 +45,7 @@ use attic_store::NarHash;
 use attic_store::split_mix::SplitMix64;
 
 use crate::fetch::chunks::ChunkMap;
-use crate::fetch::claims::SectionClaims;
+use crate::fetch::intents::Intents;
 use crate::fetch::rendezvous::Rendezvous;
 use crate::fetch::requests::{Requests, Settled};
 use crate::fetch::sources::Sources;
@@ -53,8 +53,8 @@ use crate::ids::NodeId;
 use crate::peer_stats::{PeerTable, Urgency};
 use crate::wire::{Have, Layout, SectionSet};
 
-pub use claims::CLAIM_LASTS;
 pub use event::{Action, BanReason, Event, FetchError, FetchStats, RequestId, Tier};
+pub use intents::INTENT_LASTS;
 pub use sources::SOURCES_MAX;
 
 /// Sections at the reader that are fetched strictly in order.
@@ -99,7 +99,7 @@ pub struct Fetch {
     sources: Sources,
     requests: Requests,
     rendezvous: Rendezvous,
-    claims: SectionClaims,
+    intents: Intents,
     random: SplitMix64,
     reader: u32,
     hedge_left: u64,
@@ -132,7 +132,7 @@ impl Fetch {
             sources: Sources::new(options.nar, layout.sections()),
             requests: Requests::default(),
             rendezvous: Rendezvous::new(now),
-            claims: SectionClaims::default(),
+            intents: Intents::default(),
             random: SplitMix64::new(options.seed),
             layout,
             reader: 0,
@@ -172,7 +172,7 @@ impl Fetch {
         }
         if may_request || is_check_due {
             self.schedule(now, peers);
-            self.renew_claim(now, peers);
+            self.renew_intent(now, peers);
         }
         self.conclude(now, peers);
         if may_request || is_check_due || self.over {
@@ -234,7 +234,7 @@ impl Fetch {
                     self.sources.set(node, tier, have);
                     self.rendezvous.moved = now;
                     if tier.is_far() {
-                        self.claim_requests_to(node);
+                        self.announce_requests_to(node);
                     }
                 }
                 None => {
@@ -243,7 +243,7 @@ impl Fetch {
                 }
             },
             Event::Gained { node, sections } => self.gained(now, node, &sections),
-            Event::Claimed { node, sections } => self.claimed(now, node, sections),
+            Event::Intent { node, sections } => self.on_intent(now, node, sections),
             Event::Gone { node } => self.lose(node, peers),
             Event::Resuming => self.sourceless_since = None,
             Event::Arrived {
@@ -347,7 +347,7 @@ impl Fetch {
             None => peers.arrived(now, node, len),
         }
         let tier = self.sources.delivered(now, node);
-        self.claims.delivered(&node);
+        self.intents.delivered(&node);
         if let Some(settled) = self.requests.settle(request, node, chunk) {
             if let (Settled::Request { issued }, Some(tier)) = (settled, tier) {
                 self.requests.took(tier, now.saturating_sub(issued));
@@ -390,7 +390,7 @@ impl Fetch {
             self.drop_request(node, request, peers);
         }
         self.sources.remove(node);
-        self.claims.forget(&node);
+        self.intents.forget(&node);
     }
 
     /// Backs off from a source after an error, and drops it after several.

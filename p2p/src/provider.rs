@@ -67,8 +67,8 @@ pub struct Provider {
     lookups: BTreeMap<JobId, Lookup>,
     reads: BTreeMap<JobId, ReadUnderWay>,
     watchers: BTreeMap<Object, BTreeSet<(NodeId, RequestNumber)>>,
-    /// The last claim of each download and when it lapses, for watchers that come later.
-    claims: BTreeMap<Object, (Vec<u32>, Duration)>,
+    /// The last intent of each download and when it lapses, for watchers that come later.
+    intents: BTreeMap<Object, (Vec<u32>, Duration)>,
     next_job: u64,
     /// When a peer was last refused a slot.
     refused_at: Option<Duration>,
@@ -149,7 +149,7 @@ impl Provider {
                 }
             }
             Event::Gained { object, sections } => self.gained(object, &sections),
-            Event::Claimed { object, sections } => self.claimed(now, object, sections),
+            Event::Intent { object, sections } => self.on_intent(now, object, sections),
             Event::Tick => self.expire(now),
         }
         self.serve(now);
@@ -442,7 +442,7 @@ impl Provider {
     }
 
     fn expire(&mut self, now: Duration) {
-        self.claims.retain(|_, (_, lapses_at)| now < *lapses_at);
+        self.intents.retain(|_, (_, lapses_at)| now < *lapses_at);
         for (peer, requester) in &mut self.requesters {
             for job in requester.jobs.iter().filter(|job| job.expires <= now) {
                 let req = job.req;

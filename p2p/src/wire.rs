@@ -29,7 +29,7 @@
 //! | 16 | – | requester | cache 16: the cache that the next frame refers to |
 //! | 17 | [`BaseRegions`] of the next `Get` | requester | store path hash 20, NarHash 32, regions (offset `u64`, length `u32`) |
 //! | 18 | [`Frame::Delta`] | responder | chunk `u32`, the delta; flag 1: last of the request |
-//! | 19 | [`Frame::Claim`] | responder | sections, `u32` each |
+//! | 19 | [`Frame::Intent`] | responder | sections, `u32` each |
 //!
 //! An object is a NarHash and a manifest id, 64 bytes. A request's base and its cache are sent in
 //! separate frames before it, which older versions skip.

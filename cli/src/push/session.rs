@@ -244,14 +244,14 @@ impl SentChunks {
     }
 
     /// Assigns each of `ids` an action, in order. `wanted` holds the chunks the node lacks. The
-    /// caller must send the claimed chunks.
+    /// caller must send the assigned chunks.
     pub(super) fn decide<'a>(
         self: &Arc<Self>,
         ids: impl Iterator<Item = &'a ChunkId>,
         wanted: &HashSet<ChunkId>,
-    ) -> (Vec<ChunkAction>, ChunkClaims) {
+    ) -> (Vec<ChunkAction>, ChunkAssignment) {
         let mut chunks = self.lock();
-        let mut claims = ChunkClaims {
+        let mut assignment = ChunkAssignment {
             ids: Vec::new(),
             sent_chunks: Arc::clone(self),
         };
@@ -260,13 +260,13 @@ impl SentChunks {
             None if !wanted.contains(id) => ChunkAction::Prove,
             None | Some(ChunkState::Unsure) => {
                 chunks.insert(*id, ChunkState::InFlight);
-                claims.ids.push(*id);
+                assignment.ids.push(*id);
                 ChunkAction::Send
             }
         };
         let actions = ids.map(decide).collect();
         drop(chunks);
-        (actions, claims)
+        (actions, assignment)
     }
 
     /// Marks chunks that the node reported missing, so they are resent.
@@ -282,7 +282,7 @@ impl SentChunks {
 
     /// Waits for `ids` in flight and returns whether all arrived.
     ///
-    /// Cancel safe. Always finishes, because claims are released on drop.
+    /// Cancel safe. Always finishes, because assignments are released on drop.
     pub(super) async fn received(&self, ids: &HashSet<ChunkId>) -> bool {
         loop {
             let changed = self.changed.notified();
@@ -317,15 +317,15 @@ impl SentChunks {
     }
 }
 
-/// Chunks the holder must send. Dropping this without [`ChunkClaims::received`] marks them unsure.
+/// Chunks the holder must send. Dropping this without [`ChunkAssignment::received`] marks them unsure.
 #[derive(Debug)]
-pub(super) struct ChunkClaims {
+pub(super) struct ChunkAssignment {
     ids: Vec<ChunkId>,
     sent_chunks: Arc<SentChunks>,
 }
 
-impl ChunkClaims {
-    /// Marks all claimed chunks as received by the node.
+impl ChunkAssignment {
+    /// Marks all assigned chunks as received by the node.
     pub(super) fn received(mut self) {
         self.settle(ChunkState::Received);
     }
@@ -340,7 +340,7 @@ impl ChunkClaims {
     }
 }
 
-impl Drop for ChunkClaims {
+impl Drop for ChunkAssignment {
     fn drop(&mut self) {
         self.settle(ChunkState::Unsure);
     }
@@ -362,14 +362,14 @@ mod tests {
         sent_chunks: &Arc<SentChunks>,
         ids: &[ChunkId],
         wanted: &[ChunkId],
-    ) -> (Vec<ChunkAction>, ChunkClaims) {
+    ) -> (Vec<ChunkAction>, ChunkAssignment) {
         sent_chunks.decide(ids.iter(), &wanted.iter().copied().collect())
     }
 
     #[test]
-    fn a_chunk_is_claimed_once_and_then_leaned_on() {
+    fn a_chunk_is_assigned_once_and_then_leaned_on() {
         let (sent_chunks, a, b) = empty_and_two_ids();
-        let (actions, claims) = decide(&sent_chunks, &[a, b, a], &[a]);
+        let (actions, assignment) = decide(&sent_chunks, &[a, b, a], &[a]);
         assert_eq!(
             actions,
             [
@@ -383,7 +383,7 @@ mod tests {
             [ChunkAction::AlreadySent]
         );
         assert_eq!(sent_chunks.unknown([a, b, b].iter()), [b]);
-        claims.received();
+        assignment.received();
         assert_eq!(
             decide(&sent_chunks, &[a], &[a]).0,
             [ChunkAction::AlreadySent]
@@ -393,7 +393,7 @@ mod tests {
     /// An interrupted request may have been executed, so including its chunks in a proof could be
     /// wrong.
     #[test]
-    fn chunks_of_a_dropped_claim_are_resent() {
+    fn chunks_of_a_dropped_assignment_are_resent() {
         let (sent_chunks, a, _) = empty_and_two_ids();
         drop(decide(&sent_chunks, &[a], &[a]).1);
         assert!(sent_chunks.unknown([a].iter()).is_empty());
@@ -415,7 +415,7 @@ mod tests {
     async fn landed_waits_for_the_sender_and_reports_the_outcome() {
         let (sent_chunks, a, b) = empty_and_two_ids();
         for (id, arrives) in [(a, true), (b, false)] {
-            let (_, claims) = decide(&sent_chunks, &[id], &[id]);
+            let (_, assignment) = decide(&sent_chunks, &[id], &[id]);
             let waiting = {
                 let sent_chunks = Arc::clone(&sent_chunks);
                 tokio::spawn(async move { sent_chunks.received(&HashSet::from([id])).await })
@@ -423,9 +423,9 @@ mod tests {
             tokio::task::yield_now().await;
             assert!(!waiting.is_finished());
             if arrives {
-                claims.received();
+                assignment.received();
             } else {
-                drop(claims);
+                drop(assignment);
             }
             assert_eq!(waiting.await.unwrap(), arrives);
         }

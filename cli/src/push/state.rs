@@ -1,4 +1,4 @@
-//! State shared by the workers of a push: claimed and finished batches, failed paths, and whether
+//! State shared by the workers of a push: taken and finished batches, failed paths, and whether
 //! to stop.
 
 use std::collections::BTreeSet;
@@ -32,7 +32,7 @@ impl PushState {
         state
     }
 
-    /// Claims the next of `count` batches. A batch only waits for earlier, already claimed batches,
+    /// Takes the next of `count` batches. A batch only waits for earlier, already taken batches,
     /// so workers cannot deadlock.
     pub(super) fn next(&self, count: usize) -> Option<usize> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);

@@ -34,7 +34,7 @@ use crate::push::encode::Encoders;
 use crate::push::event::{Event, Observer};
 use crate::push::meter::{Meter, Transfer};
 use crate::push::objects::{self, Source};
-use crate::push::session::{ChunkAction, ChunkClaims, Session, Sessions};
+use crate::push::session::{ChunkAction, ChunkAssignment, Session, Sessions};
 use crate::push::state::PushState;
 use crate::push::window::{Piece, Unreadable, Window, WindowPool, read};
 
@@ -258,7 +258,7 @@ impl Upload {
                 window.pieces.get(window.pieces.len() / 2)
             };
             let hint = middle.map(|piece| &self.paths[todo[piece.path]].info.path);
-            let (actions, claims) = self.decide(session, hint, &window).await?;
+            let (actions, assignment) = self.decide(session, hint, &window).await?;
             self.add_window(session, todo, &window, &actions, uploads, &mut already_sent);
             if sending.len() == SENDING_MAX {
                 join(sending).await?;
@@ -276,7 +276,7 @@ impl Upload {
                     .map(|piece| (todo[piece.path], piece.len()))
                     .collect();
                 let upload = Arc::clone(self);
-                sending.spawn(upload.send(Arc::clone(session), window, pieces, chunks, claims));
+                sending.spawn(upload.send(Arc::clone(session), window, pieces, chunks, assignment));
             }
         }
         while !sending.is_empty() {
@@ -331,7 +331,7 @@ impl Upload {
         session: &Session,
         hint: Option<&StorePath>,
         window: &Window,
-    ) -> Result<(Vec<ChunkAction>, ChunkClaims), RoundError> {
+    ) -> Result<(Vec<ChunkAction>, ChunkAssignment), RoundError> {
         let ids = || window.pieces.iter().map(|piece| &piece.id);
         let unknown = session.sent_chunks.unknown(ids());
         let mut wanted = HashSet::new();
@@ -391,7 +391,7 @@ impl Upload {
         window: Arc<Window>,
         pieces: Vec<Piece>,
         chunks: Vec<(usize, u64)>,
-        claims: ChunkClaims,
+        assignment: ChunkAssignment,
     ) -> Result<(), RoundError> {
         let encoded = self.encoders.encode(&window, pieces, self.body_max).await;
         let bodies =
@@ -406,7 +406,7 @@ impl Upload {
             self.put(&session, body, written).await?;
         }
         transfer.finish();
-        claims.received();
+        assignment.received();
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! A claim on a download.
+//! A handle to a download.
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -94,7 +94,7 @@ pub(crate) enum ResponseBody {
     /// More sections.
     Gained(Vec<u32>),
     /// Sections that the peer is fetching from a far source.
-    Claim(Vec<u32>),
+    Intent(Vec<u32>),
     /// Other nodes fetching the object.
     Others(Vec<NodeId>),
     /// A requested frame, not yet verified.
@@ -441,8 +441,8 @@ impl Routes {
         if !route.request.accepts(answer) || route.left == 0 {
             return Err(Violation::Unsolicited);
         }
-        // A claim is repeated for as long as the download takes.
-        if !matches!(answer, ResponseBody::Claim(_)) {
+        // An intent is repeated for as long as the download takes.
+        if !matches!(answer, ResponseBody::Intent(_)) {
             route.left -= 1;
         }
         let to = route.caller.clone();
@@ -465,7 +465,7 @@ fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, Respo
     Some(match frame {
         Frame::Have { req, have } => (req, ResponseBody::Have(have), false),
         Frame::HaveDelta { req, sections } => (req, ResponseBody::Gained(sections), false),
-        Frame::Claim { req, sections } => (req, ResponseBody::Claim(sections), false),
+        Frame::Intent { req, sections } => (req, ResponseBody::Intent(sections), false),
         Frame::Others { req, nodes } => (req, ResponseBody::Others(nodes), false),
         Frame::Data {
             req,
@@ -523,7 +523,7 @@ impl Request {
             }
             ResponseBody::Have(_)
             | ResponseBody::Gained(_)
-            | ResponseBody::Claim(_)
+            | ResponseBody::Intent(_)
             | ResponseBody::Others(_) => {
                 matches!(self, Request::Have(_))
             }

@@ -6,7 +6,7 @@ use std::hash::Hash;
 use attic_store::PackId;
 use thiserror::Error;
 
-use crate::collector::claims::{Claim, PackClaims};
+use crate::collector::dependencies::{Dependency, PackDependencies};
 use crate::directory::Liveness;
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, Reference};
@@ -85,11 +85,11 @@ impl References {
 
     /// The condemned packs that possibly live records need, and these records' alternative
     /// references, which use no pack in `sets`.
-    pub(super) fn claims(
+    pub(super) fn dependencies(
         &self,
         sets: &Condemnations,
         mut liveness: impl FnMut(&Dot) -> Liveness,
-    ) -> PackClaims {
+    ) -> PackDependencies {
         let condemned = self.numbers(&sets.condemned);
         let doomed = self.numbers(&sets.doomed);
         let mut records: BTreeMap<_, Vec<Vec<u32>>> = BTreeMap::new();
@@ -104,22 +104,22 @@ impl References {
             }
         }
         let is_free = |pack: &u32| !condemned.contains(pack) && !doomed.contains(pack);
-        let claim = |mut alternatives: Vec<Vec<u32>>| {
+        let dependency = |mut alternatives: Vec<Vec<u32>>| {
             let named: BTreeSet<u32> = alternatives.iter().flatten().copied().collect();
             let needs = named.into_iter().filter(|pack| condemned.contains(pack));
             // An empty reference would imply that the record needs no packs.
             alternatives.retain(|packs| !packs.is_empty() && packs.iter().all(is_free));
-            Claim {
+            Dependency {
                 needs: needs.collect(),
                 alternatives,
             }
         };
-        let open = records.into_values().map(claim).collect();
-        PackClaims::new(open, |number| self.packs.values[number as usize])
+        let open = records.into_values().map(dependency).collect();
+        PackDependencies::new(open, |number| self.packs.values[number as usize])
     }
 
     /// The records, dead or live, that need any of `packs`. Once the packs are doomed, their
-    /// durability claims must not be trusted: a removed record reappears if its remover loses
+    /// durability records must not be trusted: a removed record reappears if its remover loses
     /// authority.
     pub fn records_of(&self, packs: &BTreeSet<PackId>) -> BTreeSet<Dot> {
         let numbers = self.numbers(packs);

@@ -71,8 +71,8 @@ pub enum Event {
         /// The new sections. Out-of-range sections are ignored.
         sections: Vec<u32>,
     },
-    /// A source is fetching sections from a far source. Replaces its earlier claim.
-    Claimed {
+    /// A source is fetching sections from a far source. Replaces its earlier intent.
+    Intent {
         /// The source. Ignored unless it is on the local network.
         node: NodeId,
         /// The sections.
@@ -178,7 +178,7 @@ pub enum Action {
         section: u32,
     },
     /// Tell interested peers that these sections are on their way from a far source.
-    Claim {
+    Intent {
         /// Not empty.
         sections: Vec<u32>,
     },

@@ -44,7 +44,7 @@ impl Fetch {
     /// How long the next in rank waits before it takes over, and a node before it leaves the crowd.
     fn patience(&self, now: Duration, peers: &PeerTable) -> (Duration, Duration) {
         if self.rendezvous.shares_line {
-            return (UNCLAIMED_TAKEOVER_AFTER, UNCLAIMED_LEFT_OUT_AFTER);
+            return (NO_INTENT_TAKEOVER_AFTER, NO_INTENT_LEFT_OUT_AFTER);
         }
         // Behind a slow link the others are as slow as this node, and have not failed.
         let takeover_after = TAKEOVER_AFTER.max(2 * self.section_time(now, peers));
@@ -65,7 +65,7 @@ impl Fetch {
     /// Whether the crowd lets this node ask `source` for `section`.
     pub(super) fn rendezvous_allows(&self, source: &Source, section: u32) -> bool {
         let is_shared = source.complete || (self.rendezvous.shares_line && source.tier.is_far());
-        if !is_shared || self.claims.is_own(section) {
+        if !is_shared || self.intents.is_own(section) {
             return true;
         }
         self.rendezvous.rank_max.is_none_or(|max| {
@@ -73,11 +73,11 @@ impl Fetch {
         })
     }
 
-    /// Missing sections that complete sources alone hold, and that no neighbour has claimed.
+    /// Missing sections that complete sources alone hold, and that no neighbour intends to fetch.
     fn scarce(&self, now: Duration) -> impl Iterator<Item = u32> + '_ {
         let missing = (0..self.layout.sections()).filter(|s| !self.held().contains(*s));
         missing.filter(move |section| {
-            self.sources.is_scarce(*section) && !self.claims.is_taken(now, *section)
+            self.sources.is_scarce(*section) && !self.intents.is_taken(now, *section)
         })
     }
 }
@@ -86,8 +86,8 @@ impl Fetch {
 const TAKEOVER_AFTER: Duration = Duration::from_millis(150);
 /// Without a chunk for so long, a node asks anyone for anything.
 const LEFT_OUT_AFTER: Duration = Duration::from_millis(1_500);
-/// The same two on a shared line. There a node waits only for a claim, which a busy machine sends late.
-const UNCLAIMED_TAKEOVER_AFTER: Duration = Duration::from_millis(750);
-const UNCLAIMED_LEFT_OUT_AFTER: Duration = Duration::from_secs(10);
+/// The same two on a shared line. There a node waits only for an intent, which a busy machine sends late.
+const NO_INTENT_TAKEOVER_AFTER: Duration = Duration::from_millis(750);
+const NO_INTENT_LEFT_OUT_AFTER: Duration = Duration::from_secs(10);
 /// Keeps all waits for the crowd below the time after which a download fails.
 const SECTION_TIME_MAX: Duration = Duration::from_secs(5);

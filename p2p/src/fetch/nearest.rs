@@ -74,43 +74,43 @@ impl Fetch {
         is_stalled(now, request, peers) || now >= request.issued + patience
     }
 
-    /// Claims what was asked of a source before it turned out to be far.
-    pub(super) fn claim_requests_to(&mut self, node: NodeId) {
+    /// Announces an intent for what was asked of a source before it turned out to be far.
+    pub(super) fn announce_requests_to(&mut self, node: NodeId) {
         for request in self.requests.live.values() {
             if request.node == node {
-                self.claims.add_own(request.section);
+                self.intents.add_own(request.section);
             }
         }
     }
 
-    /// Takes a neighbour's claim. Of two nodes that claim a section at once, the lower id goes on.
-    pub(super) fn claimed(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
+    /// Takes a neighbour's intent. Of two nodes that announce a section at once, the lower id goes on.
+    pub(super) fn on_intent(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
         if self.sources.tier(&node) != Some(Tier::Lan) {
             return;
         }
         if node < self.me {
-            self.claims.retain_own(|own| !sections.contains(own));
+            self.intents.retain_own(|own| !sections.contains(own));
         }
-        self.claims.set(now, node, sections);
+        self.intents.set(now, node, sections);
         if self
             .needed()
-            .any(|section| self.claims.is_taken(now, section))
+            .any(|section| self.intents.is_taken(now, section))
         {
             self.deferred_at = now;
         }
     }
 
-    /// Repeats this node's claim, unless its neighbours would do better by themselves.
-    pub(super) fn renew_claim(&mut self, now: Duration, peers: &PeerTable) {
-        self.claims
+    /// Repeats this node's intent, unless its neighbours would do better by themselves.
+    pub(super) fn renew_intent(&mut self, now: Duration, peers: &PeerTable) {
+        self.intents
             .retain_own(|own| !self.chunks.held.contains(*own));
-        let Some(mut sections) = self.claims.take_due(now) else {
+        let Some(mut sections) = self.intents.take_due(now) else {
             return;
         };
         sections.retain(|section| self.is_on_its_way(now, *section, peers));
-        self.claims.retain_own(|own| sections.contains(own));
+        self.intents.retain_own(|own| sections.contains(own));
         if !sections.is_empty() {
-            self.actions.push(Action::Claim { sections });
+            self.actions.push(Action::Intent { sections });
         }
     }
 

@@ -35,7 +35,7 @@ impl Fetch {
             };
             let chunks = self.chunks.block(section, chosen.block);
             if self.sources.tier(&chosen.node).is_some_and(Tier::is_far) {
-                self.claims.add_own(section);
+                self.intents.add_own(section);
             }
             self.request(now, chosen.node, chunks, false, peers);
         }
@@ -147,7 +147,7 @@ impl Fetch {
             let is_wanted = |section| {
                 self.chunks.open_in(section) > 0
                     && source.have.contains(section)
-                    && !self.claims.is_taken(now, section)
+                    && !self.intents.is_taken(now, section)
             };
             let must_wait =
                 !has_room(&peers.snapshot(now, node)) || peers.is_outranked(self.urgency, node);
@@ -220,7 +220,7 @@ impl Fetch {
         usable
             && source.have.contains(section)
             && self.rendezvous_allows(source, section)
-            && !(source.tier.is_far() && self.claims.is_taken(now, section))
+            && !(source.tier.is_far() && self.intents.is_taken(now, section))
             && !open
                 .preferred
                 .iter()

@@ -136,31 +136,31 @@ fn the_nearest_source_is_asked() {
     assert!(!requested(&gone).is_empty());
 }
 
-/// A download of one section, which a neighbour has claimed, and its far holder.
-fn behind_a_claim() -> (Fetch, PeerTable) {
+/// A download of one section, which a neighbour intends to fetch, and its far holder.
+fn behind_an_intent() -> (Fetch, PeerTable) {
     let (mut fetch, mut peers) = fetch(3, u64::MAX);
     let neighbour = Event::Source {
         node: node(1),
         tier: Tier::Lan,
         have: Have::Partial(SectionSet::empty(1)),
     };
-    for event in [neighbour, claim(), source(2, Tier::Site)] {
+    for event in [neighbour, intent(), source(2, Tier::Site)] {
         assert!(requested(&fetch.handle(at(0), event, &mut peers)).is_empty());
     }
     (fetch, peers)
 }
 
-fn claim() -> Event {
-    Event::Claimed {
+fn intent() -> Event {
+    Event::Intent {
         node: node(1),
         sections: vec![0],
     }
 }
 
 #[test]
-fn a_claim_is_waited_for_while_it_is_repeated_but_not_for_ever() {
-    for (event, end) in [(Event::Tick, CLAIM_LASTS), (claim(), claims::OWED_MAX)] {
-        let (mut fetch, mut peers) = behind_a_claim();
+fn an_intent_is_waited_for_while_it_is_repeated_but_not_for_ever() {
+    for (event, end) in [(Event::Tick, INTENT_LASTS), (intent(), intents::OWED_MAX)] {
+        let (mut fetch, mut peers) = behind_an_intent();
         let asked_at = (100..100_000)
             .step_by(100)
             .map(at)
@@ -170,26 +170,26 @@ fn a_claim_is_waited_for_while_it_is_repeated_but_not_for_ever() {
 }
 
 #[test]
-fn the_claim_of_a_neighbour_that_is_gone_is_taken_over_at_once() {
-    let (mut fetch, mut peers) = behind_a_claim();
+fn the_intent_of_a_neighbour_that_is_gone_is_taken_over_at_once() {
+    let (mut fetch, mut peers) = behind_an_intent();
     let actions = fetch.handle(at(1), Event::Gone { node: node(1) }, &mut peers);
     assert_eq!(requested(&actions)[0].0, node(2));
-    assert!(actions.contains(&Action::Claim { sections: vec![0] }));
+    assert!(actions.contains(&Action::Intent { sections: vec![0] }));
 }
 
 #[test]
-fn a_claim_is_not_repeated_once_its_source_is_silent() {
+fn an_intent_is_not_repeated_once_its_source_is_silent() {
     let (mut fetch, mut peers) = fetch(3, u64::MAX);
     fetch.handle(at(0), source(2, Tier::Site), &mut peers);
     assert_eq!(
         fetch.handle(at(500), Event::Tick, &mut peers),
-        [Action::Claim { sections: vec![0] }]
+        [Action::Intent { sections: vec![0] }]
     );
     assert_eq!(fetch.handle(STALLED_AFTER, Event::Tick, &mut peers), []);
 }
 
 #[test]
-fn a_request_is_claimed_when_its_source_turns_out_to_be_crowded() {
+fn a_request_becomes_an_intent_when_its_source_turns_out_to_be_crowded() {
     let (mut fetch, mut peers) = fetch(1, u64::MAX);
     assert_eq!(
         fetch.handle(at(0), source(2, Tier::Lan), &mut peers).len(),
@@ -197,7 +197,7 @@ fn a_request_is_claimed_when_its_source_turns_out_to_be_crowded() {
     );
     assert_eq!(
         fetch.handle(at(1), source(2, Tier::Crowded), &mut peers),
-        [Action::Claim { sections: vec![0] }]
+        [Action::Intent { sections: vec![0] }]
     );
 }
 
@@ -379,7 +379,7 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (who(), prop::collection::vec(0u32..50, 0..9))
             .prop_map(|(node, sections)| Event::Gained { node, sections }),
         1 => (who(), prop::collection::vec(0u32..50, 0..9))
-            .prop_map(|(node, sections)| Event::Claimed { node, sections }),
+            .prop_map(|(node, sections)| Event::Intent { node, sections }),
         1 => who().prop_map(|node| Event::Gone { node }),
         9 => (who(), request(), chunk())
             .prop_map(|(node, request, chunk)| Event::Arrived { node, request, chunk, delta_len: (chunk % 3 == 0).then_some(chunk) }),

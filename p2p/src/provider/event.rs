@@ -100,7 +100,7 @@ pub enum Event {
         sections: Vec<u32>,
     },
     /// This node is fetching sections from a far source.
-    Claimed {
+    Intent {
         /// The object.
         object: Object,
         /// All such sections: at least one, and at most [`DELTA_MAX`](crate::wire::DELTA_MAX).

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::requester::Watch;
 use super::{Lookup, Provider, WATCHES_MAX, Wanted};
-use crate::fetch::CLAIM_LASTS;
+use crate::fetch::INTENT_LASTS;
 use crate::ids::NodeId;
 use crate::wire::{DELTA_MAX, Frame, Have, OTHERS_MAX, Object, RequestNumber};
 
@@ -53,8 +53,8 @@ impl Provider {
         watch.answered = true;
         let early = watch.early.take().unwrap_or_default();
         // The peer waits for no more than the `Have` before it turns to a far source.
-        if let Some((sections, _)) = self.claims.get(&object).cloned() {
-            self.send(peer, Frame::Claim { req, sections });
+        if let Some((sections, _)) = self.intents.get(&object).cloned() {
+            self.send(peer, Frame::Intent { req, sections });
         }
         self.send(peer, Frame::Have { req, have });
         self.send_delta(peer, req, &early);
@@ -105,8 +105,8 @@ impl Provider {
         }
     }
 
-    /// Passes a claim on to the authorised watchers.
-    pub(super) fn claimed(&mut self, now: Duration, object: Object, sections: Vec<u32>) {
+    /// Passes an intent on to the authorised watchers.
+    pub(super) fn on_intent(&mut self, now: Duration, object: Object, sections: Vec<u32>) {
         for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
             if self
                 .requester(peer)
@@ -115,10 +115,10 @@ impl Provider {
                 .is_some_and(|watch| watch.answered)
             {
                 let sections = sections.clone();
-                self.send(peer, Frame::Claim { req, sections });
+                self.send(peer, Frame::Intent { req, sections });
             }
         }
-        self.claims.insert(object, (sections, now + CLAIM_LASTS));
+        self.intents.insert(object, (sections, now + INTENT_LASTS));
     }
 
     fn send_delta(&mut self, peer: NodeId, req: RequestNumber, sections: &[u32]) {

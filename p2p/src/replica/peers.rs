@@ -228,7 +228,7 @@ impl Sync {
     }
 
     /// The logs that sessions are fetching.
-    pub(super) fn claimed(&self) -> BTreeSet<NodeId> {
+    pub(super) fn being_pulled(&self) -> BTreeSet<NodeId> {
         let wants = self.sessions.values().flat_map(|session| &session.wants);
         wants.map(|want| want.node).collect()
     }

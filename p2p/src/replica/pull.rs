@@ -32,8 +32,8 @@ impl<L: Log> Replica<L> {
         let wants = &mut session.wants;
         wants.retain(|want| self.is_still_wanted(now, want));
         let wanted = wants.len();
-        let claimed = self.sync.claimed();
-        wants.retain(|want| !claimed.contains(&want.node));
+        let being_pulled = self.sync.being_pulled();
+        wants.retain(|want| !being_pulled.contains(&want.node));
         if wants.len() < wanted {
             session.is_partial = true;
             self.sync.standby.insert(session.peer);
@@ -47,7 +47,7 @@ impl<L: Log> Replica<L> {
             )
         });
         let window = self.sync.pace(session.peer).window;
-        if let Some(node) = self.next_awaited(&session, &claimed) {
+        if let Some(node) = self.next_awaited(&session, &being_pulled) {
             session.awaited.insert(node);
             let ranges = vec![Range {
                 node,
@@ -78,7 +78,7 @@ impl<L: Log> Replica<L> {
     }
 
     /// A log that holds up others and that no session is fetching, once nothing else is left to do.
-    fn next_awaited(&self, session: &Session, claimed: &BTreeSet<NodeId>) -> Option<NodeId> {
+    fn next_awaited(&self, session: &Session, being_pulled: &BTreeSet<NodeId>) -> Option<NodeId> {
         let mut blocked = Vec::new();
         for want in &session.wants {
             blocked.push(
@@ -91,7 +91,7 @@ impl<L: Log> Replica<L> {
             .into_iter()
             .find(|node| {
                 !session.awaited.contains(node)
-                    && !claimed.contains(node)
+                    && !being_pulled.contains(node)
                     && !self.too_long.contains_key(node)
                     && session.wants.iter().all(|want| want.node != *node)
             })

@@ -97,11 +97,11 @@ impl Frame {
                 }
                 (kind::HAVE_DELTA, 0, *req)
             }
-            Frame::Claim { req, sections } => {
+            Frame::Intent { req, sections } => {
                 for section in sections {
                     out.put_u32(*section);
                 }
-                (kind::CLAIM, 0, *req)
+                (kind::INTENT, 0, *req)
             }
             Frame::Others { req, nodes } => {
                 for node in nodes {

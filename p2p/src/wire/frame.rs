@@ -148,7 +148,7 @@ pub enum Frame {
         sections: Vec<u32>,
     },
     /// Sections that the responder is fetching from a far source, so that its neighbours need not.
-    Claim {
+    Intent {
         /// Number of the request.
         req: RequestNumber,
         /// At most [`DELTA_MAX`].
@@ -312,7 +312,7 @@ pub(super) mod kind {
     pub(crate) const CACHE: u8 = 16;
     pub(crate) const BASE: u8 = 17;
     pub(crate) const DELTA: u8 = 18;
-    pub(crate) const CLAIM: u8 = 19;
+    pub(crate) const INTENT: u8 = 19;
 }
 
 /// Type, flags and request number of a frame.

@@ -32,7 +32,7 @@ pub(super) fn len_max(kind: u8) -> Option<usize> {
         kind::HELLO => Some(HELLO_LEN),
         kind::HAVE_QUERY | kind::MANIFEST_QUERY => Some(OBJECT_LEN),
         kind::HAVE => Some(HAVE_HEAD_LEN + bitmap_len(CHUNKS_MAX as u32)),
-        kind::HAVE_DELTA | kind::CLAIM => Some(4 * DELTA_MAX),
+        kind::HAVE_DELTA | kind::INTENT => Some(4 * DELTA_MAX),
         kind::GET => Some(GET_HEAD_LEN + RANGE_LEN * RANGES_MAX),
         kind::GET_MANY => Some(OBJECT_LEN * OBJECTS_MAX),
         kind::DATA | kind::DELTA => Some(4 + frame_len_max(CHUNK_LEN_MAX)),
@@ -70,7 +70,7 @@ pub(super) fn read(header: Header, prefixes: Prefixes, payload: &mut Bytes) -> O
             req,
             sections: list(payload, |bytes| bytes.try_get_u32().ok())?,
         },
-        kind::CLAIM => Frame::Claim {
+        kind::INTENT => Frame::Intent {
             req,
             sections: list(payload, |bytes| bytes.try_get_u32().ok())?,
         },

@@ -740,7 +740,7 @@ fn golden_frames() {
         ("have-partial", have(Have::Partial(some))),
         (
             "claim",
-            Frame::Claim {
+            Frame::Intent {
                 req,
                 sections: sections.clone(),
             },

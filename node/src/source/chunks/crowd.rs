@@ -2,7 +2,7 @@
 //!
 //! A crowd divides the sections of a large NAR. A small one is on its way before its fetchers have
 //! met. So a holder that had a crowd lately counts as far for small NARs: the node asks its
-//! neighbours first, and waits for their claims.
+//! neighbours first, and waits for their intents.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};

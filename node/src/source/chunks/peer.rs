@@ -21,8 +21,8 @@ pub(super) struct Peer {
     pub(super) have: Option<Have>,
     /// Whether the scheduler knows its `tier` and `have`.
     pub(super) is_scheduled: bool,
-    /// Its latest claim, until the scheduler gets it.
-    pub(super) claim: Option<Vec<u32>>,
+    /// Its latest intent, until the scheduler gets it.
+    pub(super) intent: Option<Vec<u32>>,
     link: Link,
     asked_at: Instant,
 }
@@ -37,7 +37,7 @@ impl Peer {
             is_answered: false,
             have: None,
             is_scheduled: false,
-            claim: None,
+            intent: None,
             link,
             asked_at: Instant::now(),
         }

@@ -34,8 +34,8 @@ pub(super) struct Scheduler {
     pub(super) arrivals: VecDeque<UncheckedFrame>,
     /// Completed sections not yet reported.
     pub(super) gained: Vec<u32>,
-    /// The latest claim, unless it was reported.
-    pub(super) claim: Option<Vec<u32>>,
+    /// The latest intent, unless it was reported.
+    pub(super) intent: Option<Vec<u32>>,
     /// Whether the scheduler needs more sources.
     pub(super) searching: bool,
     /// Chunks before this index are no longer needed.
@@ -76,7 +76,7 @@ impl Scheduler {
             calls: BTreeMap::new(),
             arrivals: VecDeque::new(),
             gained: Vec::new(),
-            claim: None,
+            intent: None,
             searching: false,
             passed: 0,
             outcome: None,
@@ -159,7 +159,7 @@ impl Scheduler {
             ResponseBody::Gone => self.ended(request),
             ResponseBody::Have(_)
             | ResponseBody::Gained(_)
-            | ResponseBody::Claim(_)
+            | ResponseBody::Intent(_)
             | ResponseBody::Others(_)
             | ResponseBody::Manifest { .. } => {}
         }
@@ -267,7 +267,7 @@ impl Scheduler {
                 }
             },
             Action::Complete { section } => self.gained.push(section),
-            Action::Claim { sections } => self.claim = Some(sections),
+            Action::Intent { sections } => self.intent = Some(sections),
             Action::FindSources => self.searching = true,
             Action::Done => self.outcome = Some(Ok(())),
             Action::Failed(error) => self.outcome = Some(Err(error)),

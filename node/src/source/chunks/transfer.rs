@@ -280,7 +280,7 @@ impl ChunkSession {
         let mut search_at = Instant::now() + SEARCH_EVERY;
         loop {
             self.schedule_peers(scheduler);
-            self.report_claim(scheduler);
+            self.report_intent(scheduler);
             self.report_gained(scheduler);
             self.report_available(scheduler);
             if let Some(outcome) = scheduler.outcome {
@@ -321,7 +321,9 @@ impl ChunkSession {
         let mut due: Vec<(Tier, NodeId)> = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.have.is_some() && (!peer.is_scheduled || peer.claim.is_some()))
+            .filter(|(_, peer)| {
+                peer.have.is_some() && (!peer.is_scheduled || peer.intent.is_some())
+            })
             .filter(|(_, peer)| !self.peers.values().any(|other| other.holds_back(peer.tier)))
             .map(|(node, peer)| (peer.tier, *node))
             .collect();
@@ -332,10 +334,10 @@ impl ChunkSession {
             let Some(peer) = self.peers.get_mut(&node) else {
                 continue;
             };
-            let claim = peer.claim.take();
+            let intent = peer.intent.take();
             let have = match peer.have.clone() {
                 // A neighbour whose manifest is still on the line already takes its share.
-                Some(Have::Nothing) if is_joining || claim.is_some() => {
+                Some(Have::Nothing) if is_joining || intent.is_some() => {
                     Have::Partial(SectionSet::empty(scheduler.map.layout.sections()))
                 }
                 Some(have) => have,
@@ -344,8 +346,8 @@ impl ChunkSession {
             if !std::mem::replace(&mut peer.is_scheduled, true) {
                 scheduler.step(Event::Source { node, tier, have });
             }
-            if let Some(sections) = claim {
-                scheduler.step(Event::Claimed { node, sections });
+            if let Some(sections) = intent {
+                scheduler.step(Event::Intent { node, sections });
             }
         }
     }
@@ -365,16 +367,16 @@ impl ChunkSession {
             .is_some_and(Tier::is_far)
     }
 
-    /// Reports a claim to the provider. If its queue is full, the next renewal makes up for that.
-    fn report_claim(&self, scheduler: &mut Scheduler) {
-        if let Some(sections) = scheduler.claim.take()
+    /// Reports an intent to the provider. If its queue is full, the next renewal makes up for that.
+    fn report_intent(&self, scheduler: &mut Scheduler) {
+        if let Some(sections) = scheduler.intent.take()
             && !self.download.is_pass_through()
         {
             let object = self.nar.object();
             let _ = self
                 .context
                 .progress
-                .try_send(provider::Event::Claimed { object, sections });
+                .try_send(provider::Event::Intent { object, sections });
         }
     }
 
@@ -458,9 +460,9 @@ impl ChunkSession {
                 peer.is_scheduled = false;
                 return;
             }
-            (ResponseBody::Claim(sections), known) => {
+            (ResponseBody::Intent(sections), known) => {
                 peer.is_scheduled &= *known != Some(Have::Nothing);
-                peer.claim = Some(sections);
+                peer.intent = Some(sections);
                 return;
             }
             (ResponseBody::Gained(sections), Some(Have::Partial(have))) => {

@@ -129,8 +129,8 @@ impl World {
                 };
                 self.drive_download(at, req, fetch::Event::Source { node, tier, have });
             }
-            Frame::Claim { req, sections } => {
-                self.drive_download(at, req, fetch::Event::Claimed { node, sections });
+            Frame::Intent { req, sections } => {
+                self.drive_download(at, req, fetch::Event::Intent { node, sections });
             }
             Frame::HaveDelta { req, sections } => {
                 self.drive_download(at, req, fetch::Event::Gained { node, sections });
@@ -339,7 +339,7 @@ impl World {
                 self.drive_provider(at, provider::Event::Gained { object, sections });
             }
             // No simulated member counts as far.
-            fetch::Action::Claim { .. } => {}
+            fetch::Action::Intent { .. } => {}
             fetch::Action::FindSources => self.find_sources(at, nar),
             fetch::Action::Done => self.finish_download(at, nar, true),
             fetch::Action::Failed(_) => self.finish_download(at, nar, false),

@@ -1,6 +1,6 @@
-//! Claims: the sections that nodes of the local network are fetching from a far source.
+//! Intents: the sections that nodes of the local network are fetching from a far source.
 //!
-//! A claim is repeated while its source delivers, and lapses soon otherwise. So a node waits as long
+//! An intent is repeated while its source delivers, and lapses soon otherwise. So a node waits as long
 //! as a slow line takes, but not for a neighbour that has fallen asleep.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,26 +9,26 @@ use std::time::Duration;
 use crate::ids::NodeId;
 use crate::wire::DELTA_MAX;
 
-/// How long a claim holds unless it is repeated. The repetition may be queued behind chunks.
-pub const CLAIM_LASTS: Duration = Duration::from_secs(3);
+/// How long an intent holds unless it is repeated. The repetition may be queued behind chunks.
+pub const INTENT_LASTS: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
-pub(super) struct SectionClaims {
+pub(super) struct Intents {
     own: BTreeSet<u32>,
     renew_at: Duration,
     /// At most one for each source.
-    neighbours: BTreeMap<NodeId, Claim>,
+    neighbours: BTreeMap<NodeId, Intent>,
 }
 
 #[derive(Debug, Default)]
-struct Claim {
+struct Intent {
     sections: BTreeSet<u32>,
     renewed_at: Duration,
-    /// The neighbour's first claim since it last sent a chunk.
+    /// The neighbour's first intent since it last sent a chunk.
     owed_since: Option<Duration>,
 }
 
-impl SectionClaims {
+impl Intents {
     pub(super) fn add_own(&mut self, section: u32) {
         if self.own.insert(section) {
             self.renew_at = Duration::ZERO;
@@ -43,7 +43,7 @@ impl SectionClaims {
         self.own.contains(&section)
     }
 
-    /// This node's claim, if it has grown or has to be repeated.
+    /// This node's intent, if it has grown or has to be repeated.
     pub(super) fn take_due(&mut self, now: Duration) -> Option<Vec<u32>> {
         if self.own.is_empty() || now < self.renew_at {
             return None;
@@ -53,15 +53,15 @@ impl SectionClaims {
     }
 
     pub(super) fn set(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
-        let claim = self.neighbours.entry(node).or_default();
-        claim.sections = sections.into_iter().collect();
-        claim.renewed_at = now;
-        claim.owed_since.get_or_insert(now);
+        let intent = self.neighbours.entry(node).or_default();
+        intent.sections = sections.into_iter().collect();
+        intent.renewed_at = now;
+        intent.owed_since.get_or_insert(now);
     }
 
     pub(super) fn delivered(&mut self, node: &NodeId) {
-        if let Some(claim) = self.neighbours.get_mut(node) {
-            claim.owed_since = None;
+        if let Some(intent) = self.neighbours.get_mut(node) {
+            intent.owed_since = None;
         }
     }
 
@@ -75,17 +75,17 @@ impl SectionClaims {
             && self
                 .neighbours
                 .values()
-                .any(|claim| claim.holds(now) && claim.sections.contains(&section))
+                .any(|intent| intent.holds(now) && intent.sections.contains(&section))
     }
 }
 
-impl Claim {
+impl Intent {
     fn holds(&self, now: Duration) -> bool {
-        now < self.renewed_at + CLAIM_LASTS
+        now < self.renewed_at + INTENT_LASTS
             && self.owed_since.is_none_or(|since| now < since + OWED_MAX)
     }
 }
 
 const RENEW_EVERY: Duration = Duration::from_millis(500);
-/// A neighbour that claims for so long and passes nothing on is no longer waited for.
+/// A neighbour that repeats its intent for so long and passes nothing on is no longer waited for.
 pub(super) const OWED_MAX: Duration = Duration::from_secs(60);

@@ -1,75 +1,76 @@
-//! Claims of records on condemned packs, which hold unless a replacement is found.
+//! Dependencies of records on condemned packs, which hold unless a replacement is found.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::PackId;
 
-/// The claims that save condemned packs, and their alternatives.
+/// The dependencies that save condemned packs, and their alternatives.
 ///
-/// **Memory**: 4 bytes per pack of each alternative. Settled claims take no memory.
+/// **Memory**: 4 bytes per pack of each alternative. Settled dependencies take no memory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct PackClaims {
+pub(super) struct PackDependencies {
     /// Condemned packs needed by records without an alternative.
     pub(super) saved: BTreeSet<PackId>,
-    open: Vec<Claim>,
+    open: Vec<Dependency>,
     /// The packs that `open` names, by their numbers.
     packs: BTreeMap<u32, PackId>,
 }
 
-/// One record's claim on condemned packs. Packs are identified by number.
+/// One record's dependency on condemned packs. Packs are identified by number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Claim {
+pub(super) struct Dependency {
     /// The condemned packs that its references name.
     pub(super) needs: Vec<u32>,
     /// Its references without condemned packs. One whole reference is enough.
     pub(super) alternatives: Vec<Vec<u32>>,
 }
 
-impl PackClaims {
+impl PackDependencies {
     /// `pack` maps pack numbers to ids.
-    pub(super) fn new(open: Vec<Claim>, pack: impl Fn(u32) -> PackId) -> PackClaims {
+    pub(super) fn new(open: Vec<Dependency>, pack: impl Fn(u32) -> PackId) -> PackDependencies {
         let packs = open
             .iter()
-            .flat_map(Claim::packs)
+            .flat_map(Dependency::packs)
             .map(|number| (number, pack(number)))
             .collect();
         let saved = BTreeSet::new();
-        PackClaims { saved, open, packs }.settle()
+        PackDependencies { saved, open, packs }.settle()
     }
 
     /// The packs of all alternatives.
     pub(super) fn alternatives(&self) -> BTreeSet<PackId> {
-        let claims = self.open.iter();
-        let numbers = claims.flat_map(|claim| claim.alternatives.iter().flatten());
+        let dependencies = self.open.iter();
+        let numbers = dependencies.flat_map(|dependency| dependency.alternatives.iter().flatten());
         numbers.map(|number| self.packs[number]).collect()
     }
 
     /// Drops alternatives that rely on one of these packs.
-    pub(super) fn without(mut self, unreliable: &BTreeSet<PackId>) -> PackClaims {
+    pub(super) fn without(mut self, unreliable: &BTreeSet<PackId>) -> PackDependencies {
         let is_reliable = |number: &u32| !unreliable.contains(&self.packs[number]);
-        for Claim { alternatives, .. } in &mut self.open {
+        for Dependency { alternatives, .. } in &mut self.open {
             alternatives.retain(|packs| packs.iter().all(is_reliable));
         }
         self.settle()
     }
 
-    /// Saves the packs of claims without an alternative, and drops settled claims.
-    fn settle(mut self) -> PackClaims {
-        for claim in &self.open {
-            if claim.alternatives.is_empty() {
-                let needs = claim.needs.iter().map(|number| self.packs[number]);
+    /// Saves the packs of dependencies without an alternative, and drops settled dependencies.
+    fn settle(mut self) -> PackDependencies {
+        for dependency in &self.open {
+            if dependency.alternatives.is_empty() {
+                let needs = dependency.needs.iter().map(|number| self.packs[number]);
                 self.saved.extend(needs);
             }
         }
         let is_saved = |number: &u32| self.saved.contains(&self.packs[number]);
-        self.open.retain(|claim| !claim.needs.iter().all(is_saved));
-        let used: BTreeSet<u32> = self.open.iter().flat_map(Claim::packs).collect();
+        self.open
+            .retain(|dependency| !dependency.needs.iter().all(is_saved));
+        let used: BTreeSet<u32> = self.open.iter().flat_map(Dependency::packs).collect();
         self.packs.retain(|number, _| used.contains(number));
         self
     }
 }
 
-impl Claim {
+impl Dependency {
     fn packs(&self) -> impl Iterator<Item = u32> {
         let alternatives = self.alternatives.iter().flatten();
         self.needs.iter().chain(alternatives).copied()
