@@ -28,12 +28,12 @@ use bytes::Bytes;
 
 use crate::fetch::WAIT_MAX;
 use crate::ids::NodeId;
-use crate::provider::requester::{Job, Piece, Requester};
+use crate::provider::requester::{Piece, Requester, Response};
 use crate::wire::{
     BaseRegions, ChunkRange, ErrorCode, Frame, Have, Object, Priority, RequestNumber,
 };
 
-pub use event::{Action, DeltaOffer, Event, JobId, LocalCopy, ProviderStats};
+pub use event::{Action, DeltaOffer, Event, LocalCopy, ProviderStats, TaskId};
 pub use requester::UNSENT_MAX;
 
 /// The most peers served at a time.
@@ -64,12 +64,12 @@ pub struct Provider {
     requesters: BTreeMap<NodeId, Requester>,
     /// The round-robin queue. Holds each peer with requests once.
     turns: VecDeque<NodeId>,
-    lookups: BTreeMap<JobId, Lookup>,
-    reads: BTreeMap<JobId, ReadUnderWay>,
+    lookups: BTreeMap<TaskId, Lookup>,
+    reads: BTreeMap<TaskId, ReadUnderWay>,
     watchers: BTreeMap<Object, BTreeSet<(NodeId, RequestNumber)>>,
     /// The last intent of each download and when it lapses, for watchers that come later.
     intents: BTreeMap<Object, (Vec<u32>, Duration)>,
-    next_job: u64,
+    next_task: u64,
     /// When a peer was last refused a slot.
     refused_at: Option<Duration>,
     stats: ProviderStats,
@@ -135,14 +135,14 @@ impl Provider {
         match event {
             Event::Frame { peer, frame } => self.frame(now, peer, frame),
             Event::Gone { peer } => self.gone(peer),
-            Event::Found { job, copy } => self.found(now, job, copy),
-            Event::Absent { job } => self.absent(job),
-            Event::Forbidden { job } => self.forbidden(job),
+            Event::Found { task, copy } => self.found(now, task, copy),
+            Event::Absent { task } => self.absent(task),
+            Event::Forbidden { task } => self.forbidden(task),
             Event::Begun { object } => self.begun(&object),
-            Event::Read { job, bytes } => {
-                self.read(job, bytes.map_or(Outcome::Missing, Outcome::Frame));
+            Event::Read { task, bytes } => {
+                self.read(task, bytes.map_or(Outcome::Missing, Outcome::Frame));
             }
-            Event::Delta { job, bytes } => self.read(job, Outcome::Delta(bytes)),
+            Event::Delta { task, bytes } => self.read(task, Outcome::Delta(bytes)),
             Event::Sent { peer, bytes } => {
                 if let Some(requester) = self.requesters.get_mut(&peer) {
                     requester.unsent = requester.unsent.saturating_sub(bytes);
@@ -167,11 +167,11 @@ impl Provider {
 
     /// Whether a request for the object is queued. The caller must be able to read it until then.
     pub fn is_sending(&self, object: &Object) -> bool {
-        let mut jobs = self
+        let mut responses = self
             .requesters
             .values()
-            .flat_map(|requester| &requester.jobs);
-        jobs.any(|job| job.object == *object)
+            .flat_map(|requester| &requester.responses);
+        responses.any(|response| response.object == *object)
     }
 
     fn frame(&mut self, now: Duration, peer: NodeId, frame: Frame) {
@@ -270,30 +270,30 @@ impl Provider {
     }
 
     fn look_up(&mut self, lookup: Lookup) {
-        let job = self.job();
+        let task = self.new_task();
         let peer = lookup.peer;
         let object = lookup.object;
-        self.lookups.insert(job, lookup);
-        self.actions.push(Action::LookUp { job, peer, object });
+        self.lookups.insert(task, lookup);
+        self.actions.push(Action::LookUp { task, peer, object });
     }
 
-    fn job(&mut self) -> JobId {
-        self.next_job += 1;
-        JobId(self.next_job)
+    fn new_task(&mut self) -> TaskId {
+        self.next_task += 1;
+        TaskId(self.next_task)
     }
 
     fn cancel(&mut self, peer: NodeId, req: RequestNumber) {
         let Some(requester) = self.requesters.get_mut(&peer) else {
             return;
         };
-        requester.jobs.retain(|job| job.req != req);
+        requester.responses.retain(|response| response.req != req);
         if let Some(watch) = requester.watches.remove(&req) {
             self.unwatch(peer, req, &watch.object);
         }
         let cancelled = |lookup: &Lookup| lookup.peer == peer && lookup.req == req;
         let of = self.lookups.iter().filter(|(_, lookup)| cancelled(lookup));
-        for job in of.map(|(job, _)| *job).collect::<Vec<_>>() {
-            self.take_lookup(job);
+        for task in of.map(|(task, _)| *task).collect::<Vec<_>>() {
+            self.take_lookup(task);
         }
     }
 
@@ -306,8 +306,8 @@ impl Provider {
         self.turns.retain(|turn| *turn != peer);
     }
 
-    fn absent(&mut self, job: JobId) {
-        let Some(lookup) = self.take_lookup(job) else {
+    fn absent(&mut self, task: TaskId) {
+        let Some(lookup) = self.take_lookup(task) else {
             return;
         };
         let peer = lookup.peer;
@@ -320,8 +320,8 @@ impl Provider {
     }
 
     /// Responds as if the object did not exist, and sends no later updates.
-    fn forbidden(&mut self, job: JobId) {
-        let Some(lookup) = self.take_lookup(job) else {
+    fn forbidden(&mut self, task: TaskId) {
+        let Some(lookup) = self.take_lookup(task) else {
             return;
         };
         let peer = lookup.peer;
@@ -333,8 +333,8 @@ impl Provider {
         self.not_found(peer, req);
     }
 
-    fn take_lookup(&mut self, job: JobId) -> Option<Lookup> {
-        let lookup = self.lookups.remove(&job)?;
+    fn take_lookup(&mut self, task: TaskId) -> Option<Lookup> {
+        let lookup = self.lookups.remove(&task)?;
         // Only lookups that lead to a transfer count as requests.
         if !matches!(lookup.wanted, Wanted::Have) {
             self.requester(lookup.peer).looked_up -= 1;
@@ -342,8 +342,8 @@ impl Provider {
         Some(lookup)
     }
 
-    fn found(&mut self, now: Duration, job: JobId, copy: LocalCopy) {
-        let Some(lookup) = self.take_lookup(job) else {
+    fn found(&mut self, now: Duration, task: TaskId, copy: LocalCopy) {
+        let Some(lookup) = self.take_lookup(task) else {
             return;
         };
         let peer = lookup.peer;
@@ -353,7 +353,7 @@ impl Provider {
             let end = range.first.checked_add(range.count);
             end.is_some_and(|end| end <= count)
         };
-        let mut job = Job {
+        let mut response = Response {
             req,
             object: lookup.object,
             layout: copy.layout,
@@ -367,10 +367,10 @@ impl Provider {
         };
         match lookup.wanted {
             Wanted::Have => return self.respond_to_watch(peer, req, copy.have),
-            Wanted::Manifest => job.manifest = copy.manifest,
-            Wanted::Whole if job.layout.bytes() <= SMALL_LEN_MAX => {
-                job.manifest = copy.manifest;
-                job.ranges.push_back(ChunkRange { first: 0, count });
+            Wanted::Manifest => response.manifest = copy.manifest,
+            Wanted::Whole if response.layout.bytes() <= SMALL_LEN_MAX => {
+                response.manifest = copy.manifest;
+                response.ranges.push_back(ChunkRange { first: 0, count });
             }
             Wanted::Chunks {
                 ranges,
@@ -378,23 +378,23 @@ impl Provider {
                 expires,
                 base,
             } if ranges.iter().all(in_bounds) => {
-                job.ranges = ranges.into();
-                job.priority = priority;
-                job.expires = expires;
-                job.base = base.map(|base| (base.name, base.regions.into()));
+                response.ranges = ranges.into();
+                response.priority = priority;
+                response.expires = expires;
+                response.base = base.map(|base| (base.name, base.regions.into()));
             }
             Wanted::Whole | Wanted::Chunks { .. } => {
                 let code = ErrorCode::Malformed;
                 return self.send(peer, Frame::Error { req, code });
             }
         }
-        self.requester(peer).enqueue(job);
+        self.requester(peer).enqueue(response);
         if !self.turns.contains(&peer) {
             self.turns.push_back(peer);
         }
     }
 
-    fn read(&mut self, id: JobId, outcome: Outcome) {
+    fn read(&mut self, id: TaskId, outcome: Outcome) {
         let Some(read) = self.reads.remove(&id) else {
             return;
         };
@@ -444,16 +444,20 @@ impl Provider {
     fn expire(&mut self, now: Duration) {
         self.intents.retain(|_, (_, lapses_at)| now < *lapses_at);
         for (peer, requester) in &mut self.requesters {
-            for job in requester.jobs.iter().filter(|job| job.expires <= now) {
-                let req = job.req;
+            for response in requester
+                .responses
+                .iter()
+                .filter(|open| open.expires <= now)
+            {
+                let req = response.req;
                 let code = ErrorCode::Expired;
                 let frame = Frame::Error { req, code };
                 self.actions.push(Action::Send { peer: *peer, frame });
             }
-            requester.jobs.retain(|job| job.expires > now);
+            requester.responses.retain(|open| open.expires > now);
         }
-        let has_jobs = |peer: &NodeId| self.requesters.get(peer).is_some_and(Requester::has_jobs);
-        self.turns.retain(has_jobs);
+        let has_work = |peer: &NodeId| self.requesters.get(peer).is_some_and(Requester::has_work);
+        self.turns.retain(has_work);
     }
 
     /// Serves peers in turn until all are blocked.
@@ -468,7 +472,7 @@ impl Provider {
                 } else {
                     blocked += 1;
                 }
-                if self.requesters.get(&peer).is_some_and(Requester::has_jobs) {
+                if self.requesters.get(&peer).is_some_and(Requester::has_work) {
                     self.turns.push_back(peer);
                 }
             }
@@ -491,17 +495,17 @@ impl Provider {
                     chunk,
                     base,
                 } => {
-                    let job = self.job();
+                    let task = self.new_task();
                     let read = ReadUnderWay {
                         peer,
                         req,
                         chunk,
                         len,
                     };
-                    self.reads.insert(job, read);
+                    self.reads.insert(task, read);
                     let offer = base.map(|(base, region)| DeltaOffer { peer, base, region });
                     self.actions.push(Action::Read {
-                        job,
+                        task,
                         object,
                         chunk,
                         offer,

@@ -65,7 +65,7 @@ impl Store {
     /// garbage for the next collection.
     pub fn import(&self, lease: &Lease, nar: &mut dyn Read) -> Result<Imported, ImportError> {
         let mut import = Import {
-            jobs: Jobs(VecDeque::new()),
+            tasks: Tasks(VecDeque::new()),
             appender: Appender::new(&self.inner),
             store: &self.inner,
             lease,
@@ -99,20 +99,20 @@ impl Store {
         frames: &[(ChunkId, u32, &[u8])],
     ) -> Result<(), ImportError> {
         let mut appender = Appender::new(&self.inner);
-        let mut jobs = Jobs(VecDeque::new());
+        let mut tasks = Tasks(VecDeque::new());
         let mut frames = frames.iter();
         let mut outcome = Ok(());
         loop {
             while outcome.is_ok()
-                && jobs.0.len() < WINDOW
+                && tasks.0.len() < WINDOW
                 && let Some(&(id, raw_len, frame)) = frames.next()
             {
                 let frame = frame.to_vec();
-                jobs.submit(&self.inner, lease, move |store, lease, scratch| {
+                tasks.submit(&self.inner, lease, move |store, lease, scratch| {
                     check_frame(store, lease, id, raw_len, &frame, scratch)
                 });
             }
-            let Some(checked) = jobs.wait()? else {
+            let Some(checked) = tasks.wait()? else {
                 return outcome;
             };
             outcome = outcome.and(checked.and_then(|checked| {
@@ -148,14 +148,14 @@ impl Store {
         }
         let mut located = chunks.iter().zip(found.into_iter().flatten());
         let mut state = NarState::new(self.inner.options.nar_size_max);
-        let mut jobs = Jobs(VecDeque::new());
+        let mut tasks = Tasks(VecDeque::new());
         for index in 0.. {
-            for (&id, at) in located.by_ref().take(WINDOW - jobs.0.len()) {
-                jobs.submit(&self.inner, lease, move |store, lease, scratch| {
+            for (&id, at) in located.by_ref().take(WINDOW - tasks.0.len()) {
+                tasks.submit(&self.inner, lease, move |store, lease, scratch| {
                     store.read_chunk(lease, &id, at, scratch)
                 });
             }
-            let Some(decoded) = jobs.wait()? else { break };
+            let Some(decoded) = tasks.wait()? else { break };
             match decoded? {
                 Some((framed, chunk)) if missing.is_empty() => {
                     state.nar_bytes(&chunk)?;
@@ -261,29 +261,29 @@ impl Framed {
     }
 }
 
-/// Jobs on the store's pool, oldest first.
-struct Jobs<T>(VecDeque<Receiver<T>>);
+/// Tasks on the store's pool, oldest first.
+struct Tasks<T>(VecDeque<Receiver<T>>);
 
-impl<T: Send + 'static> Jobs<T> {
+impl<T: Send + 'static> Tasks<T> {
     fn submit(
         &mut self,
         store: &Arc<Inner>,
         lease: &Lease,
-        job: impl FnOnce(&Inner, &Lease, &mut Scratch) -> T + Send + 'static,
+        task: impl FnOnce(&Inner, &Lease, &mut Scratch) -> T + Send + 'static,
     ) {
         let held = Arc::clone(store);
         let lease = lease.clone();
-        let job = move |scratch: &mut Scratch| job(&held, &lease, scratch);
-        self.0.push_back(store.pool.submit(job));
+        let task = move |scratch: &mut Scratch| task(&held, &lease, scratch);
+        self.0.push_back(store.pool.submit(task));
     }
 
-    /// Waits for the result of the oldest job, if there is a job.
+    /// Waits for the result of the oldest task, if there is a task.
     fn wait(&mut self) -> Result<Option<T>, ImportError> {
-        let result = self.0.pop_front().map(|job| job.recv());
+        let result = self.0.pop_front().map(|task| task.recv());
         result.transpose().map_err(|_| worker_lost())
     }
 
-    /// The result of the oldest job, if it has finished.
+    /// The result of the oldest task, if it has finished.
     fn poll(&mut self) -> Result<Option<T>, ImportError> {
         match self.0.front().map(Receiver::try_recv) {
             Some(Ok(result)) => Ok(self.0.pop_front().map(|_| result)),
@@ -293,18 +293,18 @@ impl<T: Send + 'static> Jobs<T> {
     }
 }
 
-impl<T> Drop for Jobs<T> {
-    /// Waits for the jobs in flight: they hold the store.
+impl<T> Drop for Tasks<T> {
+    /// Waits for the tasks in flight: they hold the store.
     fn drop(&mut self) {
-        for job in self.0.drain(..) {
-            let _ = job.recv();
+        for task in self.0.drain(..) {
+            let _ = task.recv();
         }
     }
 }
 
 /// A streaming import: chunks are hashed and compressed on the pool, and written in order.
 struct Import<'a> {
-    jobs: Jobs<Result<Prepared>>,
+    tasks: Tasks<Result<Prepared>>,
     appender: Appender<'a>,
     store: &'a Arc<Inner>,
     lease: &'a Lease,
@@ -329,7 +329,7 @@ impl Import<'_> {
             };
             self.state.nar_bytes(bytes)?;
             // Write finished chunks now, so a slow source does not delay them.
-            while let Some(prepared) = self.jobs.poll()? {
+            while let Some(prepared) = self.tasks.poll()? {
                 self.write(prepared?)?;
             }
             chunker.push(bytes, &mut |chunk| chunks.push(chunk.to_vec()));
@@ -342,7 +342,7 @@ impl Import<'_> {
 
     fn push(&mut self, chunk: Vec<u8>) -> Result<(), ImportError> {
         self.drain(WINDOW - 1)?;
-        self.jobs
+        self.tasks
             .submit(self.store, self.lease, move |store, lease, scratch| {
                 prepare(store, lease, &chunk, scratch)
             });
@@ -351,8 +351,8 @@ impl Import<'_> {
 
     /// Writes chunks until at most `len` are in flight.
     fn drain(&mut self, len: usize) -> Result<(), ImportError> {
-        while self.jobs.0.len() > len
-            && let Some(prepared) = self.jobs.wait()?
+        while self.tasks.0.len() > len
+            && let Some(prepared) = self.tasks.wait()?
         {
             self.write(prepared?)?;
         }

@@ -55,7 +55,7 @@ impl StoreQueue {
         source: Arc<dyn RemoteNar>,
         verified: Verified,
     ) -> Result<(), DownloadError> {
-        let job = self.job(download, Instant::now() + DEFERRED_MAX);
+        let task = self.task(download, Instant::now() + DEFERRED_MAX);
         let urgent = async {
             download.until(|state| state.is_urgent.then_some(())).await;
             self.urgent_permits.acquire().await
@@ -64,7 +64,7 @@ impl StoreQueue {
             permit = self.permits.acquire() => permit,
             permit = urgent => permit,
         };
-        blocking(move || job.store(&*source, verified)).await
+        blocking(move || task.store(&*source, verified)).await
     }
 
     /// Stores the chunks of a failed download, so that the next attempt need not fetch them.
@@ -72,14 +72,14 @@ impl StoreQueue {
         if let Some(map) = download.chunk_map().cloned()
             && !download.is_pass_through()
         {
-            let job = self.job(download, Instant::now());
+            let task = self.task(download, Instant::now());
             // They can be fetched again.
-            let _ = blocking(move || job.store_chunks(&map)).await;
+            let _ = blocking(move || task.store_chunks(&map)).await;
         }
     }
 
-    fn job(&self, download: &Arc<Download>, due: Instant) -> StoreJob {
-        StoreJob {
+    fn task(&self, download: &Arc<Download>, due: Instant) -> StoreTask {
+        StoreTask {
             download: Arc::clone(download),
             due,
             is_queue_long: Arc::clone(&self.is_queue_long),
@@ -89,7 +89,7 @@ impl StoreQueue {
 }
 
 /// Stores one NAR. Its methods block.
-struct StoreJob {
+struct StoreTask {
     download: Arc<Download>,
     /// From then on it does not pause.
     due: Instant,
@@ -97,7 +97,7 @@ struct StoreJob {
     stop: CancellationToken,
 }
 
-impl StoreJob {
+impl StoreTask {
     fn store(&self, source: &dyn RemoteNar, verified: Verified) -> Result<(), DownloadError> {
         self.yield_to_clients()?;
         let listing = match verified {
@@ -185,7 +185,7 @@ impl StoreJob {
     fn import(&self) -> Result<Imported, DownloadError> {
         let Download { storage, lease, .. } = &*self.download;
         let mut nar = PlainNar {
-            job: self,
+            task: self,
             next: 0,
             current: Bytes::new(),
         };
@@ -209,7 +209,7 @@ impl StoreJob {
 
 /// The blocks of a verified download as one stream.
 struct PlainNar<'a> {
-    job: &'a StoreJob,
+    task: &'a StoreTask,
     next: usize,
     current: Bytes,
 }
@@ -217,8 +217,8 @@ struct PlainNar<'a> {
 impl PlainNar<'_> {
     /// Empty at the end.
     fn next_block(&mut self) -> Result<Bytes, DownloadError> {
-        self.job.yield_to_clients()?;
-        let download = &self.job.download;
+        self.task.yield_to_clients()?;
+        let download = &self.task.download;
         let block = download.state.borrow().block(self.next).cloned();
         self.next += 1;
         let read = |block| download.storage.read(&block, NarEncoding::Plain);

@@ -2,5 +2,5 @@
 
 pub(crate) mod clock;
 pub(crate) mod collect;
-mod ended_jobs;
+mod ended_ci_jobs;
 pub(crate) mod retention;

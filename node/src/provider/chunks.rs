@@ -6,7 +6,7 @@
 //!
 //! Memory per peer is limited to [`QUEUE_MAX`] short frames plus the provider's allowance of unsent
 //! data. A peer that does not read its answers loses its stream. No frames are accepted while
-//! [`JOBS_MAX`] lookups and reads are in flight.
+//! [`TASKS_MAX`] lookups and reads are in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::bulk::BulkStream;
 use attic_p2p::ids::{CacheId, ClusterId, NodeId};
-use attic_p2p::provider::{Action, DeltaOffer, Event, JobId, Provider, ProviderStats};
+use attic_p2p::provider::{Action, DeltaOffer, Event, Provider, ProviderStats, TaskId};
 use attic_p2p::wire::{Frame, Object};
 use attic_store::Store;
 use bytes::Bytes;
@@ -72,7 +72,7 @@ impl ChunkProvider {
             provider: Provider::new(),
             clients: BTreeMap::new(),
             next_stream: 0,
-            jobs: JoinSet::new(),
+            tasks: JoinSet::new(),
             threads: Arc::new(Semaphore::new(THREADS)),
             open_nars: BTreeMap::new(),
             ready: VecDeque::new(),
@@ -113,16 +113,16 @@ struct Server {
     provider: Provider,
     clients: BTreeMap<NodeId, Client>,
     next_stream: u64,
-    jobs: JoinSet<Done>,
-    /// Limits the jobs running on blocking threads.
+    tasks: JoinSet<Done>,
+    /// Limits the tasks running on blocking threads.
     threads: Arc<Semaphore>,
     /// Recently opened objects and their last use.
     open_nars: BTreeMap<Object, (OpenNar, Instant)>,
-    /// Jobs completed without a thread and not yet reported to the provider.
+    /// Tasks completed without a thread and not yet reported to the provider.
     ready: VecDeque<Event>,
     ahead: ReadAhead,
     /// The reads whose chunk may be sent as a delta.
-    offers: BTreeMap<JobId, (CacheId, DeltaOffer)>,
+    offers: BTreeMap<TaskId, (CacheId, DeltaOffer)>,
 }
 
 impl Server {
@@ -131,9 +131,9 @@ impl Server {
         loop {
             tokio::select! {
                 Some(stream) = self.parts.streams.recv() => self.open(stream),
-                Some(message) = incoming.recv(), if self.jobs.len() < JOBS_MAX => self.take(message),
+                Some(message) = incoming.recv(), if self.tasks.len() < TASKS_MAX => self.take(message),
                 Some(gained) = self.parts.gained.recv() => self.step(gained),
-                Some(done) = self.jobs.join_next() => self.done(joined(done)),
+                Some(done) = self.tasks.join_next() => self.done(joined(done)),
                 () = &mut tick => {
                     self.tick();
                     let pause = if self.open_nars.is_empty() { until_next_second() } else { TICK };
@@ -199,9 +199,9 @@ impl Server {
     fn step(&mut self, event: Event) {
         for action in self.provider.handle(self.epoch.elapsed(), event) {
             match action {
-                Action::LookUp { job, peer, object } => self.look_up(job, peer, object),
+                Action::LookUp { task, peer, object } => self.look_up(task, peer, object),
                 Action::Read {
-                    job,
+                    task,
                     object,
                     chunk,
                     offer,
@@ -209,9 +209,9 @@ impl Server {
                     if let Some(cache) = object.cache
                         && let Some(offer) = offer
                     {
-                        self.offers.insert(job, (cache, offer));
+                        self.offers.insert(task, (cache, offer));
                     }
-                    self.read(job, object, chunk);
+                    self.read(task, object, chunk);
                 }
                 Action::Send { peer, frame } => self.send(peer, frame),
             }
@@ -226,14 +226,14 @@ impl Server {
         }
     }
 
-    fn look_up(&mut self, job: JobId, peer: NodeId, object: Object) {
+    fn look_up(&mut self, task: TaskId, peer: NodeId, object: Object) {
         let known = self.open_nars.get(&object).map(|(nar, _)| nar.clone());
         let store = self.parts.store.clone();
         let downloads = Arc::clone(&self.parts.downloads);
         let permission = Arc::clone(&self.parts.permission);
         self.work(move || {
             let found = match permission.access(peer, &object) {
-                Access::Nothing => return Done::Refused(job),
+                Access::Nothing => return Done::Refused(task),
                 Access::Downloading => None,
                 Access::Everything => look_up(&store, &object, known),
             };
@@ -242,37 +242,37 @@ impl Server {
                 download.add_requester(peer);
             }
             let found = found.or_else(|| OpenNar::downloading(download?));
-            Done::LookUp(job, object, found)
+            Done::LookUp(task, object, found)
         });
     }
 
     /// Reads a chunk: it may have been read ahead, or be about to be.
-    fn read(&mut self, job: JobId, object: Object, chunk: u32) {
+    fn read(&mut self, task: TaskId, object: Object, chunk: u32) {
         let Some((nar, used)) = self.open_nars.get_mut(&object) else {
-            return self.finish_read(job, None);
+            return self.finish_read(task, None);
         };
         *used = Instant::now();
         if let bytes @ Some(_) = self.ahead.take(&object, chunk) {
-            self.finish_read(job, bytes);
-        } else if let Some(run) = self.ahead.request(job, object, chunk, nar) {
+            self.finish_read(task, bytes);
+        } else if let Some(run) = self.ahead.request(task, object, chunk, nar) {
             let nar = nar.clone();
             self.work(move || Done::Run(nar.read(run)));
         }
     }
 
     /// Answers a read with the chunk's frame, or with a delta if the peer takes one.
-    fn finish_read(&mut self, job: JobId, bytes: Option<Bytes>) {
-        let offered = self.offers.remove(&job);
+    fn finish_read(&mut self, task: TaskId, bytes: Option<Bytes>) {
+        let offered = self.offers.remove(&task);
         let (Some((cache, offer)), Some(frame)) = (offered, bytes.clone()) else {
-            self.ready.push_back(Event::Read { job, bytes });
+            self.ready.push_back(Event::Read { task, bytes });
             return;
         };
         let deltas = Arc::clone(&self.parts.deltas);
-        self.jobs.spawn(async move {
+        self.tasks.spawn(async move {
             let delta = deltas.encode(cache, offer, frame.len(), move || plain_chunk(&frame));
             match delta.await {
-                Ok(Some(bytes)) => Done::Encoded(Event::Delta { job, bytes }),
-                Ok(None) | Err(_) => Done::Encoded(Event::Read { job, bytes }),
+                Ok(Some(bytes)) => Done::Encoded(Event::Delta { task, bytes }),
+                Ok(None) | Err(_) => Done::Encoded(Event::Read { task, bytes }),
             }
         });
     }
@@ -280,7 +280,7 @@ impl Server {
     /// Does something on a blocking thread, when one is free.
     fn work(&mut self, work: impl FnOnce() -> Done + Send + 'static) {
         let threads = Arc::clone(&self.threads);
-        self.jobs.spawn(async move {
+        self.tasks.spawn(async move {
             // The semaphore is never closed.
             let _thread = threads.acquire_owned().await;
             blocking(work).await
@@ -307,16 +307,19 @@ impl Server {
 
     fn done(&mut self, done: Done) {
         match done {
-            Done::LookUp(job, object, Some(nar)) => {
+            Done::LookUp(task, object, Some(nar)) => {
                 let holding = nar.holding.clone();
                 self.keep(object, nar);
-                self.step(Event::Found { job, copy: holding });
+                self.step(Event::Found {
+                    task,
+                    copy: holding,
+                });
             }
-            Done::LookUp(job, _, None) => self.step(Event::Absent { job }),
-            Done::Refused(job) => self.step(Event::Forbidden { job }),
+            Done::LookUp(task, _, None) => self.step(Event::Absent { task }),
+            Done::Refused(task) => self.step(Event::Forbidden { task }),
             Done::Run(run) => {
-                for (job, bytes) in self.ahead.finish(run) {
-                    self.finish_read(job, bytes);
+                for (task, bytes) in self.ahead.finish(run) {
+                    self.finish_read(task, bytes);
                 }
             }
             Done::Encoded(event) => self.step(event),
@@ -327,7 +330,7 @@ impl Server {
 /// Maximum messages queued for the task. Streams wait when the queue is full.
 const INBOX_MAX: usize = 256;
 /// Lookups and reads in flight at which input pauses.
-const JOBS_MAX: usize = 512;
+const TASKS_MAX: usize = 512;
 /// Maximum frames queued per stream, above the provider's allowance of unsent chunks. Overflow
 /// closes the stream.
 const QUEUE_MAX: usize = 64 << 10;

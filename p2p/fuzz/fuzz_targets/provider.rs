@@ -84,22 +84,22 @@ impl Harness {
                 return;
             };
             let event = match action {
-                Action::LookUp { job, object, .. } => match self.local_copy(&object) {
-                    Some(copy) => Event::Found { job, copy },
-                    None => Event::Absent { job },
+                Action::LookUp { task, object, .. } => match self.local_copy(&object) {
+                    Some(copy) => Event::Found { task, copy },
+                    None => Event::Absent { task },
                 },
                 Action::Read {
-                    job,
+                    task,
                     offer: Some(offer),
                     ..
                 } if offer.region.offset % 2 == 0 => {
                     let bytes = Bytes::from_static(&[7; CHUNK_LEN as usize / 5]);
-                    Event::Delta { job, bytes }
+                    Event::Delta { task, bytes }
                 }
-                Action::Read { job, chunk, .. } => {
+                Action::Read { task, chunk, .. } => {
                     assert!((chunk as usize) < CHUNKS);
                     let bytes = Some(Bytes::from_static(&[7; CHUNK_LEN as usize]));
-                    Event::Read { job, bytes }
+                    Event::Read { task, bytes }
                 }
                 Action::Send { .. } => continue,
             };

@@ -12,7 +12,7 @@ use crate::signed::Signed;
 #[derive(Default)]
 pub(super) struct Forgotten {
     /// In the order in which they were folded.
-    lists: Vec<JobList>,
+    lists: Vec<CiJobList>,
     /// Each node with the index of its list.
     nodes: Table<(NodeId, u32)>,
     /// The nodes of lists that were seen, but are not folded yet.
@@ -21,7 +21,7 @@ pub(super) struct Forgotten {
     pub(super) due: Vec<NodeId>,
 }
 
-pub(super) struct JobList {
+pub(super) struct CiJobList {
     signed: Signed<EndedJobs>,
     /// Its place in the log of each author that has it.
     pub(super) carriers: BTreeMap<u32, Position>,
@@ -40,11 +40,11 @@ impl Forgotten {
             self.due.push(*node);
         }
         let carriers = carrier.into_iter().collect();
-        self.lists.push(JobList { signed, carriers });
+        self.lists.push(CiJobList { signed, carriers });
     }
 
     /// The list that names `node`, and all later ones. Empty if none does.
-    pub(super) fn lists_from(&self, node: NodeId) -> &[JobList] {
+    pub(super) fn lists_from(&self, node: NodeId) -> &[CiJobList] {
         match self.nodes.from(&(node, 0)).next() {
             Some((found, index)) if *found == node => &self.lists[*index as usize..],
             Some(_) | None => &[],

@@ -10,7 +10,7 @@ use crate::wire::{BaseName, Frame, Have, Layout, Object};
 
 /// Names one look-up or read; never used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct JobId(pub(super) u64);
+pub struct TaskId(pub(super) u64);
 
 /// This node's copy of an object.
 #[derive(Clone, Debug)]
@@ -52,19 +52,19 @@ pub enum Event {
     /// Result of [`Action::LookUp`]: the object is at least partly held and the peer may read it.
     Found {
         /// The lookup.
-        job: JobId,
+        task: TaskId,
         /// The local copy.
         copy: LocalCopy,
     },
     /// Result of [`Action::LookUp`]: the object is not held.
     Absent {
         /// The lookup.
-        job: JobId,
+        task: TaskId,
     },
     /// Result of [`Action::LookUp`]: the peer must not know whether the object is held.
     Forbidden {
         /// The lookup.
-        job: JobId,
+        task: TaskId,
     },
     /// This node started fetching an object and has its layout.
     Begun {
@@ -74,14 +74,14 @@ pub enum Event {
     /// Answer to [`Action::Read`].
     Read {
         /// The read.
-        job: JobId,
+        task: TaskId,
         /// The chunk's frame; `None` if it is not held, or damaged.
         bytes: Option<Bytes>,
     },
     /// Answer to an [`Action::Read`] with an offer, instead of [`Event::Read`].
     Delta {
         /// The read.
-        job: JobId,
+        task: TaskId,
         /// The chunk's delta, which is shorter than its frame.
         bytes: Bytes,
     },
@@ -116,7 +116,7 @@ pub enum Action {
     /// Look up an object and check that the peer may read it. Must be answered.
     LookUp {
         /// Number for the answer.
-        job: JobId,
+        task: TaskId,
         /// The requesting peer.
         peer: NodeId,
         /// The object.
@@ -125,7 +125,7 @@ pub enum Action {
     /// Read one chunk's frame. Always answered.
     Read {
         /// Number for the answer.
-        job: JobId,
+        task: TaskId,
         /// The object.
         object: Object,
         /// The chunk's index.

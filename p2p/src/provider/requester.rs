@@ -16,7 +16,7 @@ use crate::wire::{
 #[derive(Debug)]
 pub(super) struct Requester {
     /// Requests in the order in which they are answered.
-    pub(super) jobs: VecDeque<Job>,
+    pub(super) responses: VecDeque<Response>,
     /// Requests whose object is being looked up.
     pub(super) looked_up: usize,
     /// Bytes read or being read, and not yet sent.
@@ -42,7 +42,7 @@ pub(super) struct Watch {
 
 /// One request being answered.
 #[derive(Debug)]
-pub(super) struct Job {
+pub(super) struct Response {
     pub(super) req: RequestNumber,
     pub(super) object: Object,
     pub(super) layout: Arc<Layout>,
@@ -72,7 +72,7 @@ pub(super) enum Piece {
 impl Default for Requester {
     fn default() -> Requester {
         Requester {
-            jobs: VecDeque::new(),
+            responses: VecDeque::new(),
             looked_up: 0,
             unsent: 0,
             sent_in_turn: 0,
@@ -86,20 +86,20 @@ impl Default for Requester {
 impl Requester {
     /// Requests under way.
     pub(super) fn requests(&self) -> usize {
-        self.looked_up + self.jobs.len()
+        self.looked_up + self.responses.len()
     }
 
-    pub(super) fn has_jobs(&self) -> bool {
-        !self.jobs.is_empty()
+    pub(super) fn has_work(&self) -> bool {
+        !self.responses.is_empty()
     }
 
     /// A manifest goes before chunks, as the peer cannot plan its download without it.
-    pub(super) fn enqueue(&mut self, job: Job) {
+    pub(super) fn enqueue(&mut self, response: Response) {
         let ahead = self
-            .jobs
+            .responses
             .iter()
-            .take_while(|other| other.ranges.is_empty() || !job.ranges.is_empty());
-        self.jobs.insert(ahead.count(), job);
+            .take_while(|other| other.ranges.is_empty() || !response.ranges.is_empty());
+        self.responses.insert(ahead.count(), response);
     }
 
     /// More credit, up to two windows: no honest peer gives more.
@@ -113,16 +113,18 @@ impl Requester {
         if self.unsent >= UNSENT_MAX {
             return None;
         }
-        let ready = |job: &Job| job.priority == priority && job.expires > now && job.has_more();
-        let at = self.jobs.iter().position(ready)?;
-        let job = &mut self.jobs[at];
-        let (piece, len) = job.next(self.credit)?;
+        let ready = |response: &Response| {
+            response.priority == priority && response.expires > now && response.has_more()
+        };
+        let at = self.responses.iter().position(ready)?;
+        let response = &mut self.responses[at];
+        let (piece, len) = response.next(self.credit)?;
         self.unsent += len;
         if let Piece::Chunk { .. } = piece {
             self.credit -= len;
         }
-        if job.is_over() {
-            self.jobs.remove(at);
+        if response.is_over() {
+            self.responses.remove(at);
         }
         Some((piece, len))
     }
@@ -130,13 +132,13 @@ impl Requester {
     /// Records a finished read. Returns whether it was the request's last, or `None` if the request
     /// is gone.
     pub(super) fn read_done(&mut self, req: RequestNumber) -> Option<bool> {
-        let reads = |job: &Job| job.req == req && job.reading > 0;
-        let at = self.jobs.iter().position(reads)?;
-        let job = &mut self.jobs[at];
-        job.reading -= 1;
-        let last = job.is_over();
+        let reads = |response: &Response| response.req == req && response.reading > 0;
+        let at = self.responses.iter().position(reads)?;
+        let response = &mut self.responses[at];
+        response.reading -= 1;
+        let last = response.is_over();
         if last {
-            self.jobs.remove(at);
+            self.responses.remove(at);
         }
         Some(last)
     }
@@ -148,7 +150,7 @@ impl Requester {
     }
 }
 
-impl Job {
+impl Response {
     /// Whether something is left to read or send.
     fn has_more(&self) -> bool {
         self.manifest_sent < self.manifest.len() || !self.ranges.is_empty()

@@ -71,26 +71,26 @@ impl AutoProvider {
         while let Some(event) = events.pop_front() {
             for action in self.provider.handle(self.now, event) {
                 match action {
-                    Action::LookUp { job, .. } => {
+                    Action::LookUp { task, .. } => {
                         let copy = LocalCopy {
                             layout: self.layout.clone(),
                             have: Have::Partial(SectionSet::empty(self.layout.sections())),
                             manifest: Bytes::from(vec![7; 600_000]),
                         };
-                        events.push_back(Event::Found { job, copy });
+                        events.push_back(Event::Found { task, copy });
                     }
                     Action::Read {
-                        job,
+                        task,
                         offer: Some(offer),
                         ..
                     } => {
                         let bytes = Bytes::from(vec![0; offer.region.len as usize]);
-                        events.push_back(Event::Delta { job, bytes });
+                        events.push_back(Event::Delta { task, bytes });
                     }
-                    Action::Read { job, chunk, .. } => {
+                    Action::Read { task, chunk, .. } => {
                         let held = self.missing != Some(chunk);
                         let bytes = held.then(|| Bytes::from(vec![0; CHUNK_LEN as usize]));
-                        events.push_back(Event::Read { job, bytes });
+                        events.push_back(Event::Read { task, bytes });
                     }
                     Action::Send { peer, frame } => {
                         if let Frame::Data { bytes, .. }
@@ -262,12 +262,12 @@ fn watchers_receive_gains_until_they_cancel() {
 #[test]
 fn gains_before_the_answer_follow_it() {
     let mut manual = ManualProvider::default();
-    let job = manual.request(1, 9);
+    let task = manual.request(1, 9);
     assert!(manual.feed(gained(4)).is_empty());
     let req = 9;
     let sections = vec![4];
     let expected = [have(req, Have::Nothing), Frame::HaveDelta { req, sections }];
-    assert_eq!(sent(manual.feed(Event::Absent { job })), expected);
+    assert_eq!(sent(manual.feed(Event::Absent { task })), expected);
 }
 
 #[test]
@@ -301,11 +301,11 @@ struct ManualProvider {
 
 impl ManualProvider {
     /// Sends a query and returns the resulting lookup.
-    fn request(&mut self, peer: u8, req: u32) -> JobId {
+    fn request(&mut self, peer: u8, req: u32) -> TaskId {
         let peer = node(peer);
         let frame = query(req);
         match self.feed(Event::Frame { peer, frame })[..] {
-            [Action::LookUp { job, .. }] => job,
+            [Action::LookUp { task, .. }] => task,
             ref other => panic!("{other:?}"),
         }
     }
@@ -315,13 +315,13 @@ impl ManualProvider {
     }
 
     /// Completes a lookup and returns the sent frames.
-    fn find(&mut self, job: JobId, have: Have) -> Vec<Frame> {
+    fn find(&mut self, task: TaskId, have: Have) -> Vec<Frame> {
         let copy = LocalCopy {
             layout: Arc::new(Layout::new(vec![CHUNK_LEN; 3]).unwrap()),
             have,
             manifest: Bytes::from_static(b"m"),
         };
-        sent(self.feed(Event::Found { job, copy }))
+        sent(self.feed(Event::Found { task, copy }))
     }
 }
 
@@ -367,11 +367,11 @@ fn query_response_lists_other_fetchers() {
 fn fetcher_list_fits_one_frame() {
     let mut manual = ManualProvider::default();
     for peer in 0..=OTHERS_MAX as u8 {
-        let job = manual.request(peer, 1);
-        manual.find(job, Have::Complete);
+        let task = manual.request(peer, 1);
+        manual.find(task, Have::Complete);
     }
-    let job = manual.request(200, 1);
-    let frames = manual.find(job, Have::Complete);
+    let task = manual.request(200, 1);
+    let frames = manual.find(task, Have::Complete);
     let [_, Frame::Others { nodes, .. }] = &frames[..] else {
         panic!("{frames:?}");
     };
@@ -381,37 +381,37 @@ fn fetcher_list_fits_one_frame() {
 #[test]
 fn forbidden_peer_gets_no_updates_and_is_not_listed() {
     let mut manual = ManualProvider::default();
-    let job = manual.request(1, 9);
-    let frames = sent(manual.feed(Event::Forbidden { job }));
+    let task = manual.request(1, 9);
+    let frames = sent(manual.feed(Event::Forbidden { task }));
     let chunk = None;
     assert_eq!(frames, [Frame::NotFound { req: 9, chunk }]);
     assert!(manual.feed(gained(1)).is_empty());
-    let job = manual.request(2, 1);
-    assert_eq!(manual.find(job, Have::Complete).len(), 1);
+    let task = manual.request(2, 1);
+    assert_eq!(manual.find(task, Have::Complete).len(), 1);
 }
 
 #[test]
 fn watchers_are_notified_when_a_fetch_starts() {
     let mut manual = ManualProvider::default();
-    let job = manual.request(1, 9);
+    let task = manual.request(1, 9);
     let nothing = have(9, Have::Nothing);
-    assert_eq!(sent(manual.feed(Event::Absent { job })), [nothing]);
+    assert_eq!(sent(manual.feed(Event::Absent { task })), [nothing]);
     let begun = || Event::Begun { object: object() };
-    let [Action::LookUp { job, .. }] = manual.feed(begun())[..] else {
+    let [Action::LookUp { task, .. }] = manual.feed(begun())[..] else {
         panic!("it is looked up again");
     };
     let partial = Have::Partial(SectionSet::empty(1));
-    let frames = manual.find(job, partial.clone());
+    let frames = manual.find(task, partial.clone());
     let have = have(9, partial.clone());
     assert_eq!(frames, std::slice::from_ref(&have));
 
     // A lookup that started before the fetch is repeated.
-    let job = manual.request(1, 9);
+    let task = manual.request(1, 9);
     assert!(manual.feed(begun()).is_empty());
-    let [Action::LookUp { job, .. }] = manual.feed(Event::Absent { job })[..] else {
+    let [Action::LookUp { task, .. }] = manual.feed(Event::Absent { task })[..] else {
         panic!("it is looked up again");
     };
-    assert_eq!(manual.find(job, partial), [have]);
+    assert_eq!(manual.find(task, partial), [have]);
 }
 
 /// A request for the first chunks, in which the deltas have the lengths of `regions`.

@@ -37,8 +37,8 @@ impl<L: Log> Replica<L> {
     /// The next scan happens after the log grows by half or nears the limit, and from there after
     /// each eighth. This keeps scanning within a few times the cost of writing.
     fn compact(&mut self) {
-        let is_due_for_jobs = self.is_due_for_jobs();
-        if self.unexamined_bytes < self.examine_after && !is_due_for_jobs {
+        let is_due_for_ci_jobs = self.is_due_for_ci_jobs();
+        if self.unexamined_bytes < self.examine_after && !is_due_for_ci_jobs {
             return;
         }
         self.unexamined_bytes = 0;
@@ -62,7 +62,7 @@ impl<L: Log> Replica<L> {
         let all = live.log_bytes;
         let is_worth_it = if all as u64 >= self.near_end() {
             kept <= all / 8 * 7
-        } else if is_due_for_jobs {
+        } else if is_due_for_ci_jobs {
             kept <= all / 4 * 3
         } else {
             kept <= all / 2
@@ -76,7 +76,7 @@ impl<L: Log> Replica<L> {
 
     /// Every CI job downloads all logs. So once jobs are forgotten, a log is scanned after each
     /// eighth, and shortened if that saves a quarter.
-    fn is_due_for_jobs(&self) -> bool {
+    fn is_due_for_ci_jobs(&self) -> bool {
         if self.unexamined_bytes == 0 || self.directory.forgotten().next().is_none() {
             return false;
         }

@@ -1,4 +1,4 @@
-//! The signing jobs that members run for each other, and the NARs that signers may read.
+//! The signing tasks that members run for each other, and the NARs that signers may read.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,8 +14,8 @@ use crate::cluster::network::query::SignReply;
 
 /// Paths that nodes sign for each other.
 pub(crate) struct Signings {
-    /// Running jobs for peers.
-    jobs: Mutex<BTreeMap<JobKey, watch::Receiver<SignReply>>>,
+    /// Running tasks for peers.
+    tasks: Mutex<BTreeMap<TaskKey, watch::Receiver<SignReply>>>,
     /// Reference counts of the NARs that each signer may read.
     granted: Mutex<BTreeMap<(NodeId, NarHash), usize>>,
     /// Path records that are too long for a request, by their hash.
@@ -27,7 +27,7 @@ pub(crate) struct Signings {
 impl Default for Signings {
     fn default() -> Signings {
         Signings {
-            jobs: Mutex::default(),
+            tasks: Mutex::default(),
             granted: Mutex::default(),
             long_paths: Mutex::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
@@ -66,11 +66,11 @@ impl Signings {
         Some(Bytes::clone(&granted))
     }
 
-    /// Runs a blocking job and publishes its reply. Always removes the entry, which would otherwise
+    /// Runs a blocking task and publishes its reply. Always removes the entry, which would otherwise
     /// report `Working` forever.
     pub(crate) async fn run(
         &self,
-        key: JobKey,
+        key: TaskKey,
         status: watch::Sender<SignReply>,
         work: impl FnOnce() -> SignReply + Send + 'static,
     ) {
@@ -78,20 +78,20 @@ impl Signings {
         // A panic is already logged.
         let failed = |_| SignReply::Failed("the node failed; its log has the cause".to_owned());
         status.send_replace(reply.unwrap_or_else(failed));
-        self.jobs().remove(&key);
+        self.tasks().remove(&key);
     }
 
     pub(crate) fn granted(&self) -> MutexGuard<'_, BTreeMap<(NodeId, NarHash), usize>> {
         self.granted.lock()
     }
 
-    pub(crate) fn jobs(&self) -> MutexGuard<'_, BTreeMap<JobKey, watch::Receiver<SignReply>>> {
-        self.jobs.lock()
+    pub(crate) fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskKey, watch::Receiver<SignReply>>> {
+        self.tasks.lock()
     }
 }
 
 /// The requester and the hash of its request.
-type JobKey = (NodeId, [u8; 32]);
+type TaskKey = (NodeId, [u8; 32]);
 
 /// A NAR that one node may read.
 pub(crate) struct ReadGrant<'a>(&'a Signings, (NodeId, NarHash));

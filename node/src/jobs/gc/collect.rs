@@ -17,7 +17,7 @@ use crate::cluster::paths::retention::uses::{ExpireError, HOUR};
 use crate::cluster::replica::share_error::log_failure;
 use crate::jobs::attach::detach_evicted;
 use crate::jobs::gc::clock::clock_ahead;
-use crate::jobs::gc::ended_jobs::forget_ended_jobs;
+use crate::jobs::gc::ended_ci_jobs::forget_ended_ci_jobs;
 use crate::jobs::gc::retention::{
     ExpireOptions, Expired, Paths, TouchSchedule, expire, needs_clock_check,
 };
@@ -38,7 +38,7 @@ pub(crate) async fn run(
     let dry_run = options.dry_run;
     let outcome = run_steps(jobs, options, ExpireOptions { dry_run, by_turn }).await;
     if !dry_run && let Some(cluster) = jobs.cluster.get() {
-        log_failure(forget_ended_jobs(cluster, by_turn).await);
+        log_failure(forget_ended_ci_jobs(cluster, by_turn).await);
     }
     let gc = &jobs.local.metrics.gc;
     let outcome = outcome.map(|(expired, report)| {

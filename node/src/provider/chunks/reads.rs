@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::ManifestId;
-use attic_p2p::provider::{Event, JobId, LocalCopy};
+use attic_p2p::provider::{Event, LocalCopy, TaskId};
 use attic_p2p::wire::{Have, Layout, Object};
 use attic_store::chunker::CHUNK_LEN_MAX;
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
@@ -29,11 +29,11 @@ enum NarPlace {
     Download(Arc<Download>),
 }
 
-/// The result of a job.
+/// The result of a task.
 pub(super) enum Done {
-    LookUp(JobId, Object, Option<OpenNar>),
+    LookUp(TaskId, Object, Option<OpenNar>),
     /// The peer may not read the object.
-    Refused(JobId),
+    Refused(TaskId),
     Run(Run),
     /// The answer to a read for which a delta was tried.
     Encoded(Event),
@@ -140,8 +140,8 @@ impl Run {
 /// The read-ahead cache.
 #[derive(Default)]
 pub(super) struct ReadAhead {
-    /// Runs being read, each with the jobs that wait for one of its chunks.
-    reading: Vec<(Run, Vec<(JobId, u32)>)>,
+    /// Runs being read, each with the tasks that wait for one of its chunks.
+    reading: Vec<(Run, Vec<(TaskId, u32)>)>,
     /// The most recently read last.
     read: VecDeque<(Run, Instant)>,
 }
@@ -153,17 +153,17 @@ impl ReadAhead {
         run.frame(chunk)
     }
 
-    /// Makes a job wait for a chunk. Returns the run to read, unless it is being read.
+    /// Makes a task wait for a chunk. Returns the run to read, unless it is being read.
     pub(super) fn request(
         &mut self,
-        job: JobId,
+        task: TaskId,
         object: Object,
         chunk: u32,
         nar: &OpenNar,
     ) -> Option<Run> {
         let mut reading = self.reading.iter_mut();
         if let Some((_, waiting)) = reading.find(|(run, _)| run.has(&object, chunk)) {
-            waiting.push((job, chunk));
+            waiting.push((task, chunk));
             return None;
         }
         let run = Run {
@@ -171,19 +171,19 @@ impl ReadAhead {
             chunks: nar.chunks_from(chunk),
             frames: Vec::new(),
         };
-        self.reading.push((run.clone(), vec![(job, chunk)]));
+        self.reading.push((run.clone(), vec![(task, chunk)]));
         Some(run)
     }
 
-    /// Takes a run that was read; returns the chunks that jobs wait for.
-    pub(super) fn finish(&mut self, run: Run) -> Vec<(JobId, Option<Bytes>)> {
+    /// Takes a run that was read; returns the chunks that tasks wait for.
+    pub(super) fn finish(&mut self, run: Run) -> Vec<(TaskId, Option<Bytes>)> {
         let answers: Vec<_> = self
             .reading
             .extract_if(.., |(of, _)| {
                 of.object == run.object && of.chunks == run.chunks
             })
-            .flat_map(|(_, jobs)| jobs)
-            .map(|(job, chunk)| (job, run.frame(chunk)))
+            .flat_map(|(_, tasks)| tasks)
+            .map(|(task, chunk)| (task, run.frame(chunk)))
             .collect();
         if run.frames.len() > 1 {
             self.read.push_back((run, Instant::now()));

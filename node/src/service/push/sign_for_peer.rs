@@ -40,18 +40,18 @@ pub(crate) async fn sign_for(
     from: NodeId,
     request: SignRequest,
 ) -> SignReply {
-    let Some(mut job) = signing_job(cluster, services, from, request) else {
+    let Some(mut task) = signing_task(cluster, services, from, request) else {
         return SignReply::Working;
     };
-    let done = job.wait_for(|reply| *reply != SignReply::Working);
+    let done = task.wait_for(|reply| *reply != SignReply::Working);
     match timeout(WAIT_MAX, done).await {
         Ok(Ok(reply)) => reply.clone(),
         _ => SignReply::Working,
     }
 }
 
-/// Finds or starts the job for a request. `None` if the requester has too many jobs.
-fn signing_job(
+/// Finds or starts the task for a request. `None` if the requester has too many tasks.
+fn signing_task(
     cluster: &Arc<Cluster>,
     services: &Arc<Services>,
     from: NodeId,
@@ -59,16 +59,16 @@ fn signing_job(
 ) -> Option<watch::Receiver<SignReply>> {
     let question = Query::Sign(request.clone()).encode();
     let key = (from, *blake3::hash(&question).as_bytes());
-    let mut jobs = cluster.signings.jobs();
-    if let Some(job) = jobs.get(&key) {
-        return Some(job.clone());
+    let mut tasks = cluster.signings.tasks();
+    if let Some(task) = tasks.get(&key) {
+        return Some(task.clone());
     }
-    if jobs.keys().filter(|(node, _)| *node == from).count() >= JOBS_MAX {
+    if tasks.keys().filter(|(node, _)| *node == from).count() >= TASKS_MAX {
         return None;
     }
-    let (done, job) = watch::channel(SignReply::Working);
-    jobs.insert(key, job.clone());
-    drop(jobs);
+    let (done, task) = watch::channel(SignReply::Working);
+    tasks.insert(key, task.clone());
+    drop(tasks);
     let services = Arc::clone(services);
     let running = Arc::clone(cluster);
     cluster.tasks.spawn(async move {
@@ -76,7 +76,7 @@ fn signing_job(
         let work = move || sign(&working, &services, from, &request).unwrap_or_else(|reply| reply);
         running.signings.run(key, done, work).await;
     });
-    Some(job)
+    Some(task)
 }
 
 /// Blocks until the path is published. An error is a reply too.
@@ -283,4 +283,4 @@ const _: () = assert!(WAIT_MAX.as_secs() * 2 < REQUEST_DEADLINE.as_secs());
 /// How long an answer waits for the work to be done.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Paths that are signed for one node at a time.
-const JOBS_MAX: usize = 2 * AT_ONCE;
+const TASKS_MAX: usize = 2 * AT_ONCE;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::provider::{self, JobId, LocalCopy};
+use attic_p2p::provider::{self, LocalCopy, TaskId};
 use attic_p2p::wire::{Frame, Have, Object};
 use bytes::Bytes;
 
@@ -21,12 +21,12 @@ impl World {
         let actions = host.provider.handle(host.clock.monotonic(now), event);
         for action in actions {
             match action {
-                provider::Action::LookUp { job, peer, object } => {
-                    let event = self.look_up(at, job, peer, object);
+                provider::Action::LookUp { task, peer, object } => {
+                    let event = self.look_up(at, task, peer, object);
                     self.set_timer(at, Duration::ZERO, Timer::Provider(event));
                 }
                 provider::Action::Read {
-                    job,
+                    task,
                     object,
                     chunk,
                     offer,
@@ -34,9 +34,9 @@ impl World {
                     let event = match self.read(at, object, chunk) {
                         Some(frame) if offer.is_some() => {
                             let bytes = frame.slice(..frame.len().div_ceil(FRAME_PER_DELTA));
-                            provider::Event::Delta { job, bytes }
+                            provider::Event::Delta { task, bytes }
                         }
-                        bytes => provider::Event::Read { job, bytes },
+                        bytes => provider::Event::Read { task, bytes },
                     };
                     self.set_timer(at, READ_TIME, Timer::Provider(event));
                 }
@@ -50,27 +50,27 @@ impl World {
         }
     }
 
-    fn look_up(&self, at: Index, job: JobId, peer: NodeId, object: Object) -> provider::Event {
+    fn look_up(&self, at: Index, task: TaskId, peer: NodeId, object: Object) -> provider::Event {
         let host = &self.hosts[at];
         let may_read = self.is(Mutant::AdmitsAnybody) || !host.gate.is_revoked(peer);
         if !may_read {
-            return provider::Event::Absent { job };
+            return provider::Event::Absent { task };
         }
         let Some(nar) = self.content.by_object(&object) else {
-            return provider::Event::Absent { job };
+            return provider::Event::Absent { task };
         };
         let whole = host.store.held.contains(&nar) || host.behaviour == Behaviour::Boasts;
         let have = match host.downloads.get(&nar) {
             _ if whole => Have::Complete,
             Some(download) => Have::Partial(download.fetch.held().clone()),
-            None => return provider::Event::Absent { job },
+            None => return provider::Event::Absent { task },
         };
         let copy = LocalCopy {
             layout: self.content.nars[nar].layout.clone(),
             have,
             manifest: Bytes::new(),
         };
-        provider::Event::Found { job, copy }
+        provider::Event::Found { task, copy }
     }
 
     fn read(&self, at: Index, object: Object, chunk: u32) -> Option<Bytes> {

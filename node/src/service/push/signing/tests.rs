@@ -66,10 +66,10 @@ async fn work_that_panics_has_failed_and_can_be_asked_for_again() {
     let signings = Signings::default();
     let key = (node(1), [2; 32]);
     let (done, job) = watch::channel(SignReply::Working);
-    signings.jobs().insert(key, job.clone());
+    signings.tasks().insert(key, job.clone());
     signings.run(key, done, || panic!("on purpose")).await;
     assert!(matches!(*job.borrow(), SignReply::Failed(_)));
-    assert!(signings.jobs().is_empty());
+    assert!(signings.tasks().is_empty());
 }
 
 #[test]

@@ -23,7 +23,7 @@ use crate::sys::log::chain;
 
 /// With `by_turn`, leaves the work to the first of the connected administrators. If two do it, records
 /// are only repeated twice.
-pub(super) async fn forget_ended_jobs(
+pub(super) async fn forget_ended_ci_jobs(
     cluster: Arc<JobsCluster>,
     by_turn: bool,
 ) -> Result<(), ShareError> {
@@ -33,7 +33,7 @@ pub(super) async fn forget_ended_jobs(
     let writer = Arc::clone(&cluster.owners.writer);
     let looking = Arc::clone(&cluster);
     let mut jobs = writer
-        .blocking(move |_| due_jobs(&looking, now(), by_turn))
+        .blocking(move |_| due_ci_jobs(&looking, now(), by_turn))
         .await;
     if jobs.is_empty() {
         return Ok(());
@@ -49,7 +49,7 @@ pub(super) async fn forget_ended_jobs(
                 // Nothing confirms the clock of the only member, so only time that has certainly passed counts.
                 let certain =
                     cluster.context.local.store.time_before(CERTAIN_FOR) + CERTAIN_FOR.as_secs();
-                jobs = due_jobs(&cluster, now().min(UnixTime(certain)), by_turn);
+                jobs = due_ci_jobs(&cluster, now().min(UnixTime(certain)), by_turn);
             }
             jobs.chunks(EndedJobs::NODES_MAX)
                 .try_for_each(|jobs| forget(&cluster, &key, jobs))
@@ -57,7 +57,7 @@ pub(super) async fn forget_ended_jobs(
         .await
 }
 
-fn due_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeId> {
+fn due_ci_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeId> {
     let context = &cluster.context;
     let view = &context.view;
     let is_first = view
