@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::jobs::attach::Attacher;
-use crate::jobs::gc::collect::{Collector, Maintainer, Toucher};
+use crate::jobs::gc::collect::{Collector, Maintainer, UsePublisher};
 use crate::jobs::keys::resign::Resigner;
 use crate::jobs::keys::retire::KeyRetirer;
 use crate::jobs::state::Jobs;
@@ -27,7 +27,7 @@ pub(crate) mod traffic;
 /// Starts the jobs that every node runs.
 pub(crate) fn start(jobs: &Arc<Jobs>, workers: &mut Workers) {
     workers.spawn(Collector::new(Arc::clone(jobs)));
-    workers.spawn(Toucher {
+    workers.spawn(UsePublisher {
         jobs: Arc::clone(jobs),
         schedule: Arc::default(),
     });

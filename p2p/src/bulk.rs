@@ -108,7 +108,7 @@ impl BulkSender {
     ///
     /// Waits while the peer reads, however slowly. No flush is needed.
     ///
-    /// **Cancellation**: leaves a partial frame, and every later call returns [`BulkError::Torn`].
+    /// **Cancellation**: leaves a partial frame, and every later call returns [`BulkError::PartialFrame`].
     ///
     /// **Errors**: [`BulkError::Length`], with nothing sent; [`BulkError::Io`] when the peer or the
     /// connection is gone; [`BulkError::Stuck`].
@@ -118,7 +118,7 @@ impl BulkSender {
             return Err(BulkError::Length(len));
         }
         if !self.whole {
-            return Err(BulkError::Torn);
+            return Err(BulkError::PartialFrame);
         }
         self.first.clear();
         self.first.extend_from_slice(&(len as u32).to_be_bytes());
@@ -239,7 +239,7 @@ pub enum BulkError {
     Stuck,
     /// An earlier frame was only partly sent.
     #[error("a frame was left half sent")]
-    Torn,
+    PartialFrame,
     /// The peer or the connection is gone.
     #[error("bulk stream")]
     Io(#[from] io::Error),

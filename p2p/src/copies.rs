@@ -15,20 +15,22 @@
 //! - It deletes a promised path only for a reason that is on record.
 //! - The promises of a member that has given no sign of life for [`LAPSE_AFTER`] do not count.
 
+pub use crate::copies::cache_members::{
+    CacheMembers, Copies, LAPSE_AFTER, PRESENCE_EVERY, Viewpoint,
+};
 pub use crate::copies::plan::{Action, asks_for_copies, plan};
 pub use crate::copies::request::{Holding, Request, Step};
 pub use crate::copies::room::Room;
-pub use crate::copies::roster::{Copies, LAPSE_AFTER, PRESENCE_EVERY, Roster, Viewpoint};
 pub use crate::copies::search::{Answer, Goal, Search};
 pub use crate::copies::shortfall::Shortfall;
 pub use crate::copies::state::{
     Depth, Difference, Knowledge, PathState, Rejoined, Replacement, Rival, StoredPath, Trigger,
 };
 
+mod cache_members;
 mod plan;
 mod request;
 mod room;
-mod roster;
 mod search;
 mod shortfall;
 mod state;

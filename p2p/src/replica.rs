@@ -589,7 +589,7 @@ impl<L: Log> Replica<L> {
     fn receive_from_bucket(&mut self, now: Millis, segments: Vec<Bytes>) {
         let mut has_news = false;
         for bytes in segments {
-            self.foresee(bytes.clone());
+            self.look_ahead(bytes.clone());
             if self.receive_one(now, self.me, bytes).is_ok() {
                 has_news = true;
                 self.retry_waiting();
@@ -688,11 +688,11 @@ impl<L: Log> Replica<L> {
     }
 
     /// Goes on with the segments that wait for logs which this one drops.
-    fn foresee(&mut self, bytes: Bytes) {
+    fn look_ahead(&mut self, bytes: Bytes) {
         let Ok(segment) = Segment::decode(bytes) else {
             return;
         };
-        match self.directory.foresee(&segment, &mut self.log) {
+        match self.directory.look_ahead(&segment, &mut self.log) {
             Ok(Some(folded)) => {
                 self.report(folded);
                 self.retry_waiting();

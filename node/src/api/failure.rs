@@ -82,7 +82,7 @@ impl Failure {
 
     /// A path's references were evicted: either the closure exceeds the size cap, or the client's
     /// narinfo cache predates the eviction.
-    pub(crate) fn torn(refused: &StoreError) -> Failure {
+    pub(crate) fn reference_evicted(refused: &StoreError) -> Failure {
         Failure::new(
             ErrorKind::CapReached,
             format_args!(
@@ -118,7 +118,7 @@ impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Failure {
         match error {
             StoreError::NoSpace { cap, .. } => Failure::no_space(cap, error),
-            StoreError::ReferenceEvicted { .. } => Failure::torn(&error),
+            StoreError::ReferenceEvicted { .. } => Failure::reference_evicted(&error),
             error => Failure::internal(error),
         }
     }

@@ -98,7 +98,7 @@ impl From<PublishError> for Failure {
         match &error {
             PublishError::Store(cause) | PublishError::Commit(cause) => match **cause {
                 StoreError::NoSpace { cap, .. } => Failure::no_space(cap, error),
-                StoreError::ReferenceEvicted { .. } => Failure::torn(cause),
+                StoreError::ReferenceEvicted { .. } => Failure::reference_evicted(cause),
                 _ => Failure::internal(error),
             },
             PublishError::Differs => Failure::new(ErrorKind::Conflict, error),

@@ -1,6 +1,6 @@
 //! What a member does when it is asked to keep a build.
 
-use crate::copies::roster::{Copies, Roster};
+use crate::copies::cache_members::{CacheMembers, Copies};
 use crate::copies::search::Answer;
 use crate::directory::Directory;
 use crate::ids::NodeId;
@@ -70,7 +70,7 @@ impl Request {
     }
 }
 
-impl Roster {
+impl CacheMembers {
     /// Weighs the request of `asker`. A `handover` comes with its [`Directory::frontiers`], and
     /// `stored` is this node's build of the path.
     pub fn request(

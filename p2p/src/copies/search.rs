@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::copies::roster::{Copies, Roster};
+use crate::copies::cache_members::{CacheMembers, Copies};
 use crate::directory::Directory;
 use crate::fetch::Tier;
 use crate::ids::NodeId;
@@ -13,7 +13,7 @@ use crate::membership::time::UnixTime;
 use crate::placement::rank;
 use crate::record::{CopyPolicy, Record};
 
-impl Roster {
+impl CacheMembers {
     /// Begins to look for members that keep a build.
     pub fn search(
         &self,

@@ -2,7 +2,7 @@
 
 use attic_store::StorePathHash;
 
-use crate::copies::roster::{Copies, Roster};
+use crate::copies::cache_members::{CacheMembers, Copies};
 use crate::directory::Directory;
 use crate::log::Log;
 use crate::record::{CopyPolicy, NarTag};
@@ -22,7 +22,7 @@ pub struct Shortfall {
     pub is_in_reach: bool,
 }
 
-impl Roster {
+impl CacheMembers {
     /// `None` if an announced build needs no further copy.
     pub fn shortfall(
         &self,

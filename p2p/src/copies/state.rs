@@ -4,7 +4,7 @@
 use attic_store::pusher::Pusher;
 use attic_store::{PathInfo, StorePathHash};
 
-use crate::copies::roster::{Copies, Roster};
+use crate::copies::cache_members::{CacheMembers, Copies};
 use crate::copies::shortfall::Shortfall;
 use crate::directory::{Directory, Standing};
 use crate::ids::{Dot, NodeId};
@@ -71,9 +71,9 @@ pub struct StoredPath {
     pub is_whole: bool,
     /// Whether the node's promise is in its log, or on its way there.
     pub is_promised: bool,
-    /// See [`Roster::is_unwanted`].
+    /// See [`CacheMembers::is_unwanted`].
     pub is_unwanted: bool,
-    /// See [`Roster::has_successors`].
+    /// See [`CacheMembers::has_successors`].
     pub has_successors: bool,
     /// `None` if it agrees with the directory, as nearly all paths do.
     pub difference: Option<Difference>,
@@ -174,7 +174,7 @@ pub enum Depth {
     Records,
 }
 
-impl Roster {
+impl CacheMembers {
     /// The standing of a stored path, or `None` if it agrees with the directory.
     ///
     /// **Errors**: a log cannot be read.

@@ -98,7 +98,7 @@ impl Directory {
     }
 
     fn will_never_count(&self, node: NodeId, seq: u64) -> bool {
-        self.never_counts(node, seq) || self.forgotten.foreseen.contains(&node)
+        self.never_counts(node, seq) || self.forgotten.soon.contains(&node)
     }
 
     /// For each of `segments` and each waiting checkpoint, the first log of which it lacks a part.

@@ -107,7 +107,7 @@ impl Directory {
     /// Folds all of `log` into an empty directory.
     pub(super) fn reload(&mut self, log: &mut dyn Log) -> Result<(), LogError> {
         let mut waiting = self.replay_all(log)?;
-        if self.foresee_stored(log)? {
+        if self.look_ahead_in_stored(log)? {
             waiting = self.replay_all(log)?;
         }
         waiting.retain(|node| !self.is_forgotten(*node));

@@ -16,7 +16,7 @@ pub(super) struct Forgotten {
     /// Each node with the index of its list.
     nodes: Table<(NodeId, u32)>,
     /// The nodes of lists that were seen, but are not folded yet.
-    pub(super) foreseen: BTreeSet<NodeId>,
+    pub(super) soon: BTreeSet<NodeId>,
     /// The nodes whose logs and rows are still to be dropped.
     pub(super) due: Vec<NodeId>,
 }
@@ -36,7 +36,7 @@ impl Forgotten {
         }
         for node in &signed.value().nodes {
             self.nodes.insert((*node, self.lists.len() as u32));
-            self.foreseen.remove(node);
+            self.soon.remove(node);
             self.due.push(*node);
         }
         let carriers = carrier.into_iter().collect();

@@ -230,7 +230,7 @@ impl<L: Log> Replica<L> {
             }
             (Step::Awaited, SyncResponse::Segments(segments)) => {
                 for bytes in segments {
-                    self.foresee(bytes);
+                    self.look_ahead(bytes);
                 }
                 self.pull(now, session);
             }

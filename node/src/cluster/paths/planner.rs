@@ -98,13 +98,13 @@ impl Planner {
             self.expected.clear();
         }
         for cache in local.caches.shared() {
-            let roster = self.promises.census(cache.id).roster;
+            let members = self.promises.copy_counter(cache.id).members;
             each_page(local, &cache, |rows| {
                 let mut found = Vec::new();
                 for row in rows {
                     let push = (&row.info, UnixTime(row.pushed_at));
                     if view
-                        .read(|directory, log| roster.is_out_of_order(directory, log, push, depth))
+                        .read(|directory, log| members.is_out_of_order(directory, log, push, depth))
                     {
                         found.push(*row.info.path.hash());
                     }
@@ -237,7 +237,7 @@ impl Planner {
             retention: &self.retention,
             expected: &self.expected,
             may_write: self.writer().is_accepted(cache.id),
-            census: self.promises.census(cache.id),
+            counter: self.promises.copy_counter(cache.id),
             knows_cache,
             cache,
             trigger,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Copies, Depth, Rival, Roster, Viewpoint};
+use attic_p2p::copies::{CacheMembers, Copies, Depth, Rival, Viewpoint};
 use attic_p2p::directory::Directory;
 use attic_p2p::handover::Handover;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -68,14 +68,14 @@ struct InFlight {
 pub(crate) type Settled = BoxFuture<'static, Result<(), Unlogged>>;
 
 /// The members of a cache and their copies, at one time.
-pub(crate) struct Census<'a> {
-    pub(crate) roster: Roster,
+pub(crate) struct CopyCounter<'a> {
+    pub(crate) members: CacheMembers,
     promises: &'a Promises,
     pub(crate) cache: CacheId,
     connected: Vec<NodeId>,
 }
 
-impl Census<'_> {
+impl CopyCounter<'_> {
     pub(crate) fn copies(&self, directory: &Directory, build: Build) -> Copies {
         self.copies_within(directory, build, RECONFIRM_AFTER)
     }
@@ -86,7 +86,7 @@ impl Census<'_> {
             self.promises
                 .older
                 .confirmed((self.cache, build.hash), &self.connected, age_max);
-        self.roster
+        self.members
             .copies(directory, &build.hash, build.nar, &older)
     }
 }
@@ -111,7 +111,7 @@ impl Promises {
         }
     }
 
-    pub(crate) fn census(&self, cache: CacheId) -> Census<'_> {
+    pub(crate) fn copy_counter(&self, cache: CacheId) -> CopyCounter<'_> {
         let connected = self.context.connected();
         let local = &self.context.local;
         let status = self.context.network.status();
@@ -133,9 +133,9 @@ impl Promises {
                 .is_some_and(|bucket| !bucket.losses.is_suspected()),
             now: now(),
         };
-        let roster = Roster::new(&self.context.view.directory(), cache, viewpoint);
-        Census {
-            roster,
+        let members = CacheMembers::new(&self.context.view.directory(), cache, viewpoint);
+        CopyCounter {
+            members,
             promises: self,
             cache,
             connected,
@@ -174,8 +174,8 @@ impl Promises {
     /// The state of a build that wins over the one stored here.
     pub(crate) fn rival(&self, record: &PathRecord) -> Rival {
         let build = Build::of(&record.info);
-        let roster = self.census(record.cache).roster;
-        roster.rival(&self.context.view.directory(), build.hash, build.nar)
+        let members = self.copy_counter(record.cache).members;
+        members.rival(&self.context.view.directory(), build.hash, build.nar)
     }
 
     /// Whether this node has promised a stored path, or may have its last copy.
@@ -183,10 +183,10 @@ impl Promises {
         if self.has_given(cache, row) {
             return true;
         }
-        let census = self.census(cache);
+        let counter = self.copy_counter(cache);
         let directory = self.context.view.directory();
-        let copies = census.copies_within(&directory, Build::of(&row.info), CONFIRMED_FOR);
-        census.roster.binds(&directory, &copies)
+        let copies = counter.copies_within(&directory, Build::of(&row.info), CONFIRMED_FOR);
+        counter.members.binds(&directory, &copies)
     }
 
     /// The promise that goes with the announcement of paths. The outbox protects them until then.
@@ -296,7 +296,7 @@ impl Promises {
         cache: &SharedCache,
         successors: &[(Build, Option<NodeId>)],
     ) -> Settled {
-        let roster = self.census(cache.id).roster;
+        let members = self.copy_counter(cache.id).members;
         let mut tags = Vec::new();
         let mut unlogged = self.unlogged.lock();
         for (build, successor) in successors {
@@ -304,7 +304,7 @@ impl Promises {
                 continue;
             };
             handover.responded(*successor);
-            if !handover.must_keep(false, |node| roster.counts(node))
+            if !handover.must_keep(false, |node| members.counts(node))
                 && unlogged.withdraw(cache.id, build.tag())
             {
                 tags.push(build.tag());

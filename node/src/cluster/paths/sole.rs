@@ -1,6 +1,6 @@
 //! Finds the paths of which this node has the only copy. All of this blocks.
 
-use attic_p2p::copies::Roster;
+use attic_p2p::copies::CacheMembers;
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::api::path_filter::UpstreamKeys;
@@ -12,7 +12,7 @@ use crate::cluster::paths::promises::Promises;
 pub(crate) struct SoleCopies<'a> {
     promises: &'a Promises,
     pub(crate) cache: SharedCache,
-    pub(crate) roster: Roster,
+    pub(crate) members: CacheMembers,
     upstream: UpstreamKeys,
 }
 
@@ -28,7 +28,7 @@ impl SoleCopies<'_> {
     pub(crate) fn new(promises: &Promises, cache: SharedCache) -> SoleCopies<'_> {
         SoleCopies {
             promises,
-            roster: promises.census(cache.id).roster,
+            members: promises.copy_counter(cache.id).members,
             upstream: UpstreamKeys::all_of(&cache.view()),
             cache,
         }
@@ -36,13 +36,13 @@ impl SoleCopies<'_> {
 
     /// Whether the paths should have a copy on another member.
     pub(crate) fn wants_copies(&self) -> bool {
-        self.roster.wanted() > 1
+        self.members.wanted() > 1
     }
 
     /// Whether another member has promised a path, or the bucket has it.
     pub(crate) fn is_with_team(&self, hash: StorePathHash) -> bool {
         let view = &self.promises.context.view;
-        view.with_directory(|directory| self.roster.is_kept_by_another(directory, hash))
+        view.with_directory(|directory| self.members.is_kept_by_another(directory, hash))
             || view.is_durable(self.cache.id, hash)
     }
 

@@ -15,7 +15,7 @@ use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::expected::ExpectedRecords;
-use crate::cluster::paths::promises::Census;
+use crate::cluster::paths::promises::CopyCounter;
 use crate::cluster::paths::retention::{Needed, Retention};
 use crate::cluster::replica::share_error::ShareError;
 
@@ -26,7 +26,7 @@ pub(crate) struct Survey<'a> {
     pub(crate) retention: &'a Retention,
     pub(crate) expected: &'a ExpectedRecords,
     pub(crate) cache: &'a SharedCache,
-    pub(crate) census: Census<'a>,
+    pub(crate) counter: CopyCounter<'a>,
     pub(crate) knows_cache: bool,
     pub(crate) may_write: bool,
     pub(crate) trigger: Trigger,
@@ -51,8 +51,8 @@ impl Survey<'_> {
         let shortfalls = view.read(|directory, log| {
             let builds = directory.builds(id, hash).into_iter();
             builds
-                .map(|nar| self.census.copies(directory, Build { hash, nar }))
-                .filter_map(|copies| self.census.roster.shortfall(directory, log, &copies))
+                .map(|nar| self.counter.copies(directory, Build { hash, nar }))
+                .filter_map(|copies| self.counter.members.shortfall(directory, log, &copies))
                 .collect()
         });
         let dots = view.dots(id, &hash);
@@ -72,19 +72,19 @@ impl Survey<'_> {
 
     fn stored(&self, row: &PathRow) -> Result<StoredPath, ShareError> {
         let ClusterContext { local, view, .. } = self.context();
-        let roster = &self.census.roster;
+        let members = &self.counter.members;
         let Build { hash, nar } = Build::of(&row.info);
         let push = (&row.info, UnixTime(row.pushed_at));
         let difference = view
-            .read(|directory, log| roster.compare(directory, log, push, self.trigger.depth()))?
+            .read(|directory, log| members.compare(directory, log, push, self.trigger.depth()))?
             .map(|standing| self.difference(row, standing))
             .transpose()?;
-        let copies = self.census.copies(&view.directory(), Build { hash, nar });
+        let copies = self.counter.copies(&view.directory(), Build { hash, nar });
         Ok(StoredPath {
-            has_successors: roster.has_successors(&copies),
+            has_successors: members.has_successors(&copies),
             is_whole: !local.store.is_damaged(&row.info.nar_hash),
             is_promised: self.announcer.promises.has_given(self.cache.id, row),
-            is_unwanted: view.read(|directory, log| roster.is_unwanted(directory, log, hash)),
+            is_unwanted: view.read(|directory, log| members.is_unwanted(directory, log, hash)),
             nar,
             difference,
         })

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Goal, Roster, Search};
+use attic_p2p::copies::{Answer, CacheMembers, Goal, Search};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::StorePathHash;
 use futures::future::join_all;
@@ -38,7 +38,7 @@ impl Asker {
 
     /// Runs the search for each build to its end. At most [`HASHES_MAX`](crate::cluster::network::query::HASHES_MAX).
     pub(crate) async fn search(&self, builds: &[Build]) -> Vec<Search> {
-        let (roster, searches) = begin_searches(
+        let (members, searches) = begin_searches(
             &self.promiser.promises,
             self.cache,
             builds.to_vec(),
@@ -46,12 +46,12 @@ impl Asker {
         )
         .await;
         run_searches(searches, builds, |node, builds| {
-            self.ask(&roster, node, builds)
+            self.ask(&members, node, builds)
         })
         .await
     }
 
-    async fn ask(&self, roster: &Roster, node: NodeId, builds: Vec<Build>) -> Vec<Answer> {
+    async fn ask(&self, members: &CacheMembers, node: NodeId, builds: Vec<Build>) -> Vec<Answer> {
         let count = builds.len();
         if let Some(answer) = self.refusing.lock().get(&node) {
             return vec![*answer; count];
@@ -76,8 +76,8 @@ impl Asker {
         };
         let answers = if node == context.me {
             Some(self.promiser.answer(node, request).await)
-        } else if roster.is_older(node) {
-            self.ask_older(roster, node, &request).await
+        } else if members.is_older(node) {
+            self.ask_older(members, node, &request).await
         } else {
             context.call(node, request).await.ok()
         };
@@ -96,7 +96,7 @@ impl Asker {
     /// Has a member of an older version confirm the paths that it has, and fetch the others.
     async fn ask_older(
         &self,
-        roster: &Roster,
+        members: &CacheMembers,
         node: NodeId,
         request: &KeepRequest,
     ) -> Option<Vec<Answer>> {
@@ -106,7 +106,7 @@ impl Asker {
         if request.is_handover && context.call(node, IsLeaving).await == Ok(true) {
             return None;
         }
-        let kept = self.kept_by_older(roster, node, &request.builds).await?;
+        let kept = self.kept_by_older(members, node, &request.builds).await?;
         let mut answers = Vec::new();
         let mut to_fetch = Vec::new();
         for (place, build) in request.builds.iter().enumerate() {
@@ -149,14 +149,14 @@ impl Asker {
     /// Older members give promises only among writers. Any other can just say what it has.
     async fn kept_by_older(
         &self,
-        roster: &Roster,
+        members: &CacheMembers,
         node: NodeId,
         builds: &[Build],
     ) -> Option<BTreeSet<StorePathHash>> {
         let cache = self.cache;
         let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
         let context = &self.promiser.context;
-        if roster.both_write(node) {
+        if members.both_write(node) {
             let given = context.call(node, Promise { cache, hashes }).await.ok()?;
             let promised = builds.iter().zip(given).filter(|(_, is_given)| *is_given);
             return Some(promised.map(|(build, _)| build.hash).collect());
@@ -176,17 +176,17 @@ pub(super) async fn begin_searches(
     cache: CacheId,
     builds: Vec<Build>,
     goal: Goal,
-) -> (Roster, Vec<Search>) {
+) -> (CacheMembers, Vec<Search>) {
     let begun = promises.blocking(move |promises| {
-        let census = promises.census(cache);
+        let counter = promises.copy_counter(cache);
         let mut searches = Vec::new();
         for build in builds {
             searches.push(promises.context.view.read(|directory, log| {
-                let copies = census.copies(directory, build);
-                census.roster.search(directory, log, &copies, goal)
+                let copies = counter.copies(directory, build);
+                counter.members.search(directory, log, &copies, goal)
             }));
         }
-        (census.roster, searches)
+        (counter.members, searches)
     });
     begun.await
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::{Answer, Goal, Roster};
+use attic_p2p::copies::{Answer, CacheMembers, Goal};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{Attachment, CopyPolicy};
 use attic_store::StorePathHash;
@@ -194,7 +194,7 @@ impl AttachmentCopier {
         for (id, offered) in by_cache {
             for batch in offered.chunks(OFFERED_AT_ONCE) {
                 let builds = batch.iter().map(|(build, _)| *build).collect();
-                let (roster, searches) =
+                let (members, searches) =
                     begin_searches(&self.attachments.promises, id, builds, goal).await;
                 let searches = run_searches(searches, batch, |node, items| {
                     let request = AttachmentRequest {
@@ -205,7 +205,7 @@ impl AttachmentCopier {
                             .collect(),
                         is_parting: goal == Goal::Leave,
                     };
-                    self.ask(&roster, node, request)
+                    self.ask(&members, node, request)
                 });
                 for ((build, key), search) in batch.iter().zip(searches.await) {
                     if search.successor().is_none() {
@@ -257,9 +257,14 @@ impl AttachmentCopier {
         Ok(offer)
     }
 
-    async fn ask(&self, roster: &Roster, node: NodeId, request: AttachmentRequest) -> Vec<Answer> {
+    async fn ask(
+        &self,
+        members: &CacheMembers,
+        node: NodeId,
+        request: AttachmentRequest,
+    ) -> Vec<Answer> {
         let count = request.attachments.len();
-        if roster.keeps_attachments(node)
+        if members.keeps_attachments(node)
             && let Ok(answers) = self.context.call(node, request).await
             && answers.len() == count
         {

@@ -173,7 +173,8 @@ fn only_in_bucket(promises: &Promises) -> Duties {
         let id = cache.id;
         let copies = SoleCopies::new(promises, cache);
         for hash in context.view.hashes(id) {
-            let is_kept = |directory: &Directory| copies.roster.is_kept_by_another(directory, hash);
+            let is_kept =
+                |directory: &Directory| copies.members.is_kept_by_another(directory, hash);
             if context.view.may_be_durable(id, hash)
                 && !context.view.with_directory(is_kept)
                 && copies.stored(&hash).is_none()
@@ -198,7 +199,7 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
     let mut duties = Duties::new();
     let mut unrecorded = 0;
     for cache in context.local.caches.shared() {
-        let census = promises.census(cache.id);
+        let counter = promises.copy_counter(cache.id);
         each_row(&context.local, &cache, |row| {
             let mut build = Build::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)
@@ -209,13 +210,13 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
             let is_noted = announcer.is_noted(cache.id, &build.hash);
             let (is_announced, copies) = context.view.read(|directory, log| {
                 if !is_noted {
-                    build.nar = census
-                        .roster
+                    build.nar = counter
+                        .members
                         .build_to_copy(directory, log, build.hash, build.nar);
                 }
                 (
                     directory.builds(cache.id, build.hash).contains(&build.nar),
-                    census.copies(directory, build),
+                    counter.copies(directory, build),
                 )
             });
             if !is_noted && !is_announced {

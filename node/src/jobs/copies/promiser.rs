@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Depth, Holding, Request, Roster, Step};
+use attic_p2p::copies::{Answer, CacheMembers, Depth, Holding, Request, Step};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
@@ -223,7 +223,7 @@ impl Promiser {
         request: &KeepRequest,
         deadline: Instant,
     ) -> Result<(Vec<Task>, Settled), StoreError> {
-        let census = self.promises.census(cache.id);
+        let counter = self.promises.copy_counter(cache.id);
         let handover = request.is_handover.then_some(&request.frontiers[..]);
         let mut tasks = Vec::new();
         let mut ready = Vec::new();
@@ -231,8 +231,8 @@ impl Promiser {
             let row = self.context.local.store.path(&cache.name, &build.hash)?;
             let stored = row.as_ref().map(|row| Build::of(&row.info));
             let request = self.context.view.read(|directory, log| {
-                let copies = census.copies(directory, *build);
-                census.roster.request(
+                let copies = counter.copies(directory, *build);
+                counter.members.request(
                     directory,
                     log,
                     &copies,
@@ -245,7 +245,7 @@ impl Promiser {
                 Some(row) if stored == Some(*build) => {
                     self.task_for_stored(cache, &request, &row, deadline)?
                 }
-                _ if !self.can_fetch(&census.roster, from, *build) => {
+                _ if !self.can_fetch(&counter.members, from, *build) => {
                     Task::Answer(Answer::Declined)
                 }
                 other => self.task_for_missing(cache, &request, *build, other)?,
@@ -266,9 +266,9 @@ impl Promiser {
 
     /// An older member can ask through a relay, but sends no path that way. Any other asker may be
     /// a holder that the directory does not show yet.
-    fn can_fetch(&self, roster: &Roster, asker: NodeId, build: Build) -> bool {
-        roster.is_connected(asker)
-            || roster.is_in_reach(&self.context.view.directory(), build.hash, build.nar)
+    fn can_fetch(&self, members: &CacheMembers, asker: NodeId, build: Build) -> bool {
+        members.is_connected(asker)
+            || members.is_in_reach(&self.context.view.directory(), build.hash, build.nar)
     }
 
     fn task_for_stored(

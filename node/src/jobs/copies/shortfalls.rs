@@ -12,7 +12,7 @@ use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::directory::view::Logs;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::promises::shortage::SolePushes;
-use crate::cluster::paths::promises::{Census, Promises};
+use crate::cluster::paths::promises::{CopyCounter, Promises};
 use crate::cluster::paths::sole::SoleCopies;
 
 pub(super) type ByCache = BTreeMap<CacheId, Vec<StorePathHash>>;
@@ -128,13 +128,13 @@ fn page(
     cache: &SharedCache,
     after: Option<StorePathHash>,
 ) -> (Vec<Found>, Option<StorePathHash>) {
-    let census = promises.census(cache.id);
+    let counter = promises.copy_counter(cache.id);
     let mut found = Vec::new();
     let next = promises.context.view.read(|directory, log| {
         directory.scan(cache.id, after, SCAN_PAGE, |hash, nar| {
             found.extend(examine(
                 promises,
-                &census,
+                &counter,
                 directory,
                 log,
                 Build { hash, nar },
@@ -151,22 +151,22 @@ fn page(
 /// The directory is locked, so a build counts as stored only if it is promised.
 fn examine(
     promises: &Promises,
-    census: &Census<'_>,
+    counter: &CopyCounter<'_>,
     directory: &Directory,
     log: &Logs,
     build: Build,
 ) -> Option<Found> {
     let me = promises.context.me;
-    let copies = census.copies(directory, build);
+    let copies = counter.copies(directory, build);
     Some(Found {
         build,
-        shortfall: census.roster.shortfall(directory, log, &copies)?,
+        shortfall: counter.members.shortfall(directory, log, &copies)?,
         is_stored: copies.promised_by.contains(&me),
         is_pushed_here: directory
-            .announced_at(me, census.cache, build.hash)
+            .announced_at(me, counter.cache, build.hash)
             .is_some(),
         is_elsewhere: copies.promised_by.iter().any(|node| *node != me)
-            || census.roster.older_holders(directory, build.nar) > 0,
+            || counter.members.older_holders(directory, build.nar) > 0,
     })
 }
 

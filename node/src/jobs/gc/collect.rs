@@ -187,12 +187,12 @@ impl Worker for Collector {
 
 /// Publishes local reads of caches with a retention period: at most hourly, or immediately when the
 /// period is new.
-pub(crate) struct Toucher {
+pub(crate) struct UsePublisher {
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) schedule: Arc<Mutex<TouchSchedule>>,
 }
 
-impl Worker for Toucher {
+impl Worker for UsePublisher {
     type Error = ExpireError;
 
     fn name(&self) -> &'static str {

@@ -96,7 +96,7 @@ pub(crate) fn awaited(
         .shared(cache)
         .ok_or_else(|| never(&format!("cache {name} is not shared with the cluster")))?;
     let copies = SoleCopies::new(&cluster.owners.promises, cache);
-    if copies.roster.takers().next().is_none() && !cluster.view.has_bucket() {
+    if copies.members.takers().next().is_none() && !cluster.view.has_bucket() {
         return Err(never(&format!(
             "there is no bucket, and no other member takes the paths of {name}; see the members' rights, \
              their `mesh.copies`, and `mesh.replicas`"
@@ -279,7 +279,7 @@ impl<'a> Search<'a> {
         let stuck = self.cluster.owners.promises.shortage.lacking().stuck;
         if writes_bucket || keepers.iter().any(|node| context.is_connected(node)) {
             OnlyHere::Copying
-        } else if !self.copies.roster.has_taker_on() {
+        } else if !self.copies.members.has_taker_on() {
             OnlyHere::NobodyOn
         } else if stuck.because == Some(CopiesLack::NoRoom) {
             OnlyHere::NoRoom

@@ -51,33 +51,33 @@ impl Directory {
 
     /// Stops waiting for the logs that `segment` drops. It need not be verified. `None` if it names
     /// no new one.
-    pub(crate) fn foresee(
+    pub(crate) fn look_ahead(
         &mut self,
         segment: &Segment,
         log: &mut dyn Log,
     ) -> Result<Option<Folded>, LogError> {
-        if !self.note_foreseen(segment) {
+        if !self.note_soon_forgotten(segment) {
             return Ok(None);
         }
         self.settle(log).map(Some)
     }
 
     /// Looks at the segments that are stored but not folded. Returns whether they drop a new log.
-    pub(super) fn foresee_stored(&mut self, log: &dyn Log) -> Result<bool, LogError> {
+    pub(super) fn look_ahead_in_stored(&mut self, log: &dyn Log) -> Result<bool, LogError> {
         let mut is_news = false;
         for node in log.nodes() {
             let mut next = Some(self.seq(node) + 1);
             while let Some(seq) = next.and_then(|from| log.first_from(node, from)) {
                 next = seq.checked_add(1);
                 if let Some(segment) = log.segment(node, seq)? {
-                    is_news |= self.note_foreseen(&segment);
+                    is_news |= self.note_soon_forgotten(&segment);
                 }
             }
         }
         Ok(is_news)
     }
 
-    fn note_foreseen(&mut self, segment: &Segment) -> bool {
+    fn note_soon_forgotten(&mut self, segment: &Segment) -> bool {
         let mut is_news = false;
         for entry in segment.entries() {
             if entry.record.kind == kind::FORGET
@@ -85,7 +85,7 @@ impl Directory {
                 && let Some(nodes) = signed.check(&self.genesis)
             {
                 for node in nodes {
-                    is_news |= !self.is_forgotten(*node) && self.forgotten.foreseen.insert(*node);
+                    is_news |= !self.is_forgotten(*node) && self.forgotten.soon.insert(*node);
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::copies::{Answer, Goal, Roster, Search, Viewpoint};
+use attic_p2p::copies::{Answer, CacheMembers, Goal, Search, Viewpoint};
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::scopes::Scopes;
@@ -217,9 +217,9 @@ impl Office {
             now: UnixTime(now.0 + self.delay),
         };
         let Fold { directory, log } = &self.fold;
-        let roster = Roster::new(directory, cache, viewpoint);
-        let copies = roster.copies(directory, &hash, nar, &[]);
-        roster.search(directory, log, &copies, goal)
+        let cache_members = CacheMembers::new(directory, cache, viewpoint);
+        let copies = cache_members.copies(directory, &hash, nar, &[]);
+        cache_members.search(directory, log, &copies, goal)
     }
 }
 

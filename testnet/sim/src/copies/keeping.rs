@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Copies, Goal, LAPSE_AFTER, Room, Roster, Shortfall, Viewpoint};
+use attic_p2p::copies::{
+    Answer, CacheMembers, Copies, Goal, LAPSE_AFTER, Room, Shortfall, Viewpoint,
+};
 use attic_p2p::handover::Handover;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
@@ -22,9 +24,9 @@ impl World {
         member
             .announced(path)
             .into_iter()
-            .map(|build| self.census(at, build))
-            .filter_map(|(roster, copies)| {
-                roster.shortfall(member.directory(), &member.logs.log, &copies)
+            .map(|build| self.count_copies(at, build))
+            .filter_map(|(cache_members, copies)| {
+                cache_members.shortfall(member.directory(), &member.logs.log, &copies)
             })
             .collect()
     }
@@ -60,14 +62,14 @@ impl World {
             let path = stored.path;
             let member = &self.members[at];
             let directory = member.directory();
-            let nar = self.roster(at, path).build_to_copy(
+            let nar = self.cache_members(at, path).build_to_copy(
                 directory,
                 &member.logs.log,
                 path.hash,
                 stored.nar,
             );
             let build = Build { path, nar };
-            let (_, copies) = self.census(at, build);
+            let (_, copies) = self.count_copies(at, build);
             let is_sole = !copies
                 .promised_by
                 .iter()
@@ -132,13 +134,13 @@ impl World {
         {
             return;
         }
-        let (roster, copies) = self.census(at, build);
+        let (cache_members, copies) = self.count_copies(at, build);
         let logs = &self.members[at].logs;
         let search = if self.is(Mutant::PlacesByPath) {
             // Without the record, the pusher and the day are unknown.
-            roster.search(&logs.directory, &MemoryLog::default(), &copies, goal)
+            cache_members.search(&logs.directory, &MemoryLog::default(), &copies, goal)
         } else {
-            roster.search(&logs.directory, &logs.log, &copies, goal)
+            cache_members.search(&logs.directory, &logs.log, &copies, goal)
         };
         let frontiers = logs
             .directory
@@ -181,13 +183,13 @@ impl World {
 
     fn end_handover(&mut self, at: usize, build: Build, successor: Option<NodeId>) {
         let path = build.path;
-        let roster = self.roster(at, path);
+        let cache_members = self.cache_members(at, path);
         let member = &mut self.members[at];
         let Some(mut handover) = member.handovers.remove(&path) else {
             return;
         };
         handover.responded(successor);
-        if !handover.must_keep(false, |node| roster.counts(node)) {
+        if !handover.must_keep(false, |node| cache_members.counts(node)) {
             member.append(vec![Record::Withdraw(build.promises())]);
             self.tell(format!("{at} has handed {path} over"));
         }
@@ -198,8 +200,8 @@ impl World {
         if member.is_older || member.is_promised(build) {
             return true;
         }
-        let (roster, copies) = self.census_within(at, build, CONFIRMED_FOR);
-        roster.binds(member.directory(), &copies)
+        let (cache_members, copies) = self.count_copies_within(at, build, CONFIRMED_FOR);
+        cache_members.binds(member.directory(), &copies)
     }
 
     pub(super) fn room(&self, at: usize) -> Room {
@@ -215,7 +217,7 @@ impl World {
         }
     }
 
-    pub(super) fn roster(&self, at: usize, path: Path) -> Roster {
+    pub(super) fn cache_members(&self, at: usize, path: Path) -> CacheMembers {
         let member = &self.members[at];
         let viewpoint = Viewpoint {
             me: member.logs.id,
@@ -226,21 +228,26 @@ impl World {
             has_bucket: self.has_troubles,
             now: self.now,
         };
-        Roster::new(member.directory(), path.cache, viewpoint)
+        CacheMembers::new(member.directory(), path.cache, viewpoint)
     }
 
-    pub(super) fn census(&self, at: usize, build: Build) -> (Roster, Copies) {
-        self.census_within(at, build, RECONFIRM_AFTER)
+    pub(super) fn count_copies(&self, at: usize, build: Build) -> (CacheMembers, Copies) {
+        self.count_copies_within(at, build, RECONFIRM_AFTER)
     }
 
-    fn census_within(&self, at: usize, build: Build, age_max: Duration) -> (Roster, Copies) {
+    fn count_copies_within(
+        &self,
+        at: usize,
+        build: Build,
+        age_max: Duration,
+    ) -> (CacheMembers, Copies) {
         let Build { path, nar } = build;
         let member = &self.members[at];
         let directory = member.directory();
-        let roster = self.roster(at, path);
+        let cache_members = self.cache_members(at, path);
         let mut older = Vec::new();
         if let Some((node, since)) = member.confirmed.get(&path) {
-            let lasts = if roster.is_connected(*node) {
+            let lasts = if cache_members.is_connected(*node) {
                 age_max
             } else {
                 LAPSE_AFTER
@@ -249,12 +256,14 @@ impl World {
                 older.push(*node);
             }
         }
-        let mut copies = roster.copies(directory, &path.hash, nar, &older);
+        let mut copies = cache_members.copies(directory, &path.hash, nar, &older);
         if self.is(Mutant::HintsCount) {
             copies.promised_by = directory.holders(nar);
-            copies.promised_by.retain(|node| roster.counts(*node));
+            copies
+                .promised_by
+                .retain(|node| cache_members.counts(*node));
         }
-        (roster, copies)
+        (cache_members, copies)
     }
 
     fn connected(&self, at: usize) -> Vec<NodeId> {

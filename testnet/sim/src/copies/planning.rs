@@ -55,8 +55,8 @@ impl World {
             let member = &self.members[at];
             let row = &member.rows[&path];
             let push = (&row.record.info, row.pushed_at);
-            let roster = self.roster(at, path);
-            if roster.is_out_of_order(member.directory(), &member.logs.log, push, depth) {
+            let cache_members = self.cache_members(at, path);
+            if cache_members.is_out_of_order(member.directory(), &member.logs.log, push, depth) {
                 self.follow(at, path, Trigger::Change);
             }
         }
@@ -177,10 +177,10 @@ impl World {
         let member = &self.members[at];
         let directory = member.directory();
         let log = &member.logs.log;
-        let roster = self.roster(at, path);
+        let cache_members = self.cache_members(at, path);
         let build = path.build(&row.record);
         let push = (&row.record.info, row.pushed_at);
-        let standing = roster.compare(directory, log, push, trigger.depth());
+        let standing = cache_members.compare(directory, log, push, trigger.depth());
         let difference = standing
             .expect(IN_MEMORY)
             .map(|standing| self.difference(at, build, standing, trigger));
@@ -189,8 +189,8 @@ impl World {
             // The member does not know of damage until it checks the path, and then deletes it.
             is_whole: !row.is_damaged || difference.is_none(),
             is_promised: member.is_promised(build),
-            has_successors: roster.has_successors(&self.census(at, build).1),
-            is_unwanted: roster.is_unwanted(directory, log, path.hash),
+            has_successors: cache_members.has_successors(&self.count_copies(at, build).1),
+            is_unwanted: cache_members.is_unwanted(directory, log, path.hash),
             difference,
         }
     }
@@ -228,9 +228,13 @@ impl World {
                 is_doubtful: false,
             },
             Standing::Replaced(dot, record) => {
-                let roster = self.roster(at, path);
+                let cache_members = self.cache_members(at, path);
                 Difference::Replaced(Replacement {
-                    rival: roster.rival(member.directory(), path.hash, path.build(&record).nar),
+                    rival: cache_members.rival(
+                        member.directory(),
+                        path.hash,
+                        path.build(&record).nar,
+                    ),
                     is_announced: member.find_build(build).is_some(),
                     is_signed,
                     dot,

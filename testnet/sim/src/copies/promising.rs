@@ -52,10 +52,10 @@ impl World {
         if member.is_older {
             return self.answer_as_older(at, asker, path);
         }
-        let (roster, copies) = self.census(at, build);
+        let (cache_members, copies) = self.count_copies(at, build);
         let stored = member.build(path);
         let asker_id = self.members[asker].logs.id;
-        let mut request = roster.request(
+        let mut request = cache_members.request(
             member.directory(),
             &member.logs.log,
             &copies,

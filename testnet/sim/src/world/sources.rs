@@ -1,6 +1,6 @@
 //! Source discovery, fetch announcements and replication.
 
-use attic_p2p::copies::{Goal, Roster, Viewpoint};
+use attic_p2p::copies::{CacheMembers, Goal, Viewpoint};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{CopyPolicy, NarTag};
 use attic_p2p::wire::{Frame, Priority};
@@ -106,11 +106,11 @@ impl World {
             now: UnixTime(host.clock.wall(self.now())),
         };
         let pushed = &self.content.nars[nar];
-        let roster = Roster::new(directory, pushed.path.cache, viewpoint);
-        let mut copies = roster.copies(directory, &pushed.hash, pushed.tag, &[]);
+        let cache_members = CacheMembers::new(directory, pushed.path.cache, viewpoint);
+        let mut copies = cache_members.copies(directory, &pushed.hash, pushed.tag, &[]);
         // These hosts write no promises into their logs.
         copies.promised_by.push(host.node);
-        let search = roster.search(directory, replica.log(), &copies, Goal::Repair);
+        let search = cache_members.search(directory, replica.log(), &copies, Goal::Repair);
         for node in search.to_ask() {
             if let Some(to) = self.index(node) {
                 self.send(at, to, Message::Keep { nar });

@@ -37,7 +37,7 @@ pub struct Viewpoint {
 
 /// The members that may keep the paths of one cache, as one node sees them at one time.
 #[derive(Clone, Debug)]
-pub struct Roster {
+pub struct CacheMembers {
     pub(super) me: NodeId,
     pub(super) cache: CacheId,
     pub(super) replicas: usize,
@@ -67,10 +67,10 @@ pub struct Copies {
     pub promised_by: Vec<NodeId>,
 }
 
-impl Roster {
-    /// The roster of a cache. It is empty if the directory lacks the cache.
-    pub fn new(directory: &Directory, cache: CacheId, viewpoint: Viewpoint) -> Roster {
-        let mut roster = Roster {
+impl CacheMembers {
+    /// The members of a cache. It is empty if the directory lacks the cache.
+    pub fn new(directory: &Directory, cache: CacheId, viewpoint: Viewpoint) -> CacheMembers {
+        let mut cache_members = CacheMembers {
             me: viewpoint.me,
             cache,
             replicas: viewpoint.replicas,
@@ -84,12 +84,12 @@ impl Roster {
             has_bucket: viewpoint.has_bucket,
         };
         let Some(config) = directory.cache(cache) else {
-            return roster;
+            return cache_members;
         };
         let name = &config.genesis.name;
         for certificate in directory
             .current_members()
-            .chain(directory.member(roster.me))
+            .chain(directory.member(cache_members.me))
         {
             let node = certificate.node;
             let Some(scopes) = directory.scopes(node) else {
@@ -97,9 +97,9 @@ impl Roster {
             };
             let may_write = scopes.may_write(name);
             let may_read = may_write || scopes.may_read(name);
-            if node == roster.me {
-                roster.may_read = may_read;
-                roster.may_write = may_write;
+            if node == cache_members.me {
+                cache_members.may_read = may_read;
+                cache_members.may_write = may_write;
             }
             let presence = directory.presence(node);
             let is_temporary = presence.is_some_and(|presence| presence.is_temporary);
@@ -111,13 +111,13 @@ impl Roster {
                 presence.at.0.abs_diff(viewpoint.now.0) > LAPSE_AFTER.as_secs()
             });
             let member = Member {
-                has_lapsed: is_silent && !roster.is_connected(node),
+                has_lapsed: is_silent && !cache_members.is_connected(node),
                 may_write,
                 presence,
             };
-            roster.members.insert(node, member);
+            cache_members.members.insert(node, member);
         }
-        roster
+        cache_members
     }
 
     /// Whether `node` is this node, or connected to it.
