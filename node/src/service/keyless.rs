@@ -71,7 +71,7 @@ fn keyless_scopes(cluster: &Cluster) -> Option<Scopes> {
         .view
         .members()
         .into_iter()
-        .filter(|member| cluster.view.is_keyless(member.node))
+        .filter(|member| cluster.view.is_keyless_in_logs(member.node))
         .map(|member| member.scopes)
         .chain(invited)
         .reduce(|all, scopes| all.union(&scopes))

@@ -94,7 +94,7 @@ impl Directory {
     }
 
     /// Whether `node` gets no signing keys. Only new rights lift that, and another ticket does not.
-    pub fn is_keyless(&self, node: NodeId) -> bool {
+    pub fn is_keyless_in_logs(&self, node: NodeId) -> bool {
         match self.rights(node) {
             Some(rights) => rights.value().scopes.is_keyless(),
             None => self

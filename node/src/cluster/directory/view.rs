@@ -856,7 +856,7 @@ impl DirectoryView {
     /// Whether a member may sign for every cache, present or future.
     pub(crate) fn may_sign_any(&self, node: NodeId) -> bool {
         let directory = self.directory();
-        !directory.is_keyless(node)
+        !directory.is_keyless_in_logs(node)
             && directory
                 .scopes(node)
                 .is_some_and(|scopes| scopes.write().contains(&Pattern::any()))
@@ -868,12 +868,12 @@ impl DirectoryView {
 
     /// Whether a member is entitled to a cache's signing key.
     pub(crate) fn may_sign(&self, node: NodeId, cache: CacheId) -> bool {
-        self.may_write(node, cache) && !self.is_keyless(node)
+        self.may_write(node, cache) && !self.is_keyless_in_logs(node)
     }
 
     /// Whether a member was invited or set with `--no-key`.
-    pub(crate) fn is_keyless(&self, node: NodeId) -> bool {
-        self.directory().is_keyless(node)
+    pub(crate) fn is_keyless_in_logs(&self, node: NodeId) -> bool {
+        self.directory().is_keyless_in_logs(node)
     }
 
     /// Whether a member may write a cache with this name, existing or not.

@@ -158,16 +158,16 @@ impl Members {
                 .is_some_and(|own| own.scopes.may_write(name))
     }
 
-    /// Like [`Directory::is_keyless`], with the statements that are not in a log yet.
+    /// Like [`Directory::is_keyless_in_logs`], with the statements that are not in a log yet.
     pub(crate) fn is_keyless(&self, directory: &Directory, node: NodeId) -> bool {
         let view = self.view();
         if let Some(rights) = view.rights_of(&node) {
-            return rights.scopes.is_keyless() || directory.is_keyless(node);
+            return rights.scopes.is_keyless() || directory.is_keyless_in_logs(node);
         }
         let is_certified_so = self
             .certificate()
             .is_some_and(|own| own.value().scopes.is_keyless());
-        (node == view.node && is_certified_so) || directory.is_keyless(node)
+        (node == view.node && is_certified_so) || directory.is_keyless_in_logs(node)
     }
 
     /// Whether this node is an administrator.

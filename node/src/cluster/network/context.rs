@@ -113,7 +113,7 @@ impl ClusterContext {
 
     /// Whether this node may write the cache, and always needs another member to sign for it.
     pub(crate) fn is_keyless_writer(&self, cache: CacheId) -> bool {
-        self.view.is_keyless(self.me) && self.view.may_write(self.me, cache)
+        self.view.is_keyless_in_logs(self.me) && self.view.may_write(self.me, cache)
     }
 
     /// Whether a member that may sign for the cache is connected.
