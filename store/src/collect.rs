@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
 
 use crate::cache_name::CacheName;
+use crate::cap_share::Pressure;
 use crate::error::{Result, StoreError};
 use crate::guard::{Clearance, Guard, PathList};
 use crate::hash::NarHash;
@@ -64,48 +65,6 @@ pub struct CollectReport {
     pub bytes_before: u64,
     /// Bytes of packs after.
     pub bytes_after: u64,
-}
-
-/// Size thresholds for collection.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Pressure {
-    /// Writes are refused above this size.
-    pub(crate) cap: u64,
-    /// Collection starts above this size. Below it there is room to rewrite a pack.
-    pub(crate) start: u64,
-    /// Up to this size, eviction waits for garbage that cannot be freed yet. Above it there may
-    /// soon be no room to rewrite a pack, and only fully dead packs could be freed.
-    critical: u64,
-    /// Collection stops below this size.
-    target: u64,
-}
-
-impl Pressure {
-    /// Thresholds for a cap of `cap` bytes. Two packs fit between start and cap, since a pack may
-    /// exceed `pack_len` by one record.
-    pub(crate) fn below(cap: u64, pack_len: u64) -> Pressure {
-        let start = cap - (2 * pack_len).min(cap / 8);
-        Pressure {
-            cap,
-            start,
-            critical: start + (cap - start) / 4,
-            target: start - start / 10,
-        }
-    }
-
-    /// Bytes to evict from a store of `total` bytes before writing `len` more.
-    ///
-    /// `held_back` is the garbage in packs currently in use. It will be freed later, so below the
-    /// critical size nothing is evicted in its place.
-    fn wanted(&self, total: u64, len: u64, held_back: u64) -> u64 {
-        let excess = total.saturating_sub(self.target);
-        let beyond = if total + len > self.critical {
-            total + len - self.start
-        } else {
-            0
-        };
-        excess.saturating_sub(held_back).max(beyond)
-    }
 }
 
 impl Store {
@@ -236,13 +195,9 @@ impl Inner {
     }
 
     /// The thresholds for the size cap, if one is set.
-    ///
-    /// Leaves a margin for pack footers and for index growth between measurements.
     pub(crate) fn pressure(&self) -> Option<Pressure> {
-        let pack_len = self.options.pack_len_target;
         let cap = self.options.size_cap?;
-        let cap = cap - UNMEASURED_MAX.min(cap / 64);
-        Some(Pressure::below(cap, pack_len))
+        Some(Pressure::below(cap, self.options.pack_len_target))
     }
 
     fn collect(&self, options: &CollectOptions) -> Result<CollectReport> {
@@ -596,8 +551,6 @@ type PathSet = HashSet<(CacheName, StorePathHash)>;
 /// NARs dropped between index space checks, and the index space they may need.
 const DROPPED_AT_ONCE: usize = 256;
 const DROPPED_LEN: u64 = 16 << 10;
-/// Bytes the store may grow by between measurements; less under a small cap.
-const UNMEASURED_MAX: u64 = 1 << 20;
 /// The first round frees nearly everything, the second the records that the first merged.
 const FULL_ROUNDS_MAX: usize = 4;
 /// Each takes the paths that come next, in place of those that the one before has refused.

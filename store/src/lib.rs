@@ -88,6 +88,7 @@ pub mod split_mix;
 pub mod store_path;
 
 mod base64;
+mod cap_share;
 mod fields;
 mod text_form;
 
@@ -125,6 +126,7 @@ mod verify;
 pub use backoff::Backoff;
 pub use cache_info::CacheInfo;
 pub use cache_name::CacheName;
+pub use cap_share::CapShare;
 pub use hash::{ChunkId, FileHash, NarHash};
 pub use narinfo::{NarInfo, PathInfo};
 pub use pack_id::PackId;

@@ -17,7 +17,7 @@ use attic_p2p::bulk::BulkStream;
 use attic_p2p::ids::{CacheId, ClusterId, NodeId};
 use attic_p2p::provider::{Action, DeltaOffer, Event, Provider, ProviderStats, TaskId};
 use attic_p2p::wire::{Frame, Object};
-use attic_store::Store;
+use attic_store::{CapShare, Store};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -26,7 +26,6 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::directory::provenance::{Access, Permission};
-use crate::cluster::paths::eviction::is_near_cap;
 use crate::download::Downloads;
 use crate::download::spec::Key;
 use crate::exchange::Exchange;
@@ -182,7 +181,7 @@ impl Server {
 
     fn tick(&mut self) {
         self.step(Event::Tick);
-        let kept_for = if is_near_cap(&self.parts.store) {
+        let kept_for = if self.parts.store.bytes_above(CapShare::ShortOfSpace) > 0 {
             KEPT_FOR_NEAR_CAP
         } else {
             KEPT_FOR

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use crate::cap_share::Pressure;
 use crate::collect::live::LiveSet;
 use crate::collect::pace::Pace;
-use crate::collect::{CollectOptions, CollectReport, Pressure};
+use crate::collect::{CollectOptions, CollectReport};
 use crate::error::Result;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::{NarRow, SeqRange};

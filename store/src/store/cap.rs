@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use rustix::fs::statvfs;
 
+use crate::cap_share::CapShare;
 use crate::error::{Context, Result, StoreError};
 use crate::store::Store;
 use crate::store::inner::Inner;
@@ -90,6 +91,12 @@ impl Store {
     /// full, it runs again with the store's emergency space.
     pub fn with_ballast<T>(&self, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         self.inner.ballast.with_release_for_file(write)
+    }
+
+    /// The bytes by which the store exceeds a share of its size cap.
+    pub fn bytes_above(&self, share: CapShare) -> u64 {
+        let usage = self.usage();
+        (usage.pack_bytes + usage.derived_bytes).saturating_sub(share.of(usage.size_cap))
     }
 
     /// Current storage statistics. Cheap.

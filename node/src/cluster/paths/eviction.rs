@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;
-use attic_store::{Clearance, PathInfo, Store};
+use attic_store::{Clearance, PathInfo};
 
 use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
@@ -37,17 +37,3 @@ pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: 
 pub(crate) fn is_alone(context: &ClusterContext) -> bool {
     context.local.bucket.get().is_none() && context.view.is_only_member()
 }
-
-/// Whether space is short enough to drop idle uploads before evicting paths.
-pub(crate) fn is_near_cap(store: &Store) -> bool {
-    bytes_above(store, SHORT_OF_SPACE_PERCENT) > 0
-}
-
-/// The bytes by which the store exceeds a share of its size cap.
-pub(crate) fn bytes_above(store: &Store, percent: u64) -> u64 {
-    let usage = store.usage();
-    let mark = usage.size_cap.map_or(u64::MAX, |cap| cap / 100 * percent);
-    (usage.pack_bytes + usage.derived_bytes).saturating_sub(mark)
-}
-
-const SHORT_OF_SPACE_PERCENT: u64 = 75;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::CacheId;
-use attic_store::{CollectOptions, StoreError, StorePathHash};
+use attic_store::{CapShare, CollectOptions, StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::eviction::{bytes_above, is_alone, is_safe_elsewhere};
+use crate::cluster::paths::eviction::{is_alone, is_safe_elsewhere};
 use crate::cluster::paths::planner::Planner;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::replica::share_error::log_failure;
@@ -85,7 +85,7 @@ impl Worker for HandoverJob {
 /// A store whose cap was lowered can shrink only as its promises are handed over.
 fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
     let local = &promises.context.local;
-    if bytes_above(&local.store, 100) > 0 {
+    if local.store.bytes_above(CapShare::Whole) > 0 {
         local.store.collect(&CollectOptions::default())?;
     }
     Ok(())

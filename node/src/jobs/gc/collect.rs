@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::{Backoff, CollectOptions, CollectReport, Store, StoreError};
+use attic_store::{Backoff, CapShare, CollectOptions, CollectReport, Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
@@ -12,7 +12,6 @@ use crate::api::GcReply;
 use crate::api::report::gc_reply;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::eviction::bytes_above;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR};
 use crate::cluster::replica::share_error::log_failure;
 use crate::jobs::attach::detach_evicted;
@@ -130,7 +129,7 @@ async fn until_gone(store: &Store, context: &ClusterContext, mut paths: Paths) {
 pub(crate) struct Collector {
     jobs: Arc<Jobs>,
     due: Instant,
-    /// Bytes above the high-water mark after the last run. Another run only helps after growth.
+    /// Bytes above [`CapShare::Collection`] after the last run. Another run only helps after growth.
     left: u64,
     /// Runs in a row that have left the store above its cap.
     runs_above_cap: u32,
@@ -156,7 +155,7 @@ impl Worker for Collector {
     }
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
-        let excess = || bytes_above(&self.jobs.local.store, HIGH_WATER_PERCENT);
+        let excess = || self.jobs.local.store.bytes_above(CapShare::Collection);
         if Instant::now() >= self.due || excess() > self.left {
             let begun = Instant::now();
             let (reply, _) = run(&self.jobs, CollectOptions::default(), true).await?;
@@ -170,7 +169,7 @@ impl Worker for Collector {
             self.left = excess();
             let mut pause = self.jobs.local.config.gc.interval;
             // A cap was lowered, and paths become evictable only as members and the bucket answer.
-            if bytes_above(&self.jobs.local.store, 100) > 0 {
+            if self.jobs.local.store.bytes_above(CapShare::Whole) > 0 {
                 let rest = CpuShare::Unhurried.rest(begun.elapsed());
                 pause = pause.min(ABOVE_CAP.pause(self.runs_above_cap).max(rest));
                 self.runs_above_cap = self.runs_above_cap.saturating_add(1);
@@ -242,4 +241,3 @@ const ABOVE_CAP: Backoff = Backoff {
     first: Duration::from_secs(2),
     max: Duration::from_secs(10 * 60),
 };
-const HIGH_WATER_PERCENT: u64 = 95;

@@ -4,7 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::cluster::paths::eviction::is_near_cap;
+use attic_store::CapShare;
+
 use crate::jobs::gc::collect::LOOK_INTERVAL;
 use crate::service::Services;
 use crate::sys::worker::Worker;
@@ -21,7 +22,7 @@ impl Worker for SessionReaper {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let local = &self.0.local;
         let sessions = &self.0.sessions;
-        let expired = if is_near_cap(&local.store) {
+        let expired = if local.store.bytes_above(CapShare::ShortOfSpace) > 0 {
             sessions.expire_abandoned(Instant::now())
         } else {
             sessions.expire(Instant::now())

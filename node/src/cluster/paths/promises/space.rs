@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::sys::worker::CpuShare;
 use attic_p2p::copies::Room;
-use attic_store::{Store, StoreError};
+use attic_store::{CapShare, Store, StoreError};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
@@ -94,7 +94,7 @@ impl Space {
         let mut before = None;
         loop {
             let bound = self.room(len)?.bound;
-            if bound + len <= cap / 100 * FITS_PERCENT || before == Some((bound, false)) {
+            if bound + len <= CapShare::PushFits.of(Some(cap)) || before == Some((bound, false)) {
                 return Ok(());
             }
             let mut state = self.state.lock();
@@ -211,8 +211,6 @@ pub(crate) enum Need {
     Spare,
 }
 
-/// The store refuses writes a little above this share of its cap.
-const FITS_PERCENT: u64 = 80;
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Without writes, only the promises of others and the bucket change what is bound.
 const UNCHANGED_FOR: Duration = Duration::from_secs(30);
