@@ -1,4 +1,4 @@
-//! Keeps the store from evicting last copies, and remembers the use of the paths that it evicts.
+//! Has the store ask for a [`clearance`] before it evicts a path, and remembers that path's last use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,10 +6,8 @@ use std::sync::Arc;
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, Clearance, StorePathHash};
 
-use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::paths::eviction::clearance;
-use crate::jobs::state::{Jobs, JobsCluster};
-use crate::local::Local;
+use crate::jobs::state::Jobs;
 
 pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
     let asked = Arc::downgrade(jobs);
@@ -20,7 +18,8 @@ pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
                 return Clearance::Refused;
             };
             let cluster = jobs.cluster.get();
-            let clearance = clearance_of(&jobs.local, cluster.as_deref(), cache, hash);
+            let announcer = cluster.as_ref().map(|cluster| &*cluster.owners.announcer);
+            let clearance = clearance(&jobs.local, announcer, cache, hash);
             if clearance == Clearance::Granted
                 && let Some(cluster) = cluster
             {
@@ -36,38 +35,7 @@ pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
     );
 }
 
-/// In doubt, the path stays.
-fn clearance_of(
-    local: &Local,
-    cluster: Option<&JobsCluster>,
-    cache: &CacheName,
-    hash: &StorePathHash,
-) -> Clearance {
-    let Some(cache) = local.caches.find(cache.as_str()) else {
-        return Clearance::Granted;
-    };
-    let Some(id) = cache.settings.shared_as else {
-        return Clearance::Granted;
-    };
-    let row = match local.store.path(&cache.name, hash) {
-        Ok(Some(row)) => row,
-        // A damaged path is no copy.
-        Ok(None) => return Clearance::Granted,
-        Err(_) => return Clearance::Refused,
-    };
-    // The cluster may be starting, or the cache not be reconciled since this node rejoined.
-    let clearance = match cluster {
-        Some(cluster) if cache.settings.left.is_none() => {
-            clearance(&cluster.owners.announcer, id, &row)
-        }
-        Some(_) | None => Clearance::Refused,
-    };
-    if clearance != Clearance::Granted && is_upstream(local, &cache, &row.info) {
-        return Clearance::Granted;
-    }
-    clearance
-}
-
+/// Looks for paths in the bucket, which settles a [`Clearance::Unconfirmed`].
 fn confirm(jobs: &Jobs, paths: Vec<(CacheName, StorePathHash)>) {
     let Some(cluster) = jobs.cluster.get() else {
         return;

@@ -1,36 +1,89 @@
-//! Decides which paths of the cluster this node may evict.
+//! Decides which paths this node may evict. [`may_evict`] is the rule, and the rest finds its facts.
+//!
+//! The store itself chooses the least recently used paths, and spares pinned ones.
 
 use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;
-use attic_store::{Clearance, PathInfo};
+use attic_store::{CacheName, Clearance, PathInfo, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
+use crate::local::Local;
 
-/// Whether a stored path of a shared cache may be evicted even if no upstream has it.
-pub(crate) fn clearance(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> Clearance {
-    let promises = &announcer.promises;
-    let hash = *row.info.path.hash();
-    if is_alone(&promises.context) {
-        Clearance::Granted
-    } else if announcer.is_noted(id, &hash) {
-        // The outbox first: a path leaves it once the directory has its promise.
-        Clearance::Refused
-    } else if promises.binds(id, row) {
-        promises.bucket_copies.clearance((id, hash))
-    } else {
-        Clearance::Granted
+/// What this node's copy of a path means to the cluster.
+enum CopyState {
+    /// The cluster is starting, or the cache is not reconciled since this node rejoined.
+    Unknown,
+    /// The path's record and promise are not in the log yet.
+    Unannounced,
+    /// This node has promised it, or nobody has. With the clearance that the bucket's copy gives.
+    Needed(Clearance),
+    /// Only others have promised it, or it has no live record, or this node [`is_alone`].
+    Spare,
+}
+
+/// Pure. `is_upstream` checks a signature, so it is called only if it decides.
+fn may_evict(copy: CopyState, is_upstream: impl FnOnce() -> bool) -> Clearance {
+    match copy {
+        CopyState::Spare | CopyState::Needed(Clearance::Granted) => Clearance::Granted,
+        _ if is_upstream() => Clearance::Granted,
+        CopyState::Needed(by_bucket) => by_bucket,
+        CopyState::Unknown | CopyState::Unannounced => Clearance::Refused,
     }
 }
 
-/// Whether this node could evict a path without a handover, since its bucket or an upstream has it.
+/// Whether the store may evict a path now. There is an `announcer` while the cluster runs.
+pub(crate) fn clearance(
+    local: &Local,
+    announcer: Option<&PathAnnouncer>,
+    cache: &CacheName,
+    hash: &StorePathHash,
+) -> Clearance {
+    let cache = local.caches.find(cache.as_str());
+    let Some(cache) = cache.and_then(|cache| SharedCache::of(&cache)) else {
+        return Clearance::Granted;
+    };
+    let row = match local.store.path(&cache.name, hash) {
+        Ok(Some(row)) => row,
+        // A damaged path is no copy.
+        Ok(None) => return Clearance::Granted,
+        Err(_) => return Clearance::Refused,
+    };
+    let copy = match announcer {
+        Some(announcer) if cache.settings.left.is_none() => copy_state(announcer, cache.id, &row),
+        Some(_) | None => CopyState::Unknown,
+    };
+    may_evict(copy, || is_upstream(local, &cache, &row.info))
+}
+
+fn copy_state(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyState {
+    let promises = &announcer.promises;
+    let hash = *row.info.path.hash();
+    if is_alone(&promises.context) {
+        CopyState::Spare
+    } else if announcer.is_noted(id, &hash) {
+        // The outbox first: a path leaves it once the directory has its promise.
+        CopyState::Unannounced
+    } else if promises.binds(id, row) {
+        CopyState::Needed(promises.bucket_copies.clearance((id, hash)))
+    } else {
+        CopyState::Spare
+    }
+}
+
+/// Whether this node could evict a stored path only after another member has promised it.
+pub(crate) fn needs_handover(promises: &Promises, cache: &SharedCache, row: &PathRow) -> bool {
+    promises.binds(cache.id, row) && !is_safe_elsewhere(promises, cache, &row.info)
+}
+
+/// Whether this node could evict a path even if it had promised it.
 pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: &PathInfo) -> bool {
     let path = (cache.id, *info.path.hash());
-    promises.bucket_copies.clearance(path) != Clearance::Refused
-        || is_upstream(&promises.context.local, cache, info)
+    let copy = CopyState::Needed(promises.bucket_copies.clearance(path));
+    may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != Clearance::Refused
 }
 
 /// With no bucket and no other member, the node evicts like a standalone one.

@@ -11,7 +11,7 @@ use attic_store::{CapShare, CollectOptions, StoreError, StorePathHash};
 use crate::caches::SharedCache;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::eviction::{is_alone, is_safe_elsewhere};
+use crate::cluster::paths::eviction::{is_alone, needs_handover};
 use crate::cluster::paths::planner::Planner;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::replica::share_error::log_failure;
@@ -126,8 +126,7 @@ fn due_for_handover(promises: &Promises) -> Result<(u64, Vec<Bound>), StoreError
         if let Some(cache) = context.local.caches.find(name.as_str())
             && let Some(cache) = SharedCache::of(&cache)
             && let Some(row) = store.path(&name, &hash)?
-            && promises.binds(cache.id, &row)
-            && !is_safe_elsewhere(promises, &cache, &row.info)
+            && needs_handover(promises, &cache, &row)
         {
             paths.push(Bound {
                 cache: cache.id,
