@@ -1,7 +1,7 @@
 //! Hands the duty to keep a path that is not durable yet from one node to another.
 //!
 //! A node that pushed or promised a path must keep it until it is durable or another node promises
-//! to keep it. These rules ensure that some holder is always bound:
+//! to keep it. These rules ensure that some holder always has that duty:
 //!
 //! - a node marks a path as leaving, *and then* asks another for its promise;
 //! - it releases the path after the promise arrives, if the mark is still set;

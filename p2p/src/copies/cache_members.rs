@@ -236,7 +236,7 @@ impl CacheMembers {
 
     /// Whether this node has to keep its copy: it has promised the build, or the build is alive and
     /// nobody has.
-    pub fn binds(&self, directory: &Directory, copies: &Copies) -> bool {
+    pub fn must_keep(&self, directory: &Directory, copies: &Copies) -> bool {
         copies.promised_by.contains(&self.me)
             || (copies.promised_by.is_empty()
                 && directory

@@ -10,7 +10,7 @@ pub struct Room {
     /// The size of the store.
     pub used: u64,
     /// The part of `used` that may not be evicted.
-    pub bound: u64,
+    pub protected: u64,
     /// The size of the file system.
     pub disk: u64,
     /// Its free space.
@@ -20,10 +20,10 @@ pub struct Room {
 impl Room {
     /// Whether a new promise of `len` bytes fits without evicting another.
     pub fn takes(&self, len: u64) -> bool {
-        self.bound.saturating_add(len) <= CapShare::Promises.of(self.cap)
+        self.protected.saturating_add(len) <= CapShare::Promises.of(self.cap)
     }
 
-    /// Whether a copy that does not bind fits without evicting anything.
+    /// Whether a copy that could be evicted again fits without evicting anything.
     pub fn takes_spare(&self, len: u64) -> bool {
         self.used.saturating_add(len) <= CapShare::Promises.of(self.cap)
     }
@@ -35,11 +35,11 @@ impl Room {
 
     /// The bytes to hand over before this member takes a push of `incoming` bytes.
     pub fn excess(&self, incoming: u64) -> u64 {
-        let bound = self.bound.saturating_add(incoming);
-        if bound <= CapShare::Handover.of(self.cap) {
+        let protected = self.protected.saturating_add(incoming);
+        if protected <= CapShare::Handover.of(self.cap) {
             return 0;
         }
-        (bound - CapShare::Promises.of(self.cap)).min(self.bound)
+        (protected - CapShare::Promises.of(self.cap)).min(self.protected)
     }
 }
 

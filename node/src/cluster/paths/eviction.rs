@@ -67,7 +67,7 @@ fn copy_state(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyStat
     } else if announcer.is_noted(id, &hash) {
         // The outbox first: a path leaves it once the directory has its promise.
         CopyState::Unannounced
-    } else if promises.binds(id, row) {
+    } else if promises.must_keep(id, row) {
         CopyState::Needed(promises.bucket_copies.clearance((id, hash)))
     } else {
         CopyState::Spare
@@ -76,7 +76,7 @@ fn copy_state(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyStat
 
 /// Whether this node could evict a stored path only after another member has promised it.
 pub(crate) fn needs_handover(promises: &Promises, cache: &SharedCache, row: &PathRow) -> bool {
-    promises.binds(cache.id, row) && !is_safe_elsewhere(promises, cache, &row.info)
+    promises.must_keep(cache.id, row) && !is_safe_elsewhere(promises, cache, &row.info)
 }
 
 /// Whether this node could evict a path even if it had promised it.

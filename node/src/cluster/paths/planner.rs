@@ -188,7 +188,7 @@ impl Planner {
         (remaining, failure)
     }
 
-    /// Evicts paths that were handed over or found in the bucket, unless they are pinned or bound again.
+    /// Evicts paths that were handed over or found in the bucket, unless they are pinned or needed again.
     pub(crate) fn evict(&self, id: CacheId, hashes: &[StorePathHash]) -> Result<(), ShareError> {
         let Some(cache) = self.cache_to_plan(id) else {
             return Ok(());

@@ -179,14 +179,14 @@ impl Promises {
     }
 
     /// Whether this node has promised a stored path, or may have its last copy.
-    pub(crate) fn binds(&self, cache: CacheId, row: &PathRow) -> bool {
+    pub(crate) fn must_keep(&self, cache: CacheId, row: &PathRow) -> bool {
         if self.has_given(cache, row) {
             return true;
         }
         let counter = self.copy_counter(cache);
         let directory = self.context.view.directory();
         let copies = counter.copies_within(&directory, Build::of(&row.info), CONFIRMED_FOR);
-        counter.members.binds(&directory, &copies)
+        counter.members.must_keep(&directory, &copies)
     }
 
     /// The promise that goes with the announcement of paths. The outbox protects them until then.

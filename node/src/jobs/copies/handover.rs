@@ -58,7 +58,7 @@ impl Worker for HandoverJob {
             }
         };
         let round = self.hand_over(paths, excess).await;
-        promises.space.forget_bound();
+        promises.space.forget_protected();
         promises
             .space
             .set_lacks_writer(round.lacks_writer && round.freed < excess);

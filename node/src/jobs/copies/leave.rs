@@ -228,7 +228,7 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
                 .promised_by
                 .iter()
                 .any(|node| connected.contains(node));
-            if is_sole || promises.binds(cache.id, row) {
+            if is_sole || promises.must_keep(cache.id, row) {
                 duties
                     .entry(cache.id)
                     .or_default()

@@ -79,7 +79,7 @@ impl World {
                 if member.keeps(path) && directory.removal_reason(path.cache, path.hash).is_none() {
                     duties.insert(path);
                 }
-            } else if is_sole || self.binds(at, stored) {
+            } else if is_sole || self.must_keep(at, stored) {
                 duties.insert(path);
                 self.begin(at, build, Goal::Leave);
             }
@@ -117,7 +117,7 @@ impl World {
     pub(super) fn evict(&mut self, at: usize) -> bool {
         let mut stored = self.members[at].stored().into_iter();
         let found =
-            stored.find(|build| !self.binds(at, *build) || self.finds_in_bucket(at, *build));
+            stored.find(|build| !self.must_keep(at, *build) || self.finds_in_bucket(at, *build));
         let Some(Build { path, .. }) = found else {
             return false;
         };
@@ -195,23 +195,23 @@ impl World {
         }
     }
 
-    fn binds(&self, at: usize, build: Build) -> bool {
+    fn must_keep(&self, at: usize, build: Build) -> bool {
         let member = &self.members[at];
         if member.is_older || member.is_promised(build) {
             return true;
         }
         let (cache_members, copies) = self.count_copies_within(at, build, CONFIRMED_FOR);
-        cache_members.binds(member.directory(), &copies)
+        cache_members.must_keep(member.directory(), &copies)
     }
 
     pub(super) fn room(&self, at: usize) -> Room {
         let member = &self.members[at];
         let stored = member.stored().into_iter();
-        let bound = stored.filter(|build| self.binds(at, *build)).count();
+        let protected = stored.filter(|build| self.must_keep(at, *build)).count();
         Room {
             cap: member.cap,
             used: member.rows.len() as u64 * LEN,
-            bound: (bound + member.fetching.len()) as u64 * LEN,
+            protected: (protected + member.fetching.len()) as u64 * LEN,
             disk: u64::MAX,
             free: if member.has_full_disk() { 0 } else { u64::MAX },
         }

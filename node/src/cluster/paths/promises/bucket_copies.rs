@@ -1,8 +1,8 @@
 //! Finds out whether the bucket still has durable paths, before this node gives up its copies.
 //!
 //! A node with a bucket looks there itself, when the store is about to evict the paths. One without
-//! asks a keeper during a handover. It counts on no keeper being there later, so until then a
-//! durable path binds it like any other.
+//! asks a keeper during a handover. It counts on no keeper being there later, so until then it
+//! keeps a durable path like any other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};

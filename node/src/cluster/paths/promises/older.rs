@@ -87,8 +87,8 @@ impl OlderCopies {
     }
 }
 
-/// A repair asks again before the answer ends. Otherwise fetched copies would bind for a moment,
-/// and a full node would hand other paths over each time.
+/// A repair asks again before the answer ends. Otherwise fetched copies would look like last
+/// ones for a moment, and a full node would hand other paths over each time.
 pub(super) const RECONFIRM_AFTER: Duration = Duration::from_secs(5 * 60);
 pub(super) const CONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(24 * 60 * 60);

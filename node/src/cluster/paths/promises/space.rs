@@ -1,12 +1,13 @@
-//! Measures the room for promises, and makes room for pushes.
+//! Measures the room for promises, and makes room for pushes. *Protected* bytes may not be evicted.
 
 use std::time::{Duration, Instant};
 
-use crate::sys::worker::CpuShare;
 use attic_p2p::copies::Room;
 use attic_store::{CapShare, Store, StoreError};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
+
+use crate::sys::worker::CpuShare;
 
 /// Its methods block.
 pub(crate) struct Space {
@@ -19,7 +20,7 @@ pub(crate) struct Space {
 
 #[derive(Default)]
 struct SpaceState {
-    bound: Option<Bound>,
+    protected: Option<Protected>,
     /// Bytes of the copies that are being fetched.
     reserved: u64,
     /// Bytes of a push that is about to arrive, and until when they are kept free.
@@ -47,7 +48,7 @@ impl Space {
         let mut room = self.room(len)?;
         let mut state = self.state.lock();
         let taken = state.reserved + state.incoming();
-        room.bound += taken;
+        room.protected += taken;
         room.used += taken;
         let fits = match need {
             Need::Stored => room.takes(len),
@@ -60,12 +61,12 @@ impl Space {
         Ok(fits)
     }
 
-    /// Ends a reservation. Its bytes count as bound until the next scan.
+    /// Ends a reservation. Its bytes count as protected until the next scan.
     pub(crate) fn settle(&self, len: u64) {
         let mut state = self.state.lock();
         state.reserved -= len;
-        if let Some(bound) = &mut state.bound {
-            bound.bytes += len;
+        if let Some(protected) = &mut state.protected {
+            protected.bytes += len;
         }
     }
 
@@ -93,8 +94,10 @@ impl Space {
         let deadline = Instant::now() + WAIT_MAX;
         let mut before = None;
         loop {
-            let bound = self.room(len)?.bound;
-            if bound + len <= CapShare::PushFits.of(Some(cap)) || before == Some((bound, false)) {
+            let protected = self.room(len)?.protected;
+            if protected + len <= CapShare::PushFits.of(Some(cap))
+                || before == Some((protected, false))
+            {
                 return Ok(());
             }
             let mut state = self.state.lock();
@@ -110,7 +113,7 @@ impl Space {
             if waited.timed_out() {
                 return Ok(());
             }
-            before = Some((bound, state.is_moving));
+            before = Some((protected, state.is_moving));
         }
     }
 
@@ -131,9 +134,9 @@ impl Space {
         self.state.lock().lacks_writer
     }
 
-    /// Has the bound bytes counted again.
-    pub(crate) fn forget_bound(&self) {
-        self.state.lock().bound = None;
+    /// Has the protected bytes counted again.
+    pub(crate) fn forget_protected(&self) {
+        self.state.lock().protected = None;
     }
 
     /// The room, exact enough to decide about `len` more bytes.
@@ -144,7 +147,7 @@ impl Space {
         let mut room = Room {
             cap: usage.size_cap,
             used,
-            bound: used,
+            protected: used,
             disk,
             free,
         };
@@ -152,30 +155,30 @@ impl Space {
         if room.takes(len + state.reserved + state.incoming()) {
             return Ok(room);
         }
-        let known = state.bound.filter(|bound| bound.is_fresh(usage.pack_bytes));
+        let known = state.protected;
         drop(state);
-        let bound = match known {
-            Some(bound) => bound.bytes,
-            None => {
+        let bytes = match known {
+            Some(known) if known.is_fresh(usage.pack_bytes) => known.bytes,
+            Some(_) | None => {
                 let begun = Instant::now();
-                let bound = self.store.pinned_bytes()? + usage.derived_bytes;
-                self.state.lock().bound = Some(Bound {
-                    bytes: bound,
+                let bytes = self.store.pinned_bytes()? + usage.derived_bytes;
+                self.state.lock().protected = Some(Protected {
+                    bytes,
                     pack_bytes: usage.pack_bytes,
                     counted_at: Instant::now(),
                     took: begun.elapsed(),
                 });
-                bound
+                bytes
             }
         };
-        room.bound = bound.min(used);
+        room.protected = bytes.min(used);
         Ok(room)
     }
 }
 
 /// The bytes that may not be evicted. Counting them takes a scan.
 #[derive(Clone, Copy)]
-struct Bound {
+struct Protected {
     bytes: u64,
     /// The size of the packs at the time.
     pack_bytes: u64,
@@ -183,7 +186,7 @@ struct Bound {
     took: Duration,
 }
 
-impl Bound {
+impl Protected {
     fn is_fresh(&self, pack_bytes: u64) -> bool {
         let age = self.counted_at.elapsed();
         age < CpuShare::Unhurried.rest(self.took)
@@ -212,6 +215,6 @@ pub(crate) enum Need {
 }
 
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Without writes, only the promises of others and the bucket change what is bound.
+/// Without writes, only the promises of others and the bucket change what is protected.
 const UNCHANGED_FOR: Duration = Duration::from_secs(30);
 const INCOMING_FOR: Duration = Duration::from_secs(10);
