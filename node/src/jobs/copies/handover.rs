@@ -1,4 +1,8 @@
-//! Hands promises over to other members, so that this node may evict paths.
+//! Makes room on a full node, by handing its promises to keep paths over to other members.
+//!
+//! Each *round* takes the least recently used paths that this node may not evict. A path that is found
+//! in the bucket is evicted at once. For any other, a *successor* has to fetch and promise it. Then
+//! this node withdraws its own promise, and the store may evict the path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +10,7 @@ use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::CacheId;
-use attic_store::{CapShare, CollectOptions, StoreError, StorePathHash};
+use attic_store::{CapShare, CollectOptions, Store, StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::cluster::network::path_build::Build;
@@ -14,6 +18,7 @@ use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::eviction::{is_alone, needs_handover};
 use crate::cluster::paths::planner::Planner;
 use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::space::Round;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::ask::Asker;
@@ -36,6 +41,42 @@ impl HandoverJob {
             pause: LOOK_EVERY,
         }
     }
+
+    /// Hands paths over, in their order, until `excess` bytes are free or on their way.
+    async fn hand_over(&self, paths: Vec<Kept>, excess: u64) -> Round {
+        let mut round = Round::default();
+        let mut paths = paths.into_iter().peekable();
+        while round.freed_bytes + round.moving_bytes < excess && paths.peek().is_some() {
+            let mut batch: BTreeMap<CacheId, Vec<Kept>> = BTreeMap::new();
+            let mut len = round.freed_bytes + round.moving_bytes;
+            for path in paths.by_ref().take(HASHES_MAX) {
+                len += path.len;
+                batch.entry(path.cache).or_default().push(path);
+                if len >= excess {
+                    break;
+                }
+            }
+            for (id, mut paths) in batch {
+                round.freed_bytes += evict_durable(&self.planner, id, &mut paths).await;
+                paths.retain(|path| path.because == KeptBecause::Promised);
+                let lens: BTreeMap<Build, u64> =
+                    paths.iter().map(|path| (path.build, path.len)).collect();
+                let builds = lens.keys().copied().collect();
+                let searched = hand_over_batch(&self.promiser, id, builds, Goal::Evict).await;
+                for (build, search) in searched {
+                    if search.successor_of_handover().is_some() {
+                        round.freed_bytes += lens[&build];
+                    } else if search.has(Answer::Working) {
+                        round.moving_bytes += lens[&build];
+                    }
+                    // A member that only reads is no successor for one that writes.
+                    round.lacks_writer |= search.lacks_writer();
+                }
+            }
+        }
+        round.lacks_writer &= round.freed_bytes < excess;
+        round
+    }
 }
 
 impl Worker for HandoverJob {
@@ -45,31 +86,31 @@ impl Worker for HandoverJob {
         "handover"
     }
 
-    /// Ends a round even after an error, since pushes wait for that.
+    /// One round. Pushes wait for its end, so it wakes them even after an error.
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let promises = &self.promiser.promises;
+        let space = &promises.space;
         let (excess, paths) = match promises.blocking(due_for_handover).await {
-            Ok((excess @ 1.., paths)) => (excess, paths),
-            nothing_due => {
-                promises.space.set_lacks_writer(false);
-                promises.space.end_round(false);
+            Ok(Some(due)) => due,
+            none_or_error => {
+                space.note_round(Round::default());
+                space.wake_pushes();
                 self.pause = until_next_second();
-                return nothing_due.map(|_| self.pause);
+                return none_or_error.map(|_| self.pause);
             }
         };
         let round = self.hand_over(paths, excess).await;
-        promises.space.forget_protected();
-        promises
-            .space
-            .set_lacks_writer(round.lacks_writer && round.freed < excess);
+        space.forget_protected();
+        space.note_round(round);
         let mut shrunk = Ok(());
-        if round.freed > 0 {
-            shrunk = promises.blocking(shrink_to_cap).await;
+        if round.freed_bytes > 0 {
+            let shrinking = promises.blocking(|promises| shrink(&promises.context.local.store));
+            shrunk = shrinking.await;
         }
-        promises.space.end_round(round.moving > 0);
-        self.pause = if round.moving > 0 {
+        space.wake_pushes();
+        self.pause = if round.moving_bytes > 0 {
             MOVING_PAUSE
-        } else if round.freed > 0 {
+        } else if round.freed_bytes > 0 {
             LOOK_EVERY
         } else {
             (2 * self.pause).clamp(LOOK_EVERY, LOOK_SELDOM)
@@ -78,127 +119,80 @@ impl Worker for HandoverJob {
     }
 
     async fn woken(&mut self) {
-        self.promiser.promises.space.needed.notified().await;
+        let promises = &self.promiser.promises;
+        promises.space.until_push_needs_room().await;
     }
 }
 
-/// A store whose cap was lowered can shrink only as its promises are handed over.
-fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
-    let local = &promises.context.local;
-    if local.store.bytes_above(CapShare::Whole) > 0 {
-        local.store.collect(&CollectOptions::default())?;
-    }
-    Ok(())
-}
-
-/// A path that binds this node.
-struct Bound {
+/// A stored path that this node may not evict.
+struct Kept {
     cache: CacheId,
+    /// The path, and which of its NARs is stored.
     build: Build,
     len: u64,
-    /// Otherwise it may be the last copy of a path that nobody has promised.
-    is_promised: bool,
+    because: KeptBecause,
 }
 
-/// The bytes that a round has handed over, and those that other members are still fetching.
-#[derive(Default)]
-struct Round {
-    freed: u64,
-    moving: u64,
-    lacks_writer: bool,
+#[derive(PartialEq)]
+enum KeptBecause {
+    Promised,
+    /// The log has no promise of this node to hand over, so only the bucket can free the path.
+    MayBeLastCopy,
 }
 
-/// The bytes to hand over, and the paths that bind, least recently used first.
-fn due_for_handover(promises: &Promises) -> Result<(u64, Vec<Bound>), StoreError> {
-    let context = &promises.context;
+/// The bytes to free, and the paths to choose from, least recently used first.
+fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, StoreError> {
+    let Promises { context, space, .. } = promises;
     let store = &context.local.store;
-    // All durable paths bind during an outage of the bucket, which is no reason to move them.
-    let can_wait = promises.bucket_copies.is_bucket_away() && !promises.space.is_push_waiting();
+    // While the bucket is away its paths cannot be evicted, which is no reason to move them.
+    let can_wait = promises.bucket_copies.is_bucket_away() && !space.is_push_waiting();
     if can_wait || is_alone(context) || context.connected().is_empty() {
-        return Ok((0, Vec::new()));
+        return Ok(None);
     }
-    let excess = promises.space.excess()?;
+    let excess = space.excess()?;
     if excess == 0 {
-        return Ok((0, Vec::new()));
+        return Ok(None);
     }
     let mut paths = Vec::new();
-    for (name, hash, nar) in store.evictable(u64::MAX, |_, _, _| true)? {
+    let all_unpinned = store.evictable(u64::MAX, |_, _, _| true)?;
+    for (name, hash, nar) in all_unpinned {
         if let Some(cache) = context.local.caches.find(name.as_str())
             && let Some(cache) = SharedCache::of(&cache)
             && let Some(row) = store.path(&name, &hash)?
             && needs_handover(promises, &cache, &row)
         {
-            paths.push(Bound {
+            paths.push(Kept {
                 cache: cache.id,
                 build: Build::of(&row.info),
                 len: store.nar(&nar)?.map_or(0, |nar| nar.file_size),
-                is_promised: promises.is_promised(cache.id, &row),
+                because: if promises.is_promised(cache.id, &row) {
+                    KeptBecause::Promised
+                } else {
+                    KeptBecause::MayBeLastCopy
+                },
             });
         }
     }
-    Ok((excess, paths))
+    Ok(Some((excess, paths)))
 }
 
-impl HandoverJob {
-    /// Hands paths over, in their order, until `excess` bytes are free or on their way.
-    async fn hand_over(&self, paths: Vec<Bound>, excess: u64) -> Round {
-        let mut round = Round::default();
-        let mut paths = paths.into_iter().peekable();
-        while round.freed + round.moving < excess && paths.peek().is_some() {
-            let mut batch: BTreeMap<CacheId, Vec<Bound>> = BTreeMap::new();
-            let mut len = round.freed + round.moving;
-            for path in paths.by_ref().take(HASHES_MAX) {
-                len += path.len;
-                batch.entry(path.cache).or_default().push(path);
-                if len >= excess {
-                    break;
-                }
-            }
-            for (id, mut paths) in batch {
-                round.freed += self.evict_durable(id, &mut paths).await;
-                paths.retain(|path| path.is_promised);
-                let lens: BTreeMap<Build, u64> =
-                    paths.iter().map(|path| (path.build, path.len)).collect();
-                let builds = lens.keys().copied().collect();
-                for (build, search) in
-                    hand_over_batch(&self.promiser, id, builds, Goal::Evict).await
-                {
-                    if search.successor_of_handover().is_some() {
-                        round.freed += lens[&build];
-                    } else if search.has(Answer::Working) {
-                        round.moving += lens[&build];
-                    }
-                    round.lacks_writer |= search.lacks_writer();
-                }
-            }
-        }
-        round
+/// Takes the paths in the bucket out of `paths`, and returns their bytes. They are evicted at once,
+/// since a look into the bucket counts only for seconds.
+async fn evict_durable(planner: &Arc<Planner>, id: CacheId, paths: &mut Vec<Kept>) -> u64 {
+    let hashes = paths.iter().map(|path| path.build.hash).collect();
+    let confirmed = planner.promises.bucket_copies.confirm(id, hashes).await;
+    if confirmed.is_empty() {
+        return 0;
     }
-
-    /// Takes the paths that a keeper finds in the bucket out of `paths`, and returns their bytes.
-    /// They are evicted at once, since that word soon gets old.
-    async fn evict_durable(&self, id: CacheId, paths: &mut Vec<Bound>) -> u64 {
-        let hashes = paths.iter().map(|path| path.build.hash).collect();
-        let confirmed = self
-            .planner
-            .promises
-            .bucket_copies
-            .confirm(id, hashes)
-            .await;
-        if confirmed.is_empty() {
-            return 0;
-        }
-        let durable = paths.extract_if(.., |path| confirmed.contains(&path.build.hash));
-        let len = durable.map(|path| path.len).sum();
-        let hashes: Vec<StorePathHash> = confirmed.into_iter().collect();
-        let evicted = self
-            .planner
-            .blocking(move |planner| planner.evict(id, &hashes));
-        log_failure(evicted.await).map_or(0, |()| len)
-    }
+    let durable = paths.extract_if(.., |path| confirmed.contains(&path.build.hash));
+    let len = durable.map(|path| path.len).sum();
+    let hashes: Vec<StorePathHash> = confirmed.into_iter().collect();
+    let evicted = planner.blocking(move |planner| planner.evict(id, &hashes));
+    log_failure(evicted.await).map_or(0, |()| len)
 }
 
-/// Withdraws the promises that find a successor. Skips a build whose handover is under way.
+/// Asks members to keep `builds`, and withdraws this node's promise for each that finds a successor.
+/// Returns the members' answers for each build, except for those whose handover was under way.
 pub(super) async fn hand_over_batch(
     promiser: &Arc<Promiser>,
     id: CacheId,
@@ -209,18 +203,27 @@ pub(super) async fn hand_over_batch(
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return Vec::new();
     };
+    // Marked before anybody is asked, so that two full members cannot rely on each other.
     let builds = promises.begin_handover(id, builds);
-    let searches = Asker::new(Arc::clone(promiser), id, goal)
-        .search(&builds)
-        .await;
+    let asker = Asker::new(Arc::clone(promiser), id, goal);
+    let searches = asker.search(&builds).await;
     let searched: Vec<(Build, Search)> = builds.into_iter().zip(searches).collect();
     let successors: Vec<_> = searched
         .iter()
         .map(|(build, search)| (*build, search.successor_of_handover()))
         .collect();
     let withdrawn = promises.blocking(move |promises| promises.end_handover(&cache, &successors));
-    log_failure(withdrawn.await.await);
+    let logged = withdrawn.await;
+    log_failure(logged.await);
     searched
+}
+
+/// A store whose cap was lowered can shrink only as its promises are handed over.
+fn shrink(store: &Store) -> Result<(), StoreError> {
+    if store.bytes_above(CapShare::Whole) > 0 {
+        store.collect(&CollectOptions::default())?;
+    }
+    Ok(())
 }
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);

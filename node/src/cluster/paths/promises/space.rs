@@ -9,12 +9,12 @@ use tokio::sync::Notify;
 
 use crate::sys::worker::CpuShare;
 
-/// Its methods block.
+/// Its methods block, unless async.
 pub(crate) struct Space {
     store: Store,
     state: Mutex<SpaceState>,
     /// Wakes the job that hands paths over.
-    pub(crate) needed: Notify,
+    needed: Notify,
     round_ended: Condvar,
 }
 
@@ -27,10 +27,17 @@ struct SpaceState {
     incoming: Option<(u64, Instant)>,
     /// Rounds of handing over that have ended.
     rounds: u64,
-    /// Whether the last round has left copies under way.
-    is_moving: bool,
-    /// Whether the last round has failed because the members with room only read.
-    lacks_writer: bool,
+    last_round: Round,
+}
+
+/// What one round of handing over has achieved.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Round {
+    pub(crate) freed_bytes: u64,
+    /// Bytes that other members are still fetching.
+    pub(crate) moving_bytes: u64,
+    /// Whether it has fallen short because the members with room only read.
+    pub(crate) lacks_writer: bool,
 }
 
 impl Space {
@@ -92,11 +99,11 @@ impl Space {
             return Ok(());
         }
         let deadline = Instant::now() + WAIT_MAX;
-        let mut before = None;
+        // The protected bytes before a round that has left nothing under way.
+        let mut stalled_at = None;
         loop {
             let protected = self.room(len)?.protected;
-            if protected + len <= CapShare::PushFits.of(Some(cap))
-                || before == Some((protected, false))
+            if protected + len <= CapShare::PushFits.of(Some(cap)) || stalled_at == Some(protected)
             {
                 return Ok(());
             }
@@ -113,25 +120,27 @@ impl Space {
             if waited.timed_out() {
                 return Ok(());
             }
-            before = Some((protected, state.is_moving));
+            stalled_at = (state.last_round.moving_bytes == 0).then_some(protected);
         }
     }
 
-    /// Ends a round of handing over. `is_moving` is whether other members are still fetching.
-    pub(crate) fn end_round(&self, is_moving: bool) {
-        let mut state = self.state.lock();
-        state.rounds += 1;
-        state.is_moving = is_moving;
-        self.round_ended.notify_all();
+    pub(crate) async fn until_push_needs_room(&self) {
+        self.needed.notified().await;
     }
 
-    pub(crate) fn set_lacks_writer(&self, lacks_writer: bool) {
-        self.state.lock().lacks_writer = lacks_writer;
+    pub(crate) fn note_round(&self, round: Round) {
+        self.state.lock().last_round = round;
+    }
+
+    /// Wakes the pushes that wait for the end of a round.
+    pub(crate) fn wake_pushes(&self) {
+        self.state.lock().rounds += 1;
+        self.round_ended.notify_all();
     }
 
     /// Whether paths cannot be handed over because the members with room only read.
     pub(crate) fn lacks_writer(&self) -> bool {
-        self.state.lock().lacks_writer
+        self.state.lock().last_round.lacks_writer
     }
 
     /// Has the protected bytes counted again.
