@@ -13,6 +13,8 @@ use attic_store::StorePathHash;
 use tokio::time::{Instant, sleep};
 
 use crate::api::cluster::CopiesLack;
+use crate::cluster::directory::provenance::is_upstream;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::flush::flush;
@@ -21,9 +23,7 @@ use crate::cluster::paths::promises::shortage::Stuck;
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::promiser::Promiser;
-use crate::jobs::copies::shortfalls::{
-    ByCache, SOLE_MAX, is_at_risk, is_from_upstream, sole_paths,
-};
+use crate::jobs::copies::shortfalls::{ByCache, SOLE_MAX, sole_paths};
 
 #[derive(Clone)]
 pub(crate) struct Repair {
@@ -137,8 +137,20 @@ impl Repair {
             return;
         }
         let counted = self.planner.promises.blocking(move |promises| {
-            single.retain(|hash| is_at_risk(promises, id, hash));
-            without_room.retain(|hash| !is_from_upstream(promises, id, hash));
+            let ClusterContext { local, view, .. } = &promises.context;
+            let Some(cache) = local.caches.find_shared(&id) else {
+                return (0, without_room.len());
+            };
+            // A path that the bucket or an upstream has is not at risk.
+            single.retain(|hash| {
+                let row = local.store.path(&cache.name, hash);
+                !view.is_durable(id, *hash)
+                    && matches!(row, Ok(Some(row)) if !is_upstream(local, &cache, &row.info))
+            });
+            without_room.retain(|hash| {
+                let record = view.unverified_path(id, hash);
+                record.is_none_or(|record| !is_upstream(local, &cache, &record.info))
+            });
             (single.len(), without_room.len())
         });
         let (single, without_room) = counted.await;
