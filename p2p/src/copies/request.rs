@@ -89,11 +89,7 @@ impl CacheMembers {
             .any(|dot| dot.node == self.me);
         let is_own = is_promised
             || (has_own_record && !self.is_unwanted(directory, log, copies.hash))
-            || stored.is_some_and(|build| {
-                directory
-                    .promisers(self.cache, build)
-                    .any(|node| node == self.me)
-            });
+            || stored.is_some_and(|build| directory.has_promised(self.me, self.cache, build));
         let is_willing = is_own || self.policy(self.me) != CopyPolicy::Own;
         Request {
             is_due: is_willing && self.counts(self.me) && self.may_ask(directory, copies, asker),

@@ -210,9 +210,8 @@ impl CacheMembers {
         depth: Depth,
     ) -> bool {
         let hash = *info.path.hash();
-        let is_promised = directory
-            .promisers(self.cache, BuildTag::of(&hash, NarTag::of(&info.nar_hash)))
-            .any(|node| node == self.me);
+        let build = BuildTag::of(&hash, NarTag::of(&info.nar_hash));
+        let is_promised = directory.has_promised(self.me, self.cache, build);
         match self.compare(directory, log, (info, pushed_at), depth) {
             Ok(None) => is_promised && self.is_unwanted(directory, log, hash),
             Ok(Some(Standing::Unrecorded)) => is_promised || depth == Depth::Records,

@@ -11,6 +11,11 @@ use crate::record::Abilities;
 use crate::record::{BuildTag, Contact, Frontier, NarTag, Presence, Promises};
 
 impl Directory {
+    /// Whether `node` is among the [`promisers`](Self::promisers) of a build.
+    pub fn has_promised(&self, node: NodeId, cache: CacheId, build: BuildTag) -> bool {
+        self.promisers(cache, build).any(|other| other == node)
+    }
+
     /// The nodes that promise a build, whether or not their promise still counts.
     pub fn promisers(&self, cache: CacheId, build: BuildTag) -> impl Iterator<Item = NodeId> {
         let of_cache = self.promises.get(&cache);

@@ -159,8 +159,7 @@ impl Promises {
     /// Whether the log has this node's promise for a stored path.
     pub(crate) fn is_promised(&self, cache: CacheId, row: &PathRow) -> bool {
         let directory = self.context.view.directory();
-        let mut promisers = directory.promisers(cache, Build::of(&row.info).tag());
-        promisers.any(|node| node == self.context.me)
+        directory.has_promised(self.context.me, cache, Build::of(&row.info).tag())
     }
 
     /// Like `is_promised`, or the promise is on its way into the log.
@@ -234,11 +233,7 @@ impl Promises {
         let tags: Vec<BuildTag> = given.iter().map(|build| build.tag()).collect();
         let mut new = tags.clone();
         let directory = self.context.view.directory();
-        new.retain(|tag| {
-            !directory
-                .promisers(cache.id, *tag)
-                .any(|node| node == self.context.me)
-        });
+        new.retain(|tag| !directory.has_promised(self.context.me, cache.id, *tag));
         drop(directory);
         let commit = self.append(cache, &new, Record::Promise);
         let id = cache.id;
