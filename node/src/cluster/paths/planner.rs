@@ -193,20 +193,15 @@ impl Planner {
         let Some(cache) = self.cache_to_plan(id) else {
             return Ok(());
         };
+        let store = &self.context.local.store;
+        let retention = &self.retention;
         let mut unpinned = Vec::new();
         for hash in hashes {
-            if !self
-                .retention
-                .is_needed_here(&cache, hash, Needed::ByPins)?
-            {
+            if !retention.is_needed_here(&cache, hash, Needed::ByPins)? {
                 unpinned.push(*hash);
             }
         }
-        Ok(self
-            .context
-            .local
-            .store
-            .evict_paths(&cache.name, unpinned)?)
+        Ok(store.evict_paths(&cache.name, unpinned)?)
     }
 
     /// See [`awaits_record`].
@@ -246,16 +241,14 @@ impl Planner {
 
     fn act_on(&self, survey: &Survey<'_>, hash: StorePathHash) -> Result<Remaining, ShareError> {
         let cache = survey.cache;
-        let row = self.context.local.store.listed_path(&cache.name, &hash)?;
+        let store = &self.context.local.store;
+        let row = store.listed_path(&cache.name, &hash)?;
         let state = survey.state(hash, row.as_ref())?;
         if let Some(stored) = &state.stored
             && stored.difference.is_none()
         {
             // It may have been pushed again while its removal was failing.
-            self.context
-                .local
-                .store
-                .stop_withholding(&cache.name, &hash);
+            store.stop_withholding(&cache.name, &hash);
         }
         let actions = plan(&state);
         if !actions.contains(&Action::Report) {

@@ -70,7 +70,7 @@ pub(crate) type Settled = BoxFuture<'static, Result<(), Unlogged>>;
 /// The members of a cache and their copies, at one time.
 pub(crate) struct CopyCounter<'a> {
     pub(crate) members: CacheMembers,
-    promises: &'a Promises,
+    older: &'a OlderCopies,
     pub(crate) cache: CacheId,
     connected: Vec<NodeId>,
 }
@@ -82,10 +82,8 @@ impl CopyCounter<'_> {
 
     /// `age_max` is for the answers of older members.
     fn copies_within(&self, directory: &Directory, build: Build, age_max: Duration) -> Copies {
-        let older =
-            self.promises
-                .older
-                .confirmed((self.cache, build.hash), &self.connected, age_max);
+        let path = (self.cache, build.hash);
+        let older = self.older.confirmed(path, &self.connected, age_max);
         self.members
             .copies(directory, &build.hash, build.nar, &older)
     }
@@ -113,30 +111,22 @@ impl Promises {
 
     pub(crate) fn copy_counter(&self, cache: CacheId) -> CopyCounter<'_> {
         let connected = self.context.connected();
-        let local = &self.context.local;
-        let status = self.context.network.status();
+        let ClusterContext { local, view, .. } = &self.context;
+        let peers = &self.context.network.status().peers;
+        let bucket = view.bucket.get();
         let viewpoint = Viewpoint {
             me: self.context.me,
             connected: connected.clone(),
-            tiers: status
-                .peers
-                .iter()
-                .map(|peer| (peer.node, peer.tier))
-                .collect(),
+            tiers: peers.iter().map(|peer| (peer.node, peer.tier)).collect(),
             replicas: local.config.cluster.replicas,
             policy: local.config.cluster.copies,
-            has_bucket: self
-                .context
-                .view
-                .bucket
-                .get()
-                .is_some_and(|bucket| !bucket.losses.is_suspected()),
+            has_bucket: bucket.is_some_and(|bucket| !bucket.losses.is_suspected()),
             now: now(),
         };
-        let members = CacheMembers::new(&self.context.view.directory(), cache, viewpoint);
+        let members = CacheMembers::new(&view.directory(), cache, viewpoint);
         CopyCounter {
             members,
-            promises: self,
+            older: &self.older,
             cache,
             connected,
         }
@@ -211,20 +201,15 @@ impl Promises {
             for build in builds {
                 let row = store.path(&cache.name, &build.hash)?;
                 let mut unlogged = self.unlogged.lock();
-                let mut handover = unlogged
-                    .handovers
-                    .get(&(cache.id, build.hash))
-                    .copied()
-                    .unwrap_or_default();
+                let handover = unlogged.handovers.get(&(cache.id, build.hash));
+                let mut handover = handover.copied().unwrap_or_default();
+                let key = (cache.id, build.tag());
                 if row.is_some_and(|row| Build::of(&row.info) == *build)
                     && !self.is_leaving()
                     && handover.promise()
-                    && !unlogged.withdrawn.contains(&(cache.id, build.tag()))
+                    && !unlogged.withdrawn.contains(&key)
                 {
-                    *unlogged
-                        .promised
-                        .entry((cache.id, build.tag()))
-                        .or_default() += 1;
+                    *unlogged.promised.entry(key).or_default() += 1;
                     given.push(*build);
                 }
             }
@@ -335,14 +320,10 @@ impl Promises {
 
     /// Withdraws all promises whose path is evicted, damaged or replaced. Scans all paths.
     pub(crate) fn review(&self) -> Result<(), StoreError> {
-        let local = &self.context.local;
+        let ClusterContext { local, view, .. } = &self.context;
         for cache in local.caches.shared() {
             // Read before the scan, which may miss a path that arrives meanwhile.
-            let mut broken = self
-                .context
-                .view
-                .directory()
-                .promised_by(self.context.me, cache.id);
+            let mut broken = view.directory().promised_by(self.context.me, cache.id);
             if broken.is_empty() || !self.writer.can_append_for(&cache) {
                 continue;
             }

@@ -38,13 +38,9 @@ impl Asker {
 
     /// Runs the search for each build to its end. At most [`HASHES_MAX`](crate::cluster::network::query::HASHES_MAX).
     pub(crate) async fn search(&self, builds: &[Build]) -> Vec<Search> {
-        let (members, searches) = begin_searches(
-            &self.promiser.promises,
-            self.cache,
-            builds.to_vec(),
-            self.goal,
-        )
-        .await;
+        let promises = &self.promiser.promises;
+        let (members, searches) =
+            begin_searches(promises, self.cache, builds.to_vec(), self.goal).await;
         run_searches(searches, builds, |node, builds| {
             self.ask(&members, node, builds)
         })
@@ -100,8 +96,7 @@ impl Asker {
         node: NodeId,
         request: &KeepRequest,
     ) -> Option<Vec<Answer>> {
-        let promises = &self.promiser.promises;
-        let context = &promises.context;
+        let Promises { context, older, .. } = &*self.promiser.promises;
         let cache = self.cache;
         if request.is_handover && context.call(node, IsLeaving).await == Ok(true) {
             return None;
@@ -112,15 +107,15 @@ impl Asker {
         for (place, build) in request.builds.iter().enumerate() {
             let key = (cache, build.hash);
             if kept.contains(&build.hash) {
-                promises.older.confirm(key, node);
+                older.confirm(key, node);
                 answers.push(Answer::Promised);
                 continue;
             }
-            answers.push(match promises.older.deny(key, node) {
+            answers.push(match older.deny(key, node) {
                 Some(ago) if ago < OLDER_FETCH_MAX => Answer::Working,
                 Some(_) => Answer::NoRoom,
                 None => {
-                    to_fetch.push(place);
+                    to_fetch.push((place, build.hash));
                     Answer::Declined
                 }
             });
@@ -128,17 +123,12 @@ impl Asker {
         if to_fetch.is_empty() {
             return Some(answers);
         }
-        let hashes = to_fetch
-            .iter()
-            .map(|place| request.builds[*place].hash)
-            .collect();
+        let hashes = to_fetch.iter().map(|(_, hash)| *hash).collect();
         if let Ok(accepted @ 1..) = context.call(node, Hold { cache, hashes }).await {
             // It takes them in order until it is busy, and the next sweep asks for the rest.
-            for (count, place) in to_fetch.into_iter().enumerate() {
+            for (count, (place, hash)) in to_fetch.into_iter().enumerate() {
                 if count < accepted as usize {
-                    promises
-                        .older
-                        .asked((cache, request.builds[place].hash), node);
+                    older.asked((cache, hash), node);
                 }
                 answers[place] = Answer::Working;
             }
@@ -161,10 +151,8 @@ impl Asker {
             let promised = builds.iter().zip(given).filter(|(_, is_given)| *is_given);
             return Some(promised.map(|(build, _)| build.hash).collect());
         }
-        let records = context
-            .call(node, ListStored { cache, hashes })
-            .await
-            .ok()?;
+        let request = ListStored { cache, hashes };
+        let records = context.call(node, request).await.ok()?;
         let stored = records.iter().map(|record| Build::of(&record.info));
         let wanted = stored.filter(|build| builds.contains(build));
         Some(wanted.map(|build| build.hash).collect())
@@ -210,10 +198,8 @@ pub(super) async fn run_searches<Item: Clone, Answers: Future<Output = Vec<Answe
         }
         let mut requests = Vec::new();
         for (node, places) in &places {
-            requests.push(ask(
-                *node,
-                places.iter().map(|place| items[*place].clone()).collect(),
-            ));
+            let its_items = places.iter().map(|place| items[*place].clone()).collect();
+            requests.push(ask(*node, its_items));
         }
         for ((node, places), answers) in places.into_iter().zip(join_all(requests).await) {
             for (place, answer) in places.into_iter().zip(answers) {

@@ -158,10 +158,8 @@ impl AttachmentCopier {
                     continue;
                 };
                 let cache = cache.clone();
-                if !self
-                    .blocking(move |copier| copier.store(&cache, record, &bytes))
-                    .await
-                {
+                let stored = self.blocking(move |copier| copier.store(&cache, record, &bytes));
+                if !stored.await {
                     return false;
                 }
                 records.retain(|record| record.key != key);
@@ -187,22 +185,18 @@ impl AttachmentCopier {
         goal: Goal,
     ) -> Result<Vec<Untaken>, ShareError> {
         let paths = paths.to_vec();
-        let Offer {
-            by_cache,
-            mut untaken,
-        } = self.blocking(move |copier| copier.offer(&paths)).await?;
-        for (id, offered) in by_cache {
+        let offer = self.blocking(move |copier| copier.offer(&paths)).await?;
+        let mut untaken = offer.untaken;
+        for (id, offered) in offer.by_cache {
             for batch in offered.chunks(OFFERED_AT_ONCE) {
                 let builds = batch.iter().map(|(build, _)| *build).collect();
                 let (members, searches) =
                     begin_searches(&self.attachments.promises, id, builds, goal).await;
                 let searches = run_searches(searches, batch, |node, items| {
+                    let attachments = items.into_iter().map(|(build, key)| (build.hash, key));
                     let request = AttachmentRequest {
                         cache: id,
-                        attachments: items
-                            .into_iter()
-                            .map(|(build, key)| (build.hash, key))
-                            .collect(),
+                        attachments: attachments.collect(),
                         is_parting: goal == Goal::Leave,
                     };
                     self.ask(&members, node, request)
@@ -240,11 +234,8 @@ impl AttachmentCopier {
             let announced = self.attachments.announced(&cache, &build.hash)?;
             for blob in local.store.attachments(&cache.name, &build.hash)? {
                 if announced.iter().any(|record| record.key == blob.key) {
-                    offer
-                        .by_cache
-                        .entry(cache.id)
-                        .or_default()
-                        .push((build, blob.key));
+                    let of_cache = offer.by_cache.entry(cache.id).or_default();
+                    of_cache.push((build, blob.key));
                 } else {
                     offer.untaken.push(Untaken {
                         path: (cache.id, build.hash),
@@ -312,10 +303,8 @@ impl AttachmentCopier {
             return Ok(Answer::Working);
         }
         let store = &self.context.local.store;
-        let is_attached = store
-            .attachments(&cache.name, &hash)?
-            .iter()
-            .any(|blob| blob.key == key);
+        let attached = store.attachments(&cache.name, &hash)?;
+        let is_attached = attached.iter().any(|blob| blob.key == key);
         if is_attached && store.blob(&cache.name, &key)?.is_some() {
             return Ok(Answer::Promised);
         }
@@ -329,10 +318,8 @@ impl AttachmentCopier {
             let cache = cache.clone();
             self.tasks.spawn(async move {
                 if !copier.fetch(&cache, records, &[from]).await {
-                    copier
-                        .failed
-                        .lock()
-                        .keep(item.clone(), (), 1, Instant::now());
+                    let mut failed = copier.failed.lock();
+                    failed.keep(item.clone(), (), 1, Instant::now());
                 }
                 copier.working.lock().remove(&item);
             });

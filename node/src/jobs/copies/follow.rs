@@ -46,6 +46,7 @@ impl Worker for PathFollower {
 
     async fn step(&mut self) -> Result<Duration, Arc<ShareError>> {
         let queue = &self.planner.promises.queue;
+        let events = &self.planner.context.events;
         let mut due = BTreeMap::<CacheId, BTreeMap<StorePathHash, u32>>::new();
         for ((id, hash), failures) in queue.paths.take_due(HASHES_MAX) {
             due.entry(id).or_default().insert(hash, failures);
@@ -63,10 +64,7 @@ impl Worker for PathFollower {
                     .extend(paths.into_iter().map(|hash| (id, hash)));
                 self.last_error = Some(Arc::new(error));
             }
-            self.planner
-                .context
-                .events
-                .send(ClusterEvent::DirectoryApplied);
+            events.send(ClusterEvent::DirectoryApplied);
             if failures.values().any(|count| *count > 0) {
                 let batches = 1 + queue.paths.len() / HASHES_MAX;
                 let round = begun.elapsed() * batches as u32;
@@ -201,11 +199,8 @@ impl PathFollower {
             }
         }
         if !taken.is_empty() {
-            log_failure(
-                self.planner
-                    .blocking(move |planner| planner.evict(id, &taken))
-                    .await,
-            );
+            let evict = move |planner: &Planner| planner.evict(id, &taken);
+            log_failure(self.planner.blocking(evict).await);
         }
         retries
     }

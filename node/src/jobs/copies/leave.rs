@@ -200,6 +200,7 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
     let mut unrecorded = 0;
     for cache in context.local.caches.shared() {
         let counter = promises.copy_counter(cache.id);
+        let members = &counter.members;
         each_row(&context.local, &cache, |row| {
             let mut build = Build::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)
@@ -208,31 +209,22 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
                 return Ok(());
             }
             let is_noted = announcer.is_noted(cache.id, &build.hash);
-            let (is_announced, copies) = context.view.read(|directory, log| {
+            let (is_announced, promised_by) = context.view.read(|directory, log| {
                 if !is_noted {
-                    build.nar = counter
-                        .members
-                        .build_to_copy(directory, log, build.hash, build.nar);
+                    build.nar = members.build_to_copy(directory, log, build.hash, build.nar);
                 }
-                (
-                    directory.builds(cache.id, build.hash).contains(&build.nar),
-                    counter.copies(directory, build),
-                )
+                let is_announced = directory.builds(cache.id, build.hash).contains(&build.nar);
+                (is_announced, counter.copies(directory, build).promised_by)
             });
             if !is_noted && !is_announced {
                 let is_removed = context.view.removal_reason(cache.id, &build.hash).is_some();
                 unrecorded += u64::from(!is_removed && promises.is_promised(cache.id, row));
                 return Ok(());
             }
-            let is_sole = !copies
-                .promised_by
-                .iter()
-                .any(|node| connected.contains(node));
+            let is_sole = !promised_by.iter().any(|node| connected.contains(node));
             if is_sole || promises.must_keep(cache.id, row) {
-                duties
-                    .entry(cache.id)
-                    .or_default()
-                    .push(Duty { build, is_sole });
+                let of_cache = duties.entry(cache.id).or_default();
+                of_cache.push(Duty { build, is_sole });
             }
             Ok(())
         })?;

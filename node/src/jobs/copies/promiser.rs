@@ -64,12 +64,9 @@ struct Work {
 
 impl Drop for Work {
     fn drop(&mut self) {
-        self.promiser.promises.space.settle(self.len);
-        self.promiser
-            .state
-            .lock()
-            .working
-            .remove(&(self.id, self.build));
+        let promiser = &self.promiser;
+        promiser.promises.space.settle(self.len);
+        promiser.state.lock().working.remove(&(self.id, self.build));
     }
 }
 
@@ -133,11 +130,10 @@ impl Promiser {
             Ok(Ok(())) => Answer::Promised,
             Ok(Err(_)) | Err(_) => Answer::Declined,
         };
-        for answer in answers
-            .iter_mut()
-            .filter(|answer| **answer == Answer::Promised)
-        {
-            *answer = unless_logged;
+        for answer in &mut answers {
+            if *answer == Answer::Promised {
+                *answer = unless_logged;
+            }
         }
         let _ = timeout_at(deadline, join_all(begun)).await;
         answers
@@ -224,6 +220,7 @@ impl Promiser {
         deadline: Instant,
     ) -> Result<(Vec<Task>, Settled), StoreError> {
         let counter = self.promises.copy_counter(cache.id);
+        let members = &counter.members;
         let handover = request.is_handover.then_some(&request.frontiers[..]);
         let mut tasks = Vec::new();
         let mut ready = Vec::new();
@@ -232,22 +229,14 @@ impl Promiser {
             let stored = row.as_ref().map(|row| Build::of(&row.info));
             let request = self.context.view.read(|directory, log| {
                 let copies = counter.copies(directory, *build);
-                counter.members.request(
-                    directory,
-                    log,
-                    &copies,
-                    from,
-                    handover,
-                    stored.map(Build::tag),
-                )
+                let stored = stored.map(Build::tag);
+                members.request(directory, log, &copies, from, handover, stored)
             });
             let task = match row {
                 Some(row) if stored == Some(*build) => {
                     self.task_for_stored(cache, &request, &row, deadline)?
                 }
-                _ if !self.can_fetch(&counter.members, from, *build) => {
-                    Task::Answer(Answer::Declined)
-                }
+                _ if !self.can_fetch(members, from, *build) => Task::Answer(Answer::Declined),
                 other => self.task_for_missing(cache, &request, *build, other)?,
             };
             if matches!(task, Task::Promise) {
@@ -280,12 +269,7 @@ impl Promiser {
     ) -> Result<Task, StoreError> {
         let nar = row.info.nar_hash;
         let mut work = self.begin(cache.id, Build::of(&row.info));
-        let is_checked = self
-            .state
-            .lock()
-            .checked
-            .find(&nar, Instant::now().into_std())
-            .is_some();
+        let is_checked = self.state.lock().checked.find(&nar, now()).is_some();
         let holding = match work {
             None => Holding::Busy,
             Some(_) if is_checked => Holding::Checked,
@@ -318,11 +302,7 @@ impl Promiser {
         build: Build,
         other: Option<PathRow>,
     ) -> Result<Task, StoreError> {
-        if let Some(answer) = self
-            .state
-            .lock()
-            .failed
-            .find(&(cache.id, build), Instant::now().into_std())
+        if let Some(answer) = self.state.lock().failed.find(&(cache.id, build), now())
             && request.is_due
         {
             return Ok(Task::Answer(*answer));
@@ -390,13 +370,9 @@ impl Promiser {
         builds: &[Build],
     ) -> Result<(Vec<Build>, Settled), StoreError> {
         let (given, logged) = self.promises.promise(cache, builds)?;
+        let view = &self.context.view;
         for build in &given {
-            if self
-                .context
-                .view
-                .directory()
-                .has_attachments(cache.id, build.hash)
-            {
+            if view.directory().has_attachments(cache.id, build.hash) {
                 self.promises.queue.paths.add((cache.id, build.hash));
             }
         }
@@ -405,13 +381,9 @@ impl Promiser {
 
     /// Reads a stored NAR and compares it with its hash.
     fn check(&self, nar: &NarHash) -> Result<bool, StoreError> {
-        let local = &self.context.local;
-        let is_whole = local.store.recheck(nar)?;
+        let is_whole = self.context.local.store.recheck(nar)?;
         if is_whole {
-            self.state
-                .lock()
-                .checked
-                .keep(*nar, (), 1, Instant::now().into_std());
+            self.state.lock().checked.keep(*nar, (), 1, now());
         }
         Ok(is_whole)
     }
@@ -433,11 +405,8 @@ impl Work {
         let Ok(permit) = promiser.paths.copies.acquire().await else {
             return;
         };
-        let is_whole = log_failure(
-            promiser
-                .blocking(move |promiser| promiser.check(&nar))
-                .await,
-        );
+        let checked = promiser.blocking(move |promiser| promiser.check(&nar));
+        let is_whole = log_failure(checked.await);
         drop(permit);
         if is_whole == Some(true) {
             self.promise(cache).await;
@@ -445,7 +414,7 @@ impl Work {
     }
 
     async fn fetch(self, cache: SharedCache, record: Arc<PathRecord>, begins: oneshot::Sender<()>) {
-        let paths = Arc::clone(&self.promiser.paths);
+        let Promiser { paths, state, .. } = &*self.promiser;
         let Ok(permit) = paths.copies.acquire().await else {
             return;
         };
@@ -460,11 +429,7 @@ impl Work {
         {
             drop(permit);
             if self.promise(cache).await {
-                self.promiser
-                    .state
-                    .lock()
-                    .checked
-                    .keep(hash, (), 1, Instant::now().into_std());
+                state.lock().checked.keep(hash, (), 1, now());
                 return;
             }
         }
@@ -474,11 +439,7 @@ impl Work {
         } else {
             Answer::NoRoom
         };
-        self.promiser
-            .state
-            .lock()
-            .failed
-            .keep(key, answer, 1, Instant::now().into_std());
+        state.lock().failed.keep(key, answer, 1, now());
     }
 
     async fn promise(&self, cache: SharedCache) -> bool {
@@ -494,6 +455,10 @@ impl Writes for Promiser {
     fn writer(&self) -> &LogWriter {
         &self.promises.writer
     }
+}
+
+fn now() -> std::time::Instant {
+    Instant::now().into_std()
 }
 
 /// Together well below the time limit of a request.

@@ -75,18 +75,11 @@ impl BucketCopies {
         let view = self.context.view.clone();
         let durable = blocking(move || {
             hashes.retain(|hash| view.may_be_durable(cache, *hash));
-            hashes
+            hashes.into_iter().map(|hash| (cache, hash)).collect()
         });
-        let mut paths: Vec<PathKey> = durable
-            .await
-            .into_iter()
-            .map(|hash| (cache, hash))
-            .collect();
-        let unknown: Vec<PathKey> = paths
-            .iter()
-            .copied()
-            .filter(|path| self.outcome(path).is_none())
-            .collect();
+        let mut paths: Vec<PathKey> = durable.await;
+        let mut unknown = paths.clone();
+        unknown.retain(|path| self.outcome(path).is_none());
         let mut seen = BTreeSet::new();
         for page in unknown.chunks(HASHES_MAX) {
             if begun.elapsed() >= CONFIRM_FOR {
@@ -153,12 +146,8 @@ impl BucketCopies {
         if !self.reaches_bucket() {
             return None;
         }
-        let found = timeout(
-            ANSWER_MAX,
-            find_in_bucket(&self.context, paths.to_vec(), seen),
-        )
-        .await;
-        if let Ok(Ok(found)) = found {
+        let finding = find_in_bucket(&self.context, paths.to_vec(), seen);
+        if let Ok(Ok(found)) = timeout(ANSWER_MAX, finding).await {
             return Some(found);
         }
         *self.failed_at.lock() = Some(Instant::now());
