@@ -1,8 +1,19 @@
-//! This node's promises to keep paths. The rules are in [`attic_p2p::copies`].
+//! This node's promises to keep paths. Only promised copies count: see [`attic_p2p::copies`].
 //!
-//! The log is the authority: a promise binds from the moment it is given until the log has its
-//! withdrawal. What is on its way into the log is held here. A promise whose path is no longer
-//! stored whole is withdrawn, at once or by the next [review](Promises::review).
+//! The promises themselves are records in this node's log. [`Promises`] holds the changes that are
+//! on their way there, and what the node has learnt about other copies. None of that is on disk.
+//!
+//! Always true:
+//!
+//! - A promise holds from the moment it is given until the log has its withdrawal.
+//! - A member gets a promise only for a build that is stored whole, and none while that is being
+//!   handed over or withdrawn, or this node leaves.
+//! - A promise is withdrawn only if a successor has confirmed its own, or the path is no longer
+//!   stored whole. The next [review](Promises::review) finds evicted and damaged paths.
+//!
+//! Only this file changes `unlogged`. Files of `jobs/copies` call it: `promiser.rs` to promise,
+//! `handover.rs` to hand over, and `sweep.rs` to review. A push gets its promise in `announce.rs`, and
+//! whoever deletes or replaces a path withdraws it. Each other field names the files that change it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,13 +54,19 @@ pub(crate) mod space;
 pub(crate) struct Promises {
     pub(crate) context: ClusterContext,
     pub(crate) writer: Arc<LogWriter>,
+    /// Recent looks into the bucket, for `jobs/guard.rs`, `handover.rs` and `leave.rs`.
     pub(crate) bucket_copies: Arc<BucketCopies>,
+    /// Answers of members that log no promises. `ask.rs` adds; `planner.rs` and `promiser.rs` drop.
     pub(crate) older: OlderCopies,
+    /// Paths to look at again. Anybody adds; `follow.rs` and `sweep.rs` take.
     pub(crate) queue: PathQueue,
+    /// Counts for `status`, from `sweep.rs` and `lost.rs`.
     pub(crate) shortage: Shortage,
+    /// Room below the size cap. `promiser.rs` and pushes reserve it, and `handover.rs` frees it.
     pub(crate) space: Space,
-    /// Locked for writing while this node leaves the cluster.
+    /// `service/members/membership.rs` locks it for writing while this node leaves the cluster.
     pub(crate) leaving: RwLock<()>,
+    /// The node of a CI job promises nothing.
     is_temporary: bool,
     unlogged: Arc<Mutex<InFlight>>,
 }
