@@ -1,4 +1,6 @@
-//! Asks members in turn until a path has its copies.
+//! Chooses whom to ask, in turn, for a promise to keep a build, until it has its copies. Sends nothing.
+//!
+//! A *successor* is a member whose confirmed promise lets the asker withdraw its own.
 
 use std::collections::BTreeMap;
 

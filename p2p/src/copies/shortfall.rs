@@ -1,4 +1,4 @@
-//! Which builds need another copy.
+//! Which builds need another copy. A build is a path with one NAR, and only promised copies count.
 
 use attic_store::StorePathHash;
 

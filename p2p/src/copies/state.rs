@@ -1,5 +1,5 @@
 //! The facts that [`plan`](crate::copies::plan()) decides by, and the queries that find those of the
-//! directory.
+//! directory. A *build* is a path with one NAR, and a *dot* the place of a record in its author's log.
 
 use attic_store::pusher::Pusher;
 use attic_store::{PathInfo, StorePathHash};

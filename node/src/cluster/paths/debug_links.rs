@@ -1,4 +1,4 @@
-//! Lets every member answer a debugger. Blocking.
+//! Announces and finds the links from a build id to its debug information. Blocking.
 //!
 //! A link follows from its build id and its path, so its record is all that travels, and ends with
 //! the path. Older members ignore such records.

@@ -1,4 +1,6 @@
-//! The paths that came from another member ahead of their record, which is therefore not lost.
+//! The paths that came from another member before gossip brought their record.
+//!
+//! A stored path that no log mentions may be deleted. These are spared for a while.
 
 use std::time::{Duration, Instant};
 

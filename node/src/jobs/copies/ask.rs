@@ -1,4 +1,7 @@
 //! Asks members, this node included, for promises to keep paths.
+//!
+//! A [`Search`] says whom to ask next for one build, and collects the answers. This file sends the
+//! requests, one to a member for many builds. *Older* members log no promises, and get other requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,6 +58,7 @@ impl Asker {
         let context = &self.promiser.context;
         let cache = self.cache;
         let is_handover = self.goal != Goal::Repair;
+        // A successor must have the logs up to these positions, or it would lack the paths' records.
         let mut frontiers = Vec::new();
         if is_handover {
             let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();

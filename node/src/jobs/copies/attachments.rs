@@ -1,4 +1,6 @@
-//! Fetches the build logs and realisations of promised paths, and hands them over.
+//! Fetches the *attachments* of promised paths, their build logs and realisations, and hands them over.
+//!
+//! A node that has evicted a path, or leaves, offers them to others until one confirms that it has them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

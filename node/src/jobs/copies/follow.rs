@@ -1,4 +1,7 @@
-//! Plans the paths of the queue, and carries out the actions that need other members.
+//! Takes changed paths from the queue, and has the planner decide on their [`Action`]s.
+//!
+//! The planner does what is local, and this file what needs other members. An unfinished path returns
+//! to the queue with a growing pause. A *rival* is another build of a path, which wins over the stored one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

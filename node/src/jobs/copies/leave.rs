@@ -1,4 +1,6 @@
-//! Hands all that only this node keeps over to other members, before it leaves.
+//! Before this node leaves, finds a *successor* for each path that it keeps: a member that promises it.
+//!
+//! A *noted* path is still in the outbox, so the cluster lacks its record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

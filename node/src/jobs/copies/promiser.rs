@@ -1,4 +1,7 @@
 //! Answers the requests of members to keep paths: checks or fetches them, and promises them.
+//!
+//! [`Request::step`] decides for each build, which is a path with one particular NAR. Long work goes on
+//! in the background: the answer is then `Working`, and the asker comes back.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

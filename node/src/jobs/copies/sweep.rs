@@ -165,8 +165,8 @@ impl Sweeper {
     }
 }
 
-/// Plans the stored paths that are out of order. Promises and hints do not name their path, so they
-/// are compared with the whole store.
+/// Plans the stored paths that differ from the directory. Promises and announcements of held NARs
+/// (hints) do not name their path, so they are compared with the whole store.
 fn sweep(planner: &Planner, depth: Depth) -> Result<(), ShareError> {
     if depth == Depth::Records {
         planner.announcer.review_removals();

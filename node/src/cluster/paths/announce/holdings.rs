@@ -1,4 +1,4 @@
-//! Announces which NARs this node holds.
+//! Announces which NARs this node holds. That tells members where to download, and promises nothing.
 
 use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError};

@@ -1,4 +1,4 @@
-//! Connects publishing to the cluster.
+//! Implements [`Announce`], by which a cache that takes a push asks the cluster and tells it of the path.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Announces reads of paths, and the expiry of paths that were not read.
+//! Announces reads of paths as *touches*, and expires the paths that nobody has used for their period.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
