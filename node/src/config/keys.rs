@@ -153,8 +153,9 @@ sections! {
         interval: Duration = Text("6h") => one(value::timeout);
         /// How long a path stays after it was last read or pushed, unless its cache sets a period;
         /// 0s is for ever. Paths needed by a pin or a more recently used path stay. A cluster's
-        /// cache uses the value on the node that made it. A path expires up to 26 hours late, never
-        /// early; on a lone node, time while the machine is off does not count.
+        /// cache uses the value on the node that made it. A path expires up to 26 hours late, and
+        /// can expire early while the network is split. On a lone node, time while the machine is
+        /// off does not count.
         default_retention_period: Duration = Text("0s") => one(value::duration);
         /// Pack files of which a smaller share is still needed are rewritten without the rest.
         compact_below: f64 = Text("50%") => one(value::percent);
