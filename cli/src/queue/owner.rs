@@ -21,8 +21,14 @@ pub(crate) fn switch_thread(user: u32, group: u32, groups: &[u32]) -> io::Result
 
 /// This program with its arguments.
 pub(crate) fn same_command() -> io::Result<Command> {
-    let mut command = Command::new(env::current_exe()?);
-    command.args(env::args_os().skip(1));
+    let program = env::current_exe()?;
+    // The link also works for a user who may not enter the program's directory, such as root's home.
+    let mut command = if cfg!(target_os = "linux") {
+        Command::new("/proc/self/exe")
+    } else {
+        Command::new(&program)
+    };
+    command.arg0(program).args(env::args_os().skip(1));
     Ok(command)
 }
 
