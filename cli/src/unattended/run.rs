@@ -349,8 +349,11 @@ impl Run {
 
     /// Deletes the run unless paths are queued.
     pub(crate) fn end(&self) {
-        if self.queue.read().is_ok_and(|queued| queued.len() == 0) {
-            let _ = fs::remove_dir_all(self.queue.dir());
+        for _ in 0..REMOVALS_MAX {
+            let is_empty = self.queue.read().is_ok_and(|queued| queued.len() == 0);
+            if !is_empty || fs::remove_dir_all(self.queue.dir()).is_ok() {
+                return;
+            }
         }
     }
 }
@@ -366,6 +369,8 @@ pub(crate) fn state_home() -> Option<PathBuf> {
     Some(base.join("attic-node"))
 }
 
+/// The thread of a cancelled worker may still create four files, and each can make a removal fail.
+const REMOVALS_MAX: usize = 5;
 const FILTER: &str = "filter";
 const LOST: &str = "lost";
 /// Digits of the hash with which the name of a run begins.

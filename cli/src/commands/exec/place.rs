@@ -54,7 +54,8 @@ impl ExecDir {
 
     /// Removes this place and those of earlier runs, unless a process still needs them.
     pub(super) fn leave(self) {
-        drop(self.lock);
+        // Closing is not enough: a child that another thread is starting has a copy of the descriptor.
+        let _ = self.lock.unlock();
         let all = self.dir.with_file_name("");
         for entry in fs::read_dir(all).into_iter().flatten().flatten() {
             let dir = entry.path();
@@ -127,3 +128,18 @@ fn is_named_by_a_process(dir: &Path) -> Option<bool> {
 /// The whole path of a socket has at most 103 bytes on macOS.
 const SOCKET_DIR_LEN_MAX: usize = 80;
 const UNKNOWN_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_of_the_lock_does_not_keep_the_directory() {
+        let private = tempfile::tempdir().unwrap();
+        let place = ExecDir::below(private.path()).unwrap();
+        let dir = place.dir.clone();
+        let _copy = place.lock.try_clone().unwrap();
+        place.leave();
+        assert!(!dir.exists());
+    }
+}
