@@ -17,7 +17,7 @@ use crate::exit::CliError;
 use crate::format::{chain, span};
 use crate::machine::caches::{in_use, store_dir, substituter, url_in_use};
 use crate::machine::conf::sudo_user;
-use crate::machine::service;
+use crate::machine::{netrc_file, service};
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::nix_conf::cache_name;
@@ -114,6 +114,11 @@ pub(crate) async fn try_alone(client: &Client, cache: &CacheView) -> Trial {
     let Err(problem) = nix::substitute(cache, &path, &["--option", "substituters", url]) else {
         return Trial::Fetched;
     };
+    if !cache.public && netrc_file::awaits_merge(&settings) {
+        return Trial::Undecided(format!(
+            "Determinate Nix takes the token when its daemon starts; restart that, and run `attic-node doctor {name}`"
+        ));
+    }
     // Only the node that has made the test path has it.
     let mut is_there = BTreeSet::new();
     for _ in 0..BALANCER_PROBES {

@@ -42,7 +42,7 @@ pub(crate) mod hook;
 mod lock;
 pub(crate) mod narinfo_cache;
 mod netrc;
-mod netrc_file;
+pub(crate) mod netrc_file;
 pub(crate) mod new_caches;
 mod observe;
 pub(crate) mod offline;

@@ -1,5 +1,6 @@
 //! The netrc file in which a token reaches Nix.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::sys::nix_conf::syntax::is_value;
@@ -7,6 +8,7 @@ use attic_node_core::sys::nix_conf::{system_conf_dir, user_files};
 use serde_json::{Value, json};
 
 use crate::files;
+use crate::machine::netrc::Netrc;
 use crate::nix::effect::Settings;
 use crate::nix_conf::SettingsBlock;
 
@@ -54,6 +56,19 @@ impl NetrcFile {
             NetrcFile::Determinate => Path::new(DETERMINATE_CONFIG).with_file_name(OWN_NAME),
         }
     }
+}
+
+/// Whether Determinate Nix has yet to merge one of our tokens into its netrc.
+pub(crate) fn awaits_merge(settings: &Settings) -> bool {
+    if NetrcFile::of(settings) != NetrcFile::Determinate {
+        return false;
+    }
+    let source = Netrc(fs::read(NetrcFile::Determinate.path()).ok());
+    let merged = fs::read_to_string(DETERMINATE_NETRC).unwrap_or_default();
+    source
+        .entries()
+        .values()
+        .any(|token| !merged.contains(token))
 }
 
 /// Whether this configuration of Determinate Nix has our file among the sources of its netrc.

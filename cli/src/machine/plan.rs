@@ -40,6 +40,7 @@ pub(super) fn plan(observed: &Observed, wanted: &Setup) -> Vec<Step> {
     let (record, conf) = nix_conf::edit(observed, &present, wanted, &hooks);
     let is_of_user = matches!(observed.scope, Scope::User(_));
     let is_changed = changes_a_file(&sources)
+        || netrc::changes_a_source(&present, wanted)
         || changes_a_file(&variable)
         || (changes_a_file(&conf) && !is_of_user);
     let has_reload = variable.contains(&Step::run(RELOAD));

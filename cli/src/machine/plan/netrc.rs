@@ -58,6 +58,11 @@ pub(super) fn name_in_determinate(
     }
 }
 
+/// Whether a listed source of Determinate Nix changes. Its daemon reads them only when it starts.
+pub(super) fn changes_a_source(present: &Setup, wanted: &Setup) -> bool {
+    changed(present, wanted).any(|(old, _)| old.file == NetrcFile::Determinate && old.is_named)
+}
+
 fn edited_config(observed: &Observed, is_named: bool) -> Option<String> {
     if observed.facts.is_determinate_config_generated {
         return None;

@@ -207,6 +207,19 @@ fn a_token_that_determinate_nix_does_not_read_is_reported_on_each_try() {
 }
 
 #[test]
+fn each_new_token_restarts_determinate_nix() {
+    let mut world = World::new("");
+    world.facts.netrcs = vec![NetrcFile::Determinate];
+    for token in ["first", "second"] {
+        let steps = world.apply(|wanted| wanted.netrcs[0].set(Login::Machine, "host", Some(token)));
+        assert!(
+            matches!(steps.last(), Some(Step::RestartDaemon(_))),
+            "{steps:?}"
+        );
+    }
+}
+
+#[test]
 fn the_filter_of_the_pusher_is_read_back_from_its_unit_or_plist() {
     let words = ["--exclude=*", "--exclude=-g++?=.*", "--size-max=1000"];
     let filter = FilterArgs::from_words(words.into_iter());

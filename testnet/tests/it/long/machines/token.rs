@@ -41,11 +41,17 @@ fn root_and_a_trusted_user_can_each_give_the_daemon_a_token() {
 fn determinate_nix_gets_the_token_as_a_source_of_its_netrc() {
     let mut lab = Lab::new();
     let machine = lab.machine();
-    machine.root_ok(
+    let used = machine.root_ok(
         r#"echo netrc-file = /nix/var/determinate/netrc >> /etc/nix/nix.conf; mkdir /etc/determinate
         echo '{"authentication": {"additionalNetrcSources": ["/mine"]}, "other": 1}' > /etc/determinate/config.json
         attic-node install; attic-node cache create team --private; attic-node use team --system"#,
     );
+    // No daemon merges the sources here.
+    assert!(
+        !used.stderr.contains("Nix substitutes from \"team\""),
+        "{used}"
+    );
+    used.prints("takes the token when its daemon starts");
     let config = || machine.root_ok("cat /etc/determinate/config.json").json();
     let expected = |sources: &[&str]| serde_json::json!({ "authentication": { "additionalNetrcSources": sources }, "other": 1 });
     let source = "/etc/determinate/attic-node.netrc";
