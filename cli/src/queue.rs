@@ -1,14 +1,14 @@
 //! An on-disk queue of paths to push, so a post-build-hook does not hold up the build.
 //!
 //! ```text
-//! incoming   records that hooks add, one a line
-//! taken      the same, while a worker reads it
-//! pending    all other waiting paths, written by workers
-//! lock       held by the worker whose turn it is
-//! target     the cache and the filter of the last worker, for `status`
-//! roots/     links that keep paths from Nix's collector; running workers share a lock on it
-//! claims/    the builds that are left to an `exec`
-//! dropped/   counts of the paths that were never pushed
+//! incoming       records that hooks add, one a line
+//! taken          the same, while a worker reads it
+//! pending        all other waiting paths, written by workers
+//! lock           held by the worker whose turn it is
+//! target         the cache and the filter of the last worker, for `status`
+//! roots/         links that keep paths from Nix's collector; running workers share a lock on it
+//! reservations/  the builds that are left to an `exec`
+//! dropped/       counts of the paths that were never pushed
 //! ```
 //!
 //! A hook never waits. Hooks take a shared lock on `incoming`; a worker renames the file, then

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use attic_node_core::api::PLAN_PATHS_MAX;
 use attic_node_core::nix_store::inputs::Inputs;
-use attic_node_core::sys::push_queue::claims::ExecClaims;
+use attic_node_core::sys::push_queue::reservations::ExecReservations;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
@@ -242,7 +242,7 @@ pub(crate) struct BatchPusher<'a> {
     pub(crate) store: LocalStore,
     observer: Arc<dyn Observer>,
     /// Paths among these count as done, and are not pushed.
-    pub(crate) claims: Option<ExecClaims>,
+    pub(crate) reservations: Option<ExecReservations>,
     /// Collects the excluded paths, for a command that names them at its end.
     pub(crate) excluded: Option<Queue>,
     /// The start of a CI job. What the job makes from then on is pushed even if no member can tell
@@ -291,7 +291,7 @@ impl<'a> BatchPusher<'a> {
             args,
             store: args.local_store()?,
             observer,
-            claims: None,
+            reservations: None,
             excluded: None,
             job_start: None,
             private_inputs: PrivatePaths::HoldBack,
@@ -432,11 +432,11 @@ impl<'a> BatchPusher<'a> {
             unless_postponed(self.empty_plan().await?).await?;
         }
         let mut paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
-        if let Some(claims) = &self.claims {
-            claims.await_latest().await;
+        if let Some(reservations) = &self.reservations {
+            reservations.await_latest().await;
             paths.retain(|path| {
                 let mut names = batch[path].derivation.iter().chain([path]);
-                !names.any(|name| claims.contains(name))
+                !names.any(|name| reservations.contains(name))
             });
         }
         let store = self.store.clone();
@@ -466,14 +466,14 @@ impl<'a> BatchPusher<'a> {
             plan.unknown.retain(|path| !own.contains(path));
         }
         plan.hold_back_unknown();
-        if let Some(claims) = &self.claims
+        if let Some(reservations) = &self.reservations
             && self.private_inputs == PrivatePaths::HoldBack
             && !plan.is_private()
         {
             // Another build may need one that its `exec` has yet to push.
             plan.hold_back_private(|LocalPath { info, .. }| {
                 let mut names = info.deriver.iter().chain([&info.path]);
-                names.any(|name| claims.contains(name))
+                names.any(|name| reservations.contains(name))
             });
         }
         plan.hold_back_quarantined(|path, quarantine| {

@@ -74,9 +74,9 @@ pub(crate) struct HookArgs {
     /// Nix's directory of roots; the queue is then that of `exec` or of a job
     #[arg(long, hide = true, value_parser = file())]
     pub(crate) gcroots: Option<PathBuf>,
-    /// Directories in which to claim the paths
-    #[arg(long, hide = true, value_parser = file())]
-    pub(crate) claims: Vec<PathBuf>,
+    /// Directories in which to reserve the paths
+    #[arg(long = "claims", value_name = "CLAIMS", hide = true, value_parser = file())]
+    pub(crate) reservations: Vec<PathBuf>,
 }
 
 #[derive(Args, Debug)]

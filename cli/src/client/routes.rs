@@ -15,7 +15,7 @@ use attic_node_core::api::diagnosis::Diagnosis;
 use attic_node_core::api::insight::{About, Progress};
 use attic_node_core::api::own_builds::{CopiesQuery, OwnBuilds};
 use attic_node_core::api::pushers::{KnownNode, MemberPushes, Namesake};
-use attic_node_core::api::sharing::{Claims, MissingReference, ShareChange, SharingStatus};
+use attic_node_core::api::sharing::{MissingReference, Reservations, ShareChange, SharingStatus};
 use attic_node_core::api::tickets::{TicketRevoke, TicketRevoked, TicketView};
 use attic_node_core::api::token::{
     TokenCreate, TokenCreated, TokenDerived, TokenExchange, TokenInspect, TokenReport, TokenRevoke,
@@ -291,8 +291,8 @@ impl Client {
         self.call(call).await.map(drop)
     }
 
-    pub(crate) async fn claim(&self, claims: &Claims) -> Result<()> {
-        let call = Call::post("queue/claims", claims).fail_fast();
+    pub(crate) async fn reserve(&self, reservations: &Reservations) -> Result<()> {
+        let call = Call::post("queue/reservations", reservations).fail_fast();
         self.call(call).await.map(drop)
     }
 

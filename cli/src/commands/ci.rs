@@ -45,7 +45,7 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     let context = job.context(ui);
     let args = job.send_args();
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, false))?;
-    pusher.claims = Some(dir.claims());
+    pusher.reservations = Some(dir.reservations());
     pusher.job_start = job.mark;
     pusher.private_inputs = PrivatePaths::Report;
     let run = job.run();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use self::private::Claimer;
+use self::private::Reserver;
 use self::watcher::Watcher;
 use crate::args::unattended::ExecArgs;
 use crate::context::Context;
@@ -39,11 +39,11 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let runs = place::private_dir(&store, |_| true)?.join("runs");
     let store_dir = store.physical_dir.display().to_string();
     let (run, _owner) = Run::begin(&runs, &[&node, args.cache.as_str(), &store_dir])?;
-    let mut claimer = None;
+    let mut reserver = None;
     if is_private {
-        claimer = Claimer::start(context, &args.cache).await;
+        reserver = Reserver::start(context, &args.cache).await;
     }
-    let ended = run_and_push(context, args, &run, &mut pusher, claimer).await;
+    let ended = run_and_push(context, args, &run, &mut pusher, reserver).await;
     run.end();
     ended
 }
@@ -53,7 +53,7 @@ async fn run_and_push(
     args: &ExecArgs,
     run: &Run,
     pusher: &mut BatchPusher<'_>,
-    claimer: Option<Claimer>,
+    reserver: Option<Reserver>,
 ) -> Result<()> {
     let ui = &context.ui;
     let store = pusher.store.clone();
@@ -66,7 +66,7 @@ async fn run_and_push(
     let mark = store.mark().ok();
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
-    let begun = claimer.as_ref().map(|claimer| claimer.begun.clone());
+    let begun = reserver.as_ref().map(|reserver| reserver.begun.clone());
     let watcher = Watcher::start(ui, &mut command, &store, run, begun)?;
     let pushing = async {
         // Paths that stay queued are tried again, and reported, at the end.
@@ -78,13 +78,13 @@ async fn run_and_push(
         status = pushing => status,
     };
     let queued = watcher.stop().await;
-    let has_claimed = claimer.is_some();
-    if let Some(claimer) = claimer {
-        claimer.stop().await;
+    let has_reserved = reserver.is_some();
+    if let Some(reserver) = reserver {
+        reserver.stop().await;
     }
     let status = status?;
     let has_missed = mark.is_some_and(|mark| warn_of_unseen(ui, run, &store, mark));
-    if has_missed && has_claimed {
+    if has_missed && has_reserved {
         ui.warn(
             "this machine's service may push those builds to its own cache, which may be public",
         );

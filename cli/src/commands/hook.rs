@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, panic, process, thread};
 
-use attic_node_core::sys::push_queue::claims::ExecClaims;
 use attic_node_core::sys::push_queue::dropped::DropCause;
+use attic_node_core::sys::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
 use clap::Parser;
 use thiserror::Error;
@@ -20,7 +20,7 @@ use crate::args::{Cli, GlobalArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::machine::hook::CLAIMED;
+use crate::machine::hook::RESERVED;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::roots::{add_indirect_root, add_queue_root, ensure_link};
 use crate::nix::{LocalStore, build_time};
@@ -112,14 +112,14 @@ enum HookError {
 }
 
 fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
-    if args.gcroots.is_none() && env::var_os(CLAIMED).is_some() {
+    if args.gcroots.is_none() && env::var_os(RESERVED).is_some() {
         return Ok(());
     }
     let batch = built()?;
     let queue = Queue::new(context.queue_dir(&args.queue)?);
     let store = LocalStore::assumed();
     as_owner(&queue, || match args.gcroots {
-        Some(_) => add_to_run(&queue, &batch, &args.claims),
+        Some(_) => add_to_run(&queue, &batch, &args.reservations),
         None => add_to_queue(&queue, &batch, &store),
     })?;
     // Only root may write below `gcroots`. Nix spares the outputs until its hook has returned.
@@ -158,7 +158,7 @@ fn add_to_queue(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), 
     Ok(added?)
 }
 
-fn add_to_run(queue: &Queue, batch: &Batch, claims: &[PathBuf]) -> Result<(), HookError> {
+fn add_to_run(queue: &Queue, batch: &Batch, reservations: &[PathBuf]) -> Result<(), HookError> {
     queue.create()?;
     let derivation = PathBuf::from(env::var_os("DRV_PATH").unwrap_or_default());
     for path in batch.keys() {
@@ -166,9 +166,9 @@ fn add_to_run(queue: &Queue, batch: &Batch, claims: &[PathBuf]) -> Result<(), Ho
         let _ = ensure_link(&target, &queue.root_of(path));
     }
     Run::at(queue.dir()).add_rooted(batch)?;
-    for dir in claims {
+    for dir in reservations {
         for path in batch.keys() {
-            ExecClaims(dir.clone()).add(path);
+            ExecReservations(dir.clone()).add(path);
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::path_filter::QueueTarget;
-use attic_node_core::sys::push_queue::claims::ExecClaims;
+use attic_node_core::sys::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -50,7 +50,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
         context.ui.warn(chain(&error));
     }
     let mut pusher = BatchPusher::new(context, &args.cache, &send, observer)?;
-    pusher.claims = Some(ExecClaims::of_queue(queue.dir()));
+    pusher.reservations = Some(ExecReservations::of_queue(queue.dir()));
     signals
         .stop(push_all(context, args, &queue, &mut pusher))
         .await?;
@@ -140,7 +140,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let observer = observer(&context.ui, args.run.json, true);
     let send = send_args(&queue, &args.run.send);
     let mut pusher = BatchPusher::new(context, &args.run.cache, &send, observer)?;
-    pusher.claims = Some(ExecClaims::of_queue(queue.dir()));
+    pusher.reservations = Some(ExecReservations::of_queue(queue.dir()));
     let ui = &context.ui;
     let cache = &args.run.cache;
     let patience = Patience {

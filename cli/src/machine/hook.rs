@@ -95,8 +95,8 @@ pub(crate) struct RunHook<'a> {
     pub(crate) program: &'a Path,
     pub(crate) queue: PathBuf,
     pub(crate) gcroots: PathBuf,
-    /// The directories in which it claims the paths.
-    pub(crate) claims: Vec<PathBuf>,
+    /// The directories in which it reserves the paths.
+    pub(crate) reservations: Vec<PathBuf>,
     /// Whether the hook of the machine's own queue is to leave the paths out.
     pub(crate) is_exclusive: bool,
 }
@@ -106,13 +106,13 @@ impl RunHook<'_> {
     pub(crate) fn script(&self, next: Option<&str>) -> String {
         let [program, queue, gcroots] = [self.program, &self.queue, &self.gcroots].map(quote_path);
         let mut line = format!("{program} hook --queue {queue} --gcroots {gcroots}");
-        for dir in &self.claims {
+        for dir in &self.reservations {
             line += &format!(" --claims {}", quote_path(dir));
         }
         // The run may be over, or belong to root while Nix runs as its single user.
         let mut queues = format!("# {SIGNATURE}\n[ ! -w {queue} ] || {line}\n");
         if self.is_exclusive {
-            queues += &format!("export {CLAIMED}=1\n");
+            queues += &format!("export {RESERVED}=1\n");
         }
         format!("#!/bin/sh\n{queues}{}", go_on_to(next))
     }
@@ -206,7 +206,7 @@ pub(crate) fn warn_if_in_use(ui: &Ui) {
 
 pub(crate) const SETTING: &str = "post-build-hook";
 /// Set for the hooks that come after that of an `exec` for a private cache.
-pub(crate) const CLAIMED: &str = "ATTIC_NODE_CLAIMED";
+pub(crate) const RESERVED: &str = "ATTIC_NODE_RESERVED";
 const SIGNATURE: &str = "Written by `attic-node queue hook`.";
 
 /// The hook of `install --push`.

@@ -4,7 +4,7 @@
 //! job.json      the job; anybody can read it, and it has no secret
 //! token ca.pem  for the endpoint
 //! node/         the data of the job's own node
-//! claims/       see `Claims`
+//! claims/       see `ExecReservations`
 //! runs/         its builds, and those that earlier jobs could not push
 //! failed/       a file for each job that has ended without all of its pushes
 //! ```

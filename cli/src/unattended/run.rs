@@ -236,9 +236,12 @@ impl Run {
         limit: Duration,
     ) -> Result<u64> {
         let seen = self.seen.read()?;
-        let claims = pusher.claims.clone();
-        let is_claimed =
-            |path: &StorePath| claims.as_ref().is_some_and(|claims| claims.contains(path));
+        let reservations = pusher.reservations.clone();
+        let is_reserved = |path: &StorePath| {
+            reservations
+                .as_ref()
+                .is_some_and(|reservations| reservations.contains(path))
+        };
         let queued = self.queue.read()?;
         let mut own = BTreeSet::new();
         for (path, entry) in seen.entries().iter().chain(queued.entries()) {
@@ -263,7 +266,7 @@ impl Run {
             })
             .await;
         }
-        own.retain(|path| !is_claimed(path));
+        own.retain(|path| !is_reserved(path));
         let built = own.len() as u64;
         let own = &own - &self.name_excluded(ui)?;
         let lost = self.name_lost(ui);

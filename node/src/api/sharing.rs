@@ -6,7 +6,7 @@
 //! GET  nix-store/paths               -> [StorePath]    those that are offered, or would be (?builds=BOOL)
 //! GET  nix-store/missing             -> [MissingReference]
 //! POST nix-store/private  [hash]     -> 204            paths of this store that go to a private cache; also for guests
-//! POST queue/claims       Claims     -> 204            also for guests
+//! POST queue/reservations  Reservations -> 204         also for guests
 //! ```
 
 use attic_store::StorePath;
@@ -66,7 +66,7 @@ impl OfferStatus {
 
 /// Builds of an `exec` for a private cache, which the service is not to push.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claims {
+pub struct Reservations {
     /// A number that this `exec` has chosen.
     pub exec: u64,
     /// The derivations that have begun since its last request.

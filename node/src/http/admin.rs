@@ -98,7 +98,7 @@ async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
 /// The handlers leave out what is private.
 fn is_open_to_guests(server: &Server, method: &Method, path: &str) -> bool {
     if method != Method::GET {
-        return matches!(path, "/nix-store/private" | "/queue/claims");
+        return matches!(path, "/nix-store/private" | "/queue/reservations");
     }
     match path
         .strip_prefix("/caches/")

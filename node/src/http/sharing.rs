@@ -12,13 +12,13 @@ use hyper::StatusCode;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::sharing::{Claims, MissingReference, ShareChange, SharingStatus};
+use crate::api::sharing::{MissingReference, Reservations, ShareChange, SharingStatus};
 use crate::auth::Caller;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
 use crate::service::status::overview::sharing_for_guest;
-use crate::sys::push_queue::claims::ExecClaims;
+use crate::sys::push_queue::reservations::ExecReservations;
 use crate::sys::task::blocking;
 
 pub(super) fn routes() -> Router<Arc<Server>> {
@@ -27,15 +27,21 @@ pub(super) fn routes() -> Router<Arc<Server>> {
         .route("/nix-store/paths", get(paths))
         .route("/nix-store/missing", get(missing))
         .route("/nix-store/private", post(remember_private))
-        .route("/queue/claims", post(claim))
+        .route("/queue/reservations", post(reserve))
 }
 
-async fn claim(server: Shared, request: Request) -> Result<StatusCode, Failure> {
-    let claims: Claims = server.json(request).await?;
-    let files = ExecClaims::of_queue(&server.local.data.queue());
-    blocking(move || files.renew(claims.exec, &claims.derivations, claims.is_over))
-        .await
-        .map_err(Failure::internal)?;
+async fn reserve(server: Shared, request: Request) -> Result<StatusCode, Failure> {
+    let reservations: Reservations = server.json(request).await?;
+    let files = ExecReservations::of_queue(&server.local.data.queue());
+    blocking(move || {
+        files.renew(
+            reservations.exec,
+            &reservations.derivations,
+            reservations.is_over,
+        )
+    })
+    .await
+    .map_err(Failure::internal)?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -10,8 +10,8 @@ use std::path::Path;
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
-pub mod claims;
 pub mod dropped;
+pub mod reservations;
 pub mod roots;
 
 /// One line of the files.

@@ -113,7 +113,7 @@ async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
     let context = job.context(ui);
     let args = job.send_args();
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, true))?;
-    pusher.claims = Some(job.dir.claims());
+    pusher.reservations = Some(job.dir.reservations());
     pusher.job_start = job.mark;
     pusher.private_inputs = PrivatePaths::Report;
     let run = job.run();
@@ -213,8 +213,9 @@ async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
 }
 
 fn queue_again(job: &Job, store: &LocalStore) -> Result<()> {
-    let claims = job.dir.claims();
-    job.run().queue_again(store, |path| !claims.contains(path))
+    let reservations = job.dir.reservations();
+    job.run()
+        .queue_again(store, |path| !reservations.contains(path))
 }
 
 /// Undoes as much of `ci start` as was done.

@@ -82,7 +82,7 @@ pub(super) fn add(
             program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
             queue: job.run().queue.dir().to_owned(),
             gcroots: store.gcroots(),
-            claims: Vec::new(),
+            reservations: Vec::new(),
             is_exclusive: false,
         };
         wanted.job_hook = Hook::running(

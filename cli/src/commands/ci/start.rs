@@ -189,10 +189,10 @@ async fn set_up(
         ));
         return Ok(());
     }
-    let claims = job.dir.claims();
-    claims
+    let reservations = job.dir.reservations();
+    reservations
         .create()
-        .map_err(CliError::file("create", &claims.0))?;
+        .map_err(CliError::file("create", &reservations.0))?;
     inherit(ui, job).await?;
     job.pusher()
         .start(&job.global_args(), &["ci", "push"], &[])?;

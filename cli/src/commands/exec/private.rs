@@ -5,8 +5,8 @@
 
 use std::mem;
 
-use attic_node_core::api::sharing::{Claims, ShareState};
-use attic_node_core::sys::push_queue::claims::RENEW_EVERY;
+use attic_node_core::api::sharing::{Reservations, ShareState};
+use attic_node_core::sys::push_queue::reservations::RENEW_EVERY;
 use attic_store::{CacheName, StorePath};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
@@ -20,16 +20,16 @@ use crate::machine::unit::pushed_cache;
 use crate::nix::effect::Settings;
 
 /// Tells the node of builds.
-pub(super) struct Claimer {
+pub(super) struct Reserver {
     /// Takes the derivations that begin.
     pub(super) begun: UnboundedSender<String>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
-impl Claimer {
+impl Reserver {
     /// Warns where the builds would become public all the same. `None` if nothing else pushes them.
-    pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Claimer> {
+    pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Reserver> {
         warn_of_shared_builds(context, cache).await;
         let settings = Settings::of_user().unwrap_or_default();
         let service_cache = pushed_cache(&settings);
@@ -38,11 +38,11 @@ impl Claimer {
         {
             return None;
         }
-        let mut claims = Claims {
+        let mut reservations = Reservations {
             exec: std::process::id().into(),
-            ..Claims::default()
+            ..Reservations::default()
         };
-        if let Err(cause) = send(context, &mut claims).await {
+        if let Err(cause) = send(context, &mut reservations).await {
             let to = service_cache.map_or("its own cache".to_owned(), |name| format!("\"{name}\""));
             context.ui.warn(format_args!(
                 "this machine may also push these builds to {to}, which may be public: its node cannot be told to leave them out: {cause}"
@@ -53,8 +53,13 @@ impl Claimer {
         }
         let (begun, derivations) = unbounded_channel();
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(send_all(context.clone(), claims, derivations, stopped));
-        Some(Claimer { begun, stop, task })
+        let task = tokio::spawn(send_all(
+            context.clone(),
+            reservations,
+            derivations,
+            stopped,
+        ));
+        Some(Reserver { begun, stop, task })
     }
 
     pub(super) async fn stop(self) {
@@ -83,30 +88,32 @@ async fn warn_of_shared_builds(context: &Context, cache: &CacheName) {
 
 async fn send_all(
     context: Context,
-    mut claims: Claims,
+    mut reservations: Reservations,
     mut derivations: UnboundedReceiver<String>,
     mut stopped: oneshot::Receiver<()>,
 ) {
     let mut begun = Vec::new();
-    while !claims.is_over {
+    while !reservations.is_over {
         // A node that restarts must hear of the builds before its pusher gets to them.
-        let pause = if claims.derivations.is_empty() {
+        let pause = if reservations.derivations.is_empty() {
             RENEW_EVERY
         } else {
             RENEW_EVERY / 10
         };
         tokio::select! {
             biased;
-            1.. = derivations.recv_many(&mut begun, CLAIMS_MAX) => {}
-            _ = &mut stopped => claims.is_over = true,
+            1.. = derivations.recv_many(&mut begun, RESERVATIONS_MAX) => {}
+            _ = &mut stopped => reservations.is_over = true,
             () = sleep(pause) => {}
         }
         let parse = |path: &String| path.rsplit('/').next()?.parse::<StorePath>().ok();
-        claims.derivations.extend(begun.iter().filter_map(parse));
+        reservations
+            .derivations
+            .extend(begun.iter().filter_map(parse));
         begun.clear();
-        if let Err(cause) = send(&context, &mut claims).await
-            && claims.is_over
-            && !claims.derivations.is_empty()
+        if let Err(cause) = send(&context, &mut reservations).await
+            && reservations.is_over
+            && !reservations.derivations.is_empty()
         {
             context.ui.warn(format_args!(
                 "this machine's service was not told to leave some builds out: {cause}"
@@ -115,25 +122,25 @@ async fn send_all(
     }
 }
 
-/// Leaves the derivations in `claims` that the node has not taken.
-async fn send(context: &Context, claims: &mut Claims) -> Result<(), String> {
+/// Leaves the derivations in `reservations` that the node has not taken.
+async fn send(context: &Context, reservations: &mut Reservations) -> Result<(), String> {
     // The node may have restarted with another address or token.
     let node = context.own_node().map_err(|error| chain(&error))?;
     loop {
-        let later = claims
+        let later = reservations
             .derivations
-            .split_off(claims.derivations.len().min(CLAIMS_MAX));
-        let sent = node.claim(claims).await;
-        let tried = mem::replace(&mut claims.derivations, later);
+            .split_off(reservations.derivations.len().min(RESERVATIONS_MAX));
+        let sent = node.reserve(reservations).await;
+        let tried = mem::replace(&mut reservations.derivations, later);
         if let Err(error) = sent {
-            claims.derivations.extend(tried);
+            reservations.derivations.extend(tried);
             return Err(chain(&error));
         }
-        if claims.derivations.is_empty() {
+        if reservations.derivations.is_empty() {
             return Ok(());
         }
     }
 }
 
 /// So many fit the body of a request.
-const CLAIMS_MAX: usize = 256;
+const RESERVATIONS_MAX: usize = 256;

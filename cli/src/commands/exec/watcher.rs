@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, mem};
 
-use attic_node_core::sys::push_queue::claims::ExecClaims;
+use attic_node_core::sys::push_queue::reservations::ExecReservations;
 use attic_store::StorePath;
 use tokio::net::UnixListener;
 use tokio::process::Command;
@@ -60,9 +60,10 @@ impl Watcher {
         begun: Option<UnboundedSender<String>>,
     ) -> Result<Watcher> {
         let settings = Settings::of_user().map_err(CliError::NixSettings)?;
-        let claims: Vec<ExecClaims> = JobDir::all().iter().map(JobDir::claims).collect();
-        for claims in &claims {
-            claims.announce();
+        let reservations: Vec<ExecReservations> =
+            JobDir::all().iter().map(JobDir::reservations).collect();
+        for reservations in &reservations {
+            reservations.announce();
         }
         let named = settings.get("store").unwrap_or("auto");
         let mut config = env::var("NIX_CONFIG").unwrap_or_default();
@@ -79,7 +80,7 @@ impl Watcher {
                 ui: ui.clone(),
                 store: store.clone(),
                 run: run.clone(),
-                claims,
+                reservations,
             };
             let way = queuer.serve(listener, daemon, begun);
             Watcher { place, way }
@@ -89,7 +90,10 @@ impl Watcher {
                 program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
                 queue: run.queue.dir().to_owned(),
                 gcroots: store.gcroots(),
-                claims: claims.into_iter().map(|claims| claims.0).collect(),
+                reservations: reservations
+                    .into_iter()
+                    .map(|reservations| reservations.0)
+                    .collect(),
                 is_exclusive: begun.is_some(),
             };
             let next = hook::configured(&settings);
@@ -163,7 +167,7 @@ struct Queuer {
     ui: Ui,
     store: LocalStore,
     run: Run,
-    claims: Vec<ExecClaims>,
+    reservations: Vec<ExecReservations>,
 }
 
 impl Queuer {
@@ -238,9 +242,9 @@ impl Queuer {
         let batch: Batch = valid
             .map(|path| (path.info.path, QueueEntry::new(unix_now())))
             .collect();
-        for claims in &self.claims {
+        for reservations in &self.reservations {
             for path in batch.keys() {
-                claims.add(path);
+                reservations.add(path);
             }
         }
         self.run.add(&self.store, &batch)?;

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use attic_node_core::sys::push_queue::claims::ExecClaims;
+use attic_node_core::sys::push_queue::reservations::ExecReservations;
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
@@ -47,8 +47,8 @@ impl JobDir {
         self.0.join("runs")
     }
 
-    pub(crate) fn claims(&self) -> ExecClaims {
-        ExecClaims(self.0.join("claims"))
+    pub(crate) fn reservations(&self) -> ExecReservations {
+        ExecReservations(self.0.join("claims"))
     }
 
     /// Records why a job has not pushed all, for each later `ci finish` of it; `None` forgets that.

@@ -1,6 +1,6 @@
 //! The builds of an `exec`, which another pusher on the machine leaves to it.
 //!
-//! A claim is an empty file, named after a path or a derivation. For as long as a CI job runs, it has
+//! A reservation is an empty file, named after a path or a derivation. For as long as a CI job runs, it has
 //! a directory in which any user can make them. In the service's queue, the node makes them for `exec`.
 
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -12,14 +12,14 @@ use std::time::{Duration, SystemTime};
 use attic_store::StorePath;
 use tokio::time::sleep;
 
-/// The directory of the claims.
+/// The directory of the reservations.
 #[derive(Clone, Debug)]
-pub struct ExecClaims(pub PathBuf);
+pub struct ExecReservations(pub PathBuf);
 
-impl ExecClaims {
-    /// Those that the worker of a queue honours.
-    pub fn of_queue(queue: &Path) -> ExecClaims {
-        ExecClaims(queue.join("claims"))
+impl ExecReservations {
+    /// The reservations that the worker of a queue honours.
+    pub fn of_queue(queue: &Path) -> ExecReservations {
+        ExecReservations(queue.join("reservations"))
     }
 
     /// Makes the directory of a job.
@@ -28,7 +28,7 @@ impl ExecClaims {
         fs::set_permissions(&self.0, Permissions::from_mode(0o1733))
     }
 
-    /// Tells the job that claims may follow. Does nothing without a job.
+    /// Tells the job that reservations may follow. Does nothing without a job.
     pub fn announce(&self) {
         let _ = File::create_new(self.0.join(ANNOUNCED));
     }
@@ -38,7 +38,7 @@ impl ExecClaims {
         let _ = File::create_new(self.0.join(path.to_string()));
     }
 
-    /// Adds the claims of the `exec` with this id, and notes whether it still runs. Blocks.
+    /// Adds the reservations of the `exec` with this id, and notes whether it still runs. Blocks.
     pub(crate) fn renew(&self, exec: u64, paths: &[StorePath], is_over: bool) -> io::Result<()> {
         let running = self.0.join(RUNNING);
         DirBuilder::new()
@@ -54,7 +54,7 @@ impl ExecClaims {
         if is_over {
             fs::remove_file(sign)?;
             for (file, age) in files(&self.0).chain(files(&running)) {
-                if age > CLAIMS_LAST {
+                if age > RESERVATIONS_LAST {
                     // Another request may have been faster.
                     let _ = fs::remove_file(file);
                 }
@@ -63,13 +63,13 @@ impl ExecClaims {
         Ok(())
     }
 
-    /// Whether a path or derivation is claimed.
+    /// Whether a path or derivation is reserved.
     pub fn contains(&self, path: &StorePath) -> bool {
-        let claim = self.0.join(path.to_string());
-        age_of(&claim).is_some_and(|age| age <= CLAIMS_LAST)
+        let file = self.0.join(path.to_string());
+        age_of(&file).is_some_and(|age| age <= RESERVATIONS_LAST)
     }
 
-    /// Another pusher's hook may hear of a build a moment before `exec` has claimed it.
+    /// Another pusher's hook may hear of a build a moment before `exec` has reserved it.
     pub async fn await_latest(&self) {
         let mut running = files(&self.0.join(RUNNING));
         if age_of(&self.0.join(ANNOUNCED)).is_some()
@@ -93,6 +93,6 @@ fn age_of(file: &Path) -> Option<Duration> {
 /// How often an `exec` tells the node that it still runs.
 pub const RENEW_EVERY: Duration = Duration::from_secs(2);
 /// A day longer than a path stays in a queue.
-const CLAIMS_LAST: Duration = Duration::from_secs(8 * 86_400);
+const RESERVATIONS_LAST: Duration = Duration::from_secs(8 * 86_400);
 const ANNOUNCED: &str = "exec";
 const RUNNING: &str = "running";
