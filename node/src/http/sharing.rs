@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::io;
 use std::sync::Arc;
 
 use attic_store::{StorePath, StorePathHash};
@@ -41,7 +42,10 @@ async fn reserve(server: Shared, request: Request) -> Result<StatusCode, Failure
         )
     })
     .await
-    .map_err(Failure::internal)?;
+    .map_err(|error| match error.kind() {
+        io::ErrorKind::QuotaExceeded => conflict(error),
+        _ => Failure::internal(error),
+    })?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use attic_store::StorePath;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 /// The directory of the reservations.
@@ -39,12 +40,28 @@ impl ExecReservations {
     }
 
     /// Adds the reservations of the `exec` with this id, and notes whether it still runs. Blocks.
+    ///
+    /// **Errors**: `QuotaExceeded` if there would be too many; none is added then.
     pub(crate) fn renew(&self, exec: u64, paths: &[StorePath], is_over: bool) -> io::Result<()> {
+        // Concurrent requests must not count the same room.
+        static RENEWING: Mutex<()> = Mutex::new(());
+        let _renewing = RENEWING.lock();
         let running = self.0.join(RUNNING);
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&running)?;
+        let has_room = || count(&self.0) + count(&running) + paths.len() < FILES_MAX;
+        if is_over || !has_room() {
+            remove_older(&self.0, RESERVATIONS_LAST);
+            remove_older(&running, RUNNING_LASTS);
+            if !has_room() {
+                let message = format!(
+                    "the queue is at its limit of {FILES_MAX} reserved builds; each expires after 8 days"
+                );
+                return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
+            }
+        }
         let touch = |file: PathBuf| File::create(file)?.set_modified(SystemTime::now());
         for path in paths {
             touch(self.0.join(path.to_string()))?;
@@ -53,12 +70,6 @@ impl ExecReservations {
         touch(sign.clone())?;
         if is_over {
             fs::remove_file(sign)?;
-            for (file, age) in files(&self.0).chain(files(&running)) {
-                if age > RESERVATIONS_LAST {
-                    // Another request may have been faster.
-                    let _ = fs::remove_file(file);
-                }
-            }
         }
         Ok(())
     }
@@ -72,10 +83,22 @@ impl ExecReservations {
     /// Another pusher's hook may hear of a build a moment before `exec` has reserved it.
     pub async fn await_latest(&self) {
         let mut running = files(&self.0.join(RUNNING));
-        if age_of(&self.0.join(ANNOUNCED)).is_some()
-            || running.any(|(_, age)| age < 3 * RENEW_EVERY)
+        if age_of(&self.0.join(ANNOUNCED)).is_some() || running.any(|(_, age)| age < RUNNING_LASTS)
         {
             sleep(Duration::from_secs(2)).await;
+        }
+    }
+}
+
+fn count(dir: &Path) -> usize {
+    fs::read_dir(dir).map_or(0, Iterator::count)
+}
+
+fn remove_older(dir: &Path, age_max: Duration) {
+    for (file, age) in files(dir) {
+        if age > age_max {
+            // A file that stays is ignored for its age.
+            let _ = fs::remove_file(file);
         }
     }
 }
@@ -94,5 +117,40 @@ fn age_of(file: &Path) -> Option<Duration> {
 pub const RENEW_EVERY: Duration = Duration::from_secs(2);
 /// A day longer than a path stays in a queue.
 const RESERVATIONS_LAST: Duration = Duration::from_secs(8 * 86_400);
+/// An `exec` that is silent for this long has ended.
+const RUNNING_LASTS: Duration = RENEW_EVERY.saturating_mul(3);
+/// Reservations and running commands together. Any user of the machine can have the node add them.
+const FILES_MAX: usize = 50_000;
 const ANNOUNCED: &str = "exec";
 const RUNNING: &str = "running";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reservations_beyond_the_limit_are_refused_until_others_expire() {
+        let queue = tempfile::tempdir().unwrap();
+        let reservations = ExecReservations::of_queue(queue.path());
+        let paths: Vec<StorePath> = (0..FILES_MAX)
+            .map(|number| format!("{number:032}-a.drv").parse().unwrap())
+            .collect();
+        let (first, rest) = paths.split_at(10);
+        reservations.renew(1, first, true).unwrap();
+        let refused = reservations.renew(2, rest, false).unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::QuotaExceeded);
+        assert!(reservations.contains(&first[0]) && !reservations.contains(&rest[0]));
+
+        for (file, _) in files(&reservations.0) {
+            File::open(file)
+                .unwrap()
+                .set_modified(SystemTime::UNIX_EPOCH)
+                .unwrap();
+        }
+        // One name many times needs the same room, and makes only one file.
+        reservations
+            .renew(2, &vec![rest[0].clone(); rest.len()], false)
+            .unwrap();
+        assert!(reservations.contains(&rest[0]));
+    }
+}
