@@ -434,10 +434,7 @@ impl<'a> BatchPusher<'a> {
         let mut paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
         if let Some(reservations) = &self.reservations {
             reservations.await_latest().await;
-            paths.retain(|path| {
-                let mut names = batch[path].derivation.iter().chain([path]);
-                !names.any(|name| reservations.contains(name))
-            });
+            paths.retain(|path| !reservations.covers(path, batch[path].derivation.as_ref()));
         }
         let store = self.store.clone();
         let extent = self.args.extent();
@@ -472,8 +469,7 @@ impl<'a> BatchPusher<'a> {
         {
             // Another build may need one that its `exec` has yet to push.
             plan.hold_back_private(|LocalPath { info, .. }| {
-                let mut names = info.deriver.iter().chain([&info.path]);
-                names.any(|name| reservations.contains(name))
+                reservations.covers(&info.path, info.deriver.as_ref())
             });
         }
         plan.hold_back_quarantined(|path, quarantine| {

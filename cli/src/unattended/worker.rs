@@ -187,6 +187,12 @@ fn settle(
         .collect();
     if let Outcome::Pushed { gone, .. } = &outcome {
         queue.count_dropped(DropCause::Collected, gone.intersection(&builds).count());
+        if let Some(reservations) = &pusher.reservations {
+            let reserved = builds
+                .iter()
+                .filter(|path| reservations.covers(path, batch[*path].derivation.as_ref()));
+            queue.count_dropped(DropCause::Reserved, reserved.count());
+        }
     }
     let mut too_old = pusher.settle(&mut locked.backlog, batch, outcome);
     too_old.retain(|path| builds.contains(path));

@@ -79,6 +79,7 @@ impl Stalls {
             .chain(self.held_back)
             .chain(lost_lines(self.lost))
             .chain(dropped(self.dropped))
+            .chain(reserved(self.dropped.reserved))
             .chain(self.logs)
     }
 }
@@ -129,6 +130,18 @@ fn dropped(dropped: Dropped) -> Option<Problem> {
         ),
         "",
         "The team does not get them. Build again what you still need, or send it with `attic-node push CACHE PATH`.",
+    ))
+}
+
+/// Any user can reserve a build, and the node cannot tell whether an `exec` has pushed it.
+fn reserved(builds: u64) -> Option<Problem> {
+    if builds == 0 {
+        return None;
+    }
+    Some(Notice.of(
+        format!("Builds were left to an `exec` for a private cache in the last seven days: {builds}"),
+        "",
+        "The service does not push them. If nobody ran one, another user has reserved them: send yours with `attic-node push CACHE PATH`.",
     ))
 }
 

@@ -19,6 +19,8 @@ pub struct Dropped {
     pub too_old: u64,
     /// The queue was full.
     pub queue_full: u64,
+    /// They were left to an `exec` for a private cache.
+    pub reserved: u64,
 }
 
 /// The fields of [`Dropped`], with their bytes in the files.
@@ -31,6 +33,8 @@ pub enum DropCause {
     TooOld = b'o',
     /// See [`Dropped::queue_full`].
     QueueFull = b'f',
+    /// See [`Dropped::reserved`].
+    Reserved = b'r',
 }
 
 impl Dropped {
@@ -55,6 +59,7 @@ impl Dropped {
             dropped.collected += count(DropCause::Collected);
             dropped.too_old += count(DropCause::TooOld);
             dropped.queue_full += count(DropCause::QueueFull);
+            dropped.reserved += count(DropCause::Reserved);
         }
         dropped
     }

@@ -80,6 +80,11 @@ impl ExecReservations {
         age_of(&file).is_some_and(|age| age <= RESERVATIONS_LAST)
     }
 
+    /// Whether a build is reserved, by its path or by its derivation.
+    pub fn covers(&self, path: &StorePath, derivation: Option<&StorePath>) -> bool {
+        self.contains(path) || derivation.is_some_and(|derivation| self.contains(derivation))
+    }
+
     /// Another pusher's hook may hear of a build a moment before `exec` has reserved it.
     pub async fn await_latest(&self) {
         let mut running = files(&self.0.join(RUNNING));

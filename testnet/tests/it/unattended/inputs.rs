@@ -2,6 +2,7 @@
 
 use testnet::node::TestNode;
 use testnet::program::Outcome;
+use testnet::sys::base_name;
 
 use crate::support::narinfo_status;
 use crate::workstation::{Workstation, derivation};
@@ -137,4 +138,18 @@ fn the_builds_of_an_exec_for_a_private_cache_are_not_queued_for_the_public_one()
     };
     exec("team").prints("Nothing is queued");
     exec("main").prints("-main");
+}
+
+#[test]
+fn a_reserved_build_is_not_pushed_and_status_counts_it() {
+    let builder = Builder::new();
+    let path = builder.build(&library());
+    let body = serde_json::json!({ "exec": 1, "derivations": [base_name(&path)], "is_over": true });
+    let reply = builder
+        .node
+        .api("queue/reservations", Some(&body.to_string()));
+    assert_eq!(reply.status, 204);
+    builder.flush().succeeds();
+    assert!(!builder.is_public(&path));
+    assert_eq!(builder.node.status().dropped_builds.reserved, 1);
 }
