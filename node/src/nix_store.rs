@@ -355,8 +355,13 @@ impl NixStore {
             .closure(&paths.iter().cloned().collect())
             .ok()?;
         let closure: Vec<PathInfo> = closure.into_iter().map(|valid| valid.info).collect();
-        let is_valid = |path: &StorePath| closure.iter().any(|info| info.path == *path);
-        paths.iter().all(is_valid).then_some(closure)
+        let valid: BTreeSet<&StorePath> = closure.iter().map(|info| &info.path).collect();
+        let references = closure.iter().flat_map(|info| &info.references);
+        let is_whole = paths
+            .iter()
+            .chain(references)
+            .all(|path| valid.contains(path));
+        is_whole.then_some(closure)
     }
 
     pub(crate) fn status(&self, caches: &Caches) -> OfferStatus {
