@@ -9,8 +9,9 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::input::members::find;
-use crate::show::cluster::{advise_rotation, key_note};
-use crate::show::cluster::{patterns, warn_of_unknown};
+use crate::show::cluster::{
+    advise_rotation, key_note, patterns, warn_of_unknown, warn_of_unshared,
+};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
@@ -82,6 +83,9 @@ pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb)
         return ui.json(&reply);
     }
     show(ui, &args.node, &reply);
+    if let Ok(caches) = client.caches().await {
+        warn_of_unshared(ui, &reply.read, &reply.write, &caches);
+    }
     if members
         .iter()
         .any(|member| is_first_version(member.version.as_deref()) && member.node == node)

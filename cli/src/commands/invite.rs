@@ -10,8 +10,7 @@ use crate::args::cluster::InviteArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{count, date};
-use crate::show::cluster::{key_note, show_port};
-use crate::show::cluster::{patterns, warn_of_unknown};
+use crate::show::cluster::{key_note, patterns, show_port, warn_of_unknown, warn_of_unshared};
 use crate::ui::{Ui, unix_now};
 
 /// Prints a ticket as the only output on stdout. On a terminal, it stands in the command that uses it.
@@ -45,7 +44,7 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     // A new cluster does not list the node's caches yet.
     if let Ok(caches) = client.caches().await {
         warn_of_unknown(ui, &unknown_caches(&request, &caches));
-        warn_of_unshared(ui, &request, &caches);
+        warn_of_unshared(ui, &request.read, &request.write, &caches);
     }
     let cluster = client
         .recent_status()
@@ -120,28 +119,6 @@ fn explain_reach(ui: &Ui, request: &InviteRequest, ticket: &str) {
             "From other networks, machines join at {}",
             public.join(" or ")
         ));
-    }
-}
-
-/// The first `invite` shares only the public caches.
-fn warn_of_unshared(ui: &Ui, request: &InviteRequest, caches: &[CacheView]) {
-    let patterns: Vec<CachePattern> = request
-        .read
-        .iter()
-        .chain(&request.write)
-        .filter_map(|pattern| pattern.parse().ok())
-        .filter(|pattern| *pattern != CachePattern::any())
-        .collect();
-    for CacheView { name, shared, .. } in caches {
-        if !shared && patterns.iter().any(|pattern| pattern.matches(name)) {
-            ui.warn(format_args!(
-                "\"{name}\" is not shared, so the new member will not have it"
-            ));
-            ui.hint(format_args!(
-                "share it with: {}",
-                ui.command(format_args!("cache configure {name} --share"))
-            ));
-        }
     }
 }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use attic_node_core::api::{LeaveReply, NodeId};
+use attic_node_core::api::token::CachePattern;
+use attic_node_core::api::{CacheView, LeaveReply, NodeId};
 
 use crate::client::Client;
 use crate::format::count;
@@ -94,6 +95,27 @@ pub(crate) fn patterns(patterns: &[String]) -> String {
 /// Follows the caches that a member or ticket writes.
 pub(crate) fn key_note(no_key: bool) -> &'static str {
     if no_key { " (no key)" } else { "" }
+}
+
+/// The first `invite` shares only the public caches.
+pub(crate) fn warn_of_unshared(ui: &Ui, read: &[String], write: &[String], caches: &[CacheView]) {
+    let patterns: Vec<CachePattern> = read
+        .iter()
+        .chain(write)
+        .filter_map(|pattern| pattern.parse().ok())
+        .filter(|pattern| *pattern != CachePattern::any())
+        .collect();
+    for CacheView { name, shared, .. } in caches {
+        if !shared && patterns.iter().any(|pattern| pattern.matches(name)) {
+            ui.warn(format_args!(
+                "\"{name}\" is not shared, so the member will not have it"
+            ));
+            ui.hint(format_args!(
+                "share it with: {}",
+                ui.command(format_args!("cache configure {name} --share"))
+            ));
+        }
+    }
 }
 
 pub(crate) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {

@@ -173,3 +173,15 @@ fn retiring_a_key_signs_the_paths_that_only_it_has_signed() {
     all_answer(&cluster, &[1, 2], &path, 200);
     realise(&cluster, 1, &[&path]);
 }
+
+#[test]
+fn a_right_to_a_cache_that_is_not_shared_is_warned_of() {
+    let cluster = Cluster::new(2);
+    cluster[0].run_ok(&["cache", "create", "team", "--private"]);
+    cluster.join(1, &cluster.invite(0, &[])).succeeds();
+    let id = cluster[1].id();
+    until("the member to be listed", || cluster.peer(0, &id).is_some());
+    cluster[0]
+        .run_ok(&["member", "set", &id, "--write", "team"])
+        .prints("\"team\" is not shared");
+}
