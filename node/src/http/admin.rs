@@ -161,14 +161,15 @@ fn check_settings(rights: &Rights, caller: &Caller, patch: &CachePatch) -> Resul
     if *caller == Caller::Admin {
         return Ok(());
     }
+    if patch.quota.is_some() || patch.shared.is_some() {
+        return Err(Failure::new(ErrorKind::Forbidden, ONLY_ADMIN));
+    }
     let retention = CachePatch {
         retention_period: patch.retention_period,
         keep_references: patch.keep_references,
         ..CachePatch::default()
     };
-    let is_refused = patch.quota.is_some()
-        || patch.shared.is_some()
-        || (retention != CachePatch::default() && !rights.configure_retention)
+    let is_refused = (retention != CachePatch::default() && !rights.configure_retention)
         || (*patch != retention && !rights.configure);
     if is_refused {
         let message = "the token does not allow changing this setting";

@@ -388,3 +388,12 @@ fn a_running_watch_store_takes_up_a_new_login() {
     ));
     node.run_ok(&["ls", "main"]).prints("-later");
 }
+
+#[test]
+fn a_tenant_who_sets_a_quota_is_sent_to_the_owner() {
+    let node = TestNode::start();
+    Workstation::logged_in(&node, &token_of(&node, "alice"))
+        .run("attic-node cache create work:alice-app --quota 1GiB")
+        .fails()
+        .prints("ask the node's owner to do this");
+}
