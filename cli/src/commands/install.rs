@@ -128,6 +128,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         allowed_users::confirm()?;
     }
     note_filter(ui, &wanted);
+    warn_of_tenant(ui, &client, &wanted).await;
     if let Some(other) = other_hook
         && !other.is_chained
         && wanted.push_hook.is_wanted()
@@ -265,6 +266,16 @@ fn check_machine(service: &Context, args: &InstallArgs, conf: &Path) -> Result<O
             Err(CliError::Incomplete(other.how_to_chain()))
         }
         other => Ok(other),
+    }
+}
+
+async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &Setup) {
+    if let Some(cache) = &setup.pusher
+        && client.cache(cache).await.is_ok_and(|view| view.tenant)
+    {
+        ui.warn(format_args!(
+            "\"{cache}\" is a tenant's cache: the tenant can read this machine's builds, and Nix fetches them only after `sudo attic-node use {cache} --system`"
+        ));
     }
 }
 

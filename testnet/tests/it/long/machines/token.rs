@@ -113,3 +113,11 @@ fn the_hint_for_a_tenant_whom_the_daemon_does_not_trust_works_as_printed() {
     machine
         .root_ok("SUDO_USER=alice attic-node unuse work:team --system; test ! -e /etc/nix/netrc");
 }
+
+#[test]
+fn install_warns_of_pushing_to_a_tenants_cache() {
+    let mut lab = Lab::new();
+    lab.machine()
+        .root("attic-node install; attic-node cache create hers --tenant; attic-node install --push hers")
+        .prints("the tenant can read this machine's builds");
+}
