@@ -53,7 +53,7 @@ use crate::push::objects::Source;
 use crate::push::plan::{HoldCause, Planned, SendVerdict, decide};
 use crate::push::private::PrivatePaths;
 use crate::push::rebuilt::Quarantine;
-use crate::push::session::{Session, Sessions, request_session};
+use crate::push::session::{Session, Sessions, request_dry_run, request_session};
 use crate::push::state::PushState;
 use crate::push::upload::{InFlightLimit, Upload};
 use crate::push::window::WindowPool;
@@ -273,12 +273,7 @@ impl Plan {
         // For a real plan, the node would evict other paths to make room for the excluded ones.
         let mut request = request(cache, whole.paths.iter());
         request.recheck = options.recheck;
-        request.dry_run = true;
-        let reply = request_session(client, &request).await?;
-        if let Some(session) = &reply.session {
-            // If this fails, the session expires on its own.
-            let _ = client.end_session(&session.id).await;
-        }
+        let reply = request_dry_run(client, request).await?;
         let whole = decide(whole, &reply, options.ignore_upstream);
         let mut excluded = Vec::new();
         let mut keeps = |path: &LocalPath, reasons: &BTreeMap<StorePath, Exclusion>| {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
+use attic_node_core::api::path_filter::UpstreamKeys;
 use attic_node_core::api::{PlanPath, PushPlan, PushSession};
 use attic_node_core::nix_store::inputs::{Input, Inputs, ValidPath};
 use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
@@ -13,7 +14,7 @@ use tokio::task::spawn_blocking;
 use crate::client::ClientError;
 use crate::nix::LocalStore;
 use crate::push::rebuilt::{Quarantine, is_built_since};
-use crate::push::session::request_session;
+use crate::push::session::request_dry_run;
 use crate::push::{Plan, PushError, private};
 use crate::queue::backlog::Batch;
 
@@ -84,14 +85,8 @@ impl Plan {
             nar_hash: nar_hash(input),
             nar_size: None,
         };
-        let mut request = PushPlan::new(self.cache.clone(), inputs.iter().map(planned).collect());
-        request.dry_run = true;
-        let reply = request_session(&self.client, &request).await?;
-        if let Some(session) = &reply.session {
-            // If this fails, the session expires on its own.
-            let _ = self.client.end_session(&session.id).await;
-        }
-        Ok(reply)
+        let request = PushPlan::new(self.cache.clone(), inputs.iter().map(planned).collect());
+        request_dry_run(&self.client, request).await
     }
 
     fn sort_out(
@@ -101,6 +96,8 @@ impl Plan {
         batch: &Batch,
         verdicts: &mut Verdicts,
     ) {
+        let upstream =
+            UpstreamKeys::new(&self.reply.skip_signed_by, &self.reply.upstream_key_names);
         let quarantined: BTreeSet<&StorePathHash> = reply.quarantined.iter().collect();
         let mut unpublished: BTreeSet<&StorePathHash> = reply.missing.iter().collect();
         for hash in &reply.published {
@@ -115,7 +112,7 @@ impl Plan {
                 verdicts.quarantined.push(*place);
             } else if let Some(valid) = valid
                 && unpublished.contains(path.hash())
-                && !valid.is_fetched_with(|name| self.is_upstream_key(name))
+                && !valid.is_fetched_with(|name| upstream.has_name(name))
             {
                 verdicts.to_follow.push(*place);
             }
@@ -133,12 +130,6 @@ impl Plan {
             .iter()
             .filter(|(_, input)| found.private.contains(&input.path));
         Ok(private.map(|(place, _)| *place).collect())
-    }
-
-    fn is_upstream_key(&self, name: &str) -> bool {
-        let mut keys = self.reply.skip_signed_by.iter();
-        keys.any(|key| key.split(':').next() == Some(name))
-            || self.reply.upstream_key_names.iter().any(|key| key == name)
     }
 }
 

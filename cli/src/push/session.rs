@@ -153,6 +153,20 @@ impl Sessions {
     }
 }
 
+/// Asks the node about the paths of `plan`, without making room for them or keeping a session.
+pub(super) async fn request_dry_run(
+    client: &Client,
+    mut plan: PushPlan,
+) -> Result<PushSession, ClientError> {
+    plan.dry_run = true;
+    let reply = request_session(client, &plan).await?;
+    if let Some(session) = &reply.session {
+        // If this fails, the session expires on its own.
+        let _ = client.end_session(&session.id).await;
+    }
+    Ok(reply)
+}
+
 /// Asks the node about all paths of `plan`, in as many requests as that takes. They share one
 /// session.
 pub(super) async fn request_session(

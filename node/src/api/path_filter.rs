@@ -161,6 +161,12 @@ impl UpstreamKeys {
         UpstreamKeys::new(&cache.skip_signed_by, &cache.upstream_key_names)
     }
 
+    /// Whether one of the keys has this name.
+    pub fn has_name(&self, name: &str) -> bool {
+        self.keys.keys().iter().any(|key| key.name() == name)
+            || self.names.iter().any(|known| known == name)
+    }
+
     /// The name of the key that has signed a path, if one has.
     pub fn signer<'a>(&'a self, info: &'a PathInfo, store_dir: &StoreDir) -> Option<&'a str> {
         if let Some(key) = self

@@ -33,16 +33,15 @@ pub(crate) fn all(
     let mut pushes = false;
     let mut queued = Some(Vec::from_iter(queue));
     for cache in services.local.caches.shared() {
-        let is_target = target
-            .as_ref()
-            .is_none_or(|target| target.cache == cache.name);
         let copies = SoleCopies::new(&cluster.owners.promises, cache);
         if !copies.wants_copies() {
             continue;
         }
         let mut search = Search::new(services, &cluster, copies, &mut builds);
         search.add_pushed();
-        if is_target && let Some(queued) = queued.take() {
+        if search.is_target(target.as_ref())
+            && let Some(queued) = queued.take()
+        {
             pushes |= target.is_some();
             search.add_queued(queued, target.as_ref());
         }
@@ -64,13 +63,10 @@ pub(crate) fn of_path(
         return None;
     }
     let target = queue_target(services);
-    let is_target = target
-        .as_ref()
-        .is_none_or(|target| target.cache == copies.cache.name);
     let mut builds = OwnBuilds::default();
     let mut search = Search::new(services, &cluster, copies, &mut builds);
     search.add_stored(&[hash], 0);
-    if is_target {
+    if search.is_target(target.as_ref()) {
         let entries = queue.entries.iter();
         let queued = entries.filter(|(path, _)| *path.hash() == hash).collect();
         search.add_queued(queued, target.as_ref());
@@ -160,6 +156,10 @@ impl<'a> Search<'a> {
             builds,
             counted: BTreeSet::new(),
         }
+    }
+
+    fn is_target(&self, target: Option<&QueueTarget>) -> bool {
+        target.is_none_or(|target| target.cache == self.copies.cache.name)
     }
 
     fn has_pushed(&self) -> bool {
