@@ -81,11 +81,11 @@ pub(crate) async fn prove(client: &Client, cache: &CacheView) -> Result<String, 
     nix::substitute(cache, &path, &[]).map(|()| path)
 }
 
-/// What came of having Nix fetch a test path.
+/// The outcome of having Nix fetch a test path.
 pub(crate) enum Trial {
     Fetched,
     Failed(Problem),
-    /// With the reason. Nothing speaks against the cache.
+    /// The reason why the trial proves nothing. Nothing speaks against the cache.
     Undecided(String),
 }
 

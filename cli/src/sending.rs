@@ -248,7 +248,7 @@ pub(crate) struct BatchPusher<'a> {
     /// The start of a CI job. What the job makes from then on is pushed even if no member can tell
     /// whether it is private: it comes from no cache, and from no earlier job.
     pub(crate) job_start: Option<Mark>,
-    /// What becomes of a build that was made with a private path. Whoever names both the build and the
+    /// The rule for a build that was made with a private path. Whoever names both the build and the
     /// cache may mean to use a private tool.
     pub(crate) private_inputs: PrivatePaths,
     /// Size limit of the next batch.

@@ -185,8 +185,10 @@ impl NixStore {
             let by_names = knowledge.of_signers(hash, &signers, || details.parse());
             let by_contents = details.parse().map(|info| knowledge.of_path(&info));
             let is_built_from_private = || {
-                let built = details.parse().filter(|_| details.entry.built_here);
-                built.is_some_and(|info| self.has_private_input(&knowledge, cache, &info))
+                details.entry.built_here
+                    && details
+                        .parse()
+                        .is_some_and(|info| self.has_private_input(&knowledge, cache, &info))
             };
             [by_names]
                 .iter()

@@ -209,7 +209,7 @@ impl Tombstones {
 
     fn decode(body: &[u8]) -> Option<Tombstones> {
         let (mut tombstones, rest): (Tombstones, _) = postcard::take_from_bytes(body).ok()?;
-        // Whatever follows, all versions must obey the removal.
+        // Unreadable trailing bytes are ignored, since all versions must obey the removal.
         tombstones.builds = read(rest).unwrap_or_default();
         Some(tombstones)
     }

@@ -7,7 +7,7 @@ use attic_store::{PathInfo, StorePathHash};
 use crate::nix::Registration;
 use crate::push::plan::HoldCause;
 
-/// What a node knows of the quarantine of a path. An older one knows less.
+/// A path's quarantine, as a node reports it. An older node reports fewer fields.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Quarantine {
     at: Option<u64>,

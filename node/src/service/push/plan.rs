@@ -97,8 +97,11 @@ pub(crate) fn plan(
     quarantined_at.retain(|_, at| *at <= unix_now());
     let view = cache.view();
     let hindrance = Hindrance::of(services, cache);
-    let pushed = plan.paths.iter().filter(|_| !plan.dry_run);
-    let planned = pushed.map(|path| path.hash).collect();
+    let planned = if plan.dry_run {
+        Vec::new()
+    } else {
+        plan.paths.iter().map(|path| path.hash).collect()
+    };
     Ok(PushSession {
         session: granted,
         missing: hashes(&paths.absent),
