@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use attic_p2p::identity::{Identity, IdentityError};
-use attic_p2p::record::CacheConfig;
 use attic_store::bucket::Bucket;
 use attic_store::{Store, StoreError};
 use parking_lot::RwLock;
@@ -17,7 +16,6 @@ use crate::caches::announce::AnnounceSlot;
 use crate::caches::narinfo_memory::{Key, NarinfoMemory, Rendered};
 use crate::caches::privacy::Privacy;
 use crate::caches::publish::Publisher;
-use crate::caches::settings::Settings;
 use crate::caches::{Cache, CacheError, Caches};
 use crate::config::Config;
 use crate::local::attachments::Unattached;
@@ -116,15 +114,6 @@ impl Local {
         let (whole, name) = self.bucket.get()?;
         let part = Prefixed::new(Arc::clone(whole), prefix.to_owned());
         Some((Arc::new(part), format!("{name}{prefix}")))
-    }
-
-    /// Copies the settings that are the same on all members into a cache's configuration.
-    pub(crate) fn copy_settings(&self, settings: &Settings, config: &mut CacheConfig) {
-        let retention = settings.retention(self.config.gc.default_retention_period);
-        config.priority = settings.priority.cast_unsigned();
-        config.store_dir = settings.store_dir.clone();
-        config.retention = retention.map(|period| period.as_secs());
-        config.keep_references = settings.keep_references;
     }
 
     /// Writes a small file that must be written even on a full disk.

@@ -8,11 +8,10 @@ use attic_store::{CacheInfo, CacheName, PublicKey, SecretKey, TrustedKeys};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use crate::api::{CacheView, RetentionPeriod, RetiringKey};
 use crate::caches::audience::PrivateCache;
 use crate::caches::path_locks::PathLocks;
 use crate::caches::quota::Reservations;
-use crate::caches::settings::{Retiring, Settings};
+use crate::caches::settings::Settings;
 
 /// One cache as of one moment. A change makes a new value.
 pub(crate) struct Cache {
@@ -142,43 +141,6 @@ impl Cache {
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &SecretKey> {
         self.secret.iter().chain(&self.old_secrets)
     }
-
-    /// The API representation.
-    pub(crate) fn view(&self) -> CacheView {
-        let texts = |keys: &[PublicKey]| keys.iter().map(PublicKey::to_string).collect();
-        let settings = &self.settings;
-        let old_keys = settings.old_public_keys.iter().rev();
-        let retiring = settings
-            .retiring
-            .iter()
-            .filter(|old| settings.old_public_keys.contains(&old.key));
-        CacheView {
-            name: self.name.clone(),
-            public: settings.public,
-            priority: settings.priority,
-            store_dir: settings.store_dir.to_string(),
-            public_key: self
-                .public_key()
-                .map_or_else(String::new, |key| key.to_string()),
-            old_public_keys: old_keys.map(PublicKey::to_string).collect(),
-            ended_keys: Vec::new(),
-            skip_signed_by: texts(&settings.skip_signed_by),
-            upstream_key_names: settings.upstream_key_names.clone(),
-            cache_everything: settings.cache_everything,
-            require_signed_by: texts(&settings.require_signed_by),
-            shared: settings.shared_as.is_some(),
-            founded_as: settings.founded_as.clone(),
-            unshared_because: None,
-            older_writers: Vec::new(),
-            retention_period: settings
-                .retention_period
-                .map_or(RetentionPeriod::Global, RetentionPeriod::Period),
-            retiring_keys: retiring.map(retiring_view).collect(),
-            keep_references: settings.keep_references,
-            tenant: settings.tenant,
-            quota: settings.quota,
-        }
-    }
 }
 
 /// State shared by all versions of a cache, from creation to destruction.
@@ -210,13 +172,6 @@ pub(super) fn successor(old: &Cache, settings: Settings, secret: Option<SecretKe
     let name = old.name.clone();
     let lifecycle = Arc::clone(&old.lifecycle);
     Cache::new(old.serial, name, settings, (secret, old_secrets), lifecycle)
-}
-
-fn retiring_view(old: &Retiring) -> RetiringKey {
-    RetiringKey {
-        key: old.key.to_string(),
-        until: old.until,
-    }
 }
 
 /// The old secrets that are still valid; empty if this node cannot sign for the cache.

@@ -88,22 +88,16 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     let name = VAULT.parse().unwrap();
     let signing = SecretKey::generate("vault-1", [5; 32]).unwrap();
     let config = CacheConfig {
-        genesis: CacheGenesis {
-            name,
-            owner: owner.node_id(),
-            nonce: [3; 16],
-        },
         version: 1,
         public_keys: vec![signing.public()],
         priority: 40,
         public: false,
         store_dir: StoreDir::default(),
-        retention: None,
-        keep_references: true,
-        history: Vec::new(),
-        required: None,
-        tenant: None,
-        destroyed: false,
+        ..CacheConfig::new(CacheGenesis {
+            name,
+            owner: owner.node_id(),
+            nonce: [3; 16],
+        })
     };
     let id = config.genesis.cache_id();
     let cluster = keeper.member.cluster();

@@ -132,6 +132,24 @@ fn true_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D:
 }
 
 impl CacheConfig {
+    /// The first version of a public cache, without keys or limits.
+    pub fn new(genesis: CacheGenesis) -> CacheConfig {
+        CacheConfig {
+            genesis,
+            version: 1,
+            public_keys: Vec::new(),
+            priority: 0,
+            public: true,
+            store_dir: StoreDir::default(),
+            retention: None,
+            destroyed: false,
+            keep_references: true,
+            history: Vec::new(),
+            required: None,
+            tenant: None,
+        }
+    }
+
     /// The keys a path's signature is checked against.
     pub fn trusted_keys(&self) -> TrustedKeys {
         TrustedKeys::new(self.public_keys.iter().cloned())

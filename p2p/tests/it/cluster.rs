@@ -119,18 +119,13 @@ impl Cluster {
 
     fn config_of(&self, genesis: CacheGenesis, version: u64, retention: Option<u64>) -> Record {
         let config = CacheConfig {
-            genesis,
             version,
             public_keys: vec![self.cache_key.public()],
             priority: 40,
             public: true,
             store_dir: StoreDir::default(),
             retention,
-            destroyed: false,
-            keep_references: true,
-            history: Vec::new(),
-            required: None,
-            tenant: None,
+            ..CacheConfig::new(genesis)
         };
         Record::Cache(Signed::new(config, &self.owner))
     }

@@ -324,18 +324,13 @@ fn golden_records() {
     let dots = vec![dot(1, 2, 3), dot(1, 900, 0), dot(2, 1, 1)];
     let owner = Cluster::identity(50);
     let config = CacheConfig {
-        genesis: cache_genesis(),
         version: 7,
         public_keys: vec![SecretKey::generate("main-1", [5; 32]).unwrap().public()],
         priority: 40,
         public: false,
         store_dir: StoreDir::default(),
         retention: Some(86_400),
-        destroyed: false,
-        keep_references: true,
-        history: Vec::new(),
-        required: None,
-        tenant: None,
+        ..CacheConfig::new(cache_genesis())
     };
     let cache = CacheId::from_bytes([4; 16]);
     let grant = |right| {

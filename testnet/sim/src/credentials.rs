@@ -105,18 +105,12 @@ impl Credentials {
 
     pub(crate) fn first_config(&self) -> CacheConfig {
         CacheConfig {
-            genesis: self.cache_genesis(),
             version: 1,
             public_keys: vec![self.cache_key.public()],
             priority: 40,
             public: true,
             store_dir: StoreDir::default(),
-            retention: None,
-            destroyed: false,
-            keep_references: true,
-            history: Vec::new(),
-            required: None,
-            tenant: None,
+            ..CacheConfig::new(self.cache_genesis())
         }
     }
 

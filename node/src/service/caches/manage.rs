@@ -93,12 +93,7 @@ pub(crate) fn patch_cache(
 ) -> Result<Arc<Cache>, Failure> {
     let local = &services.local;
     let current = find_cache(services, name)?;
-    let is_for_all = patch.priority.is_some()
-        || patch.store_dir.is_some()
-        || patch.retention_period.is_some()
-        || patch.keep_references.is_some()
-        || patch.require_signed_by.is_some()
-        || patch.tenant.is_some();
+    let is_for_all = patch.is_for_all_members();
     // The other settings are this node's.
     let cluster = if !is_for_all && patch.public.is_none() && patch.shared.is_none() {
         None
@@ -115,7 +110,7 @@ pub(crate) fn patch_cache(
         Some((id, cluster)) => {
             let settings = patched(&current, patch, &local.store)?;
             let change = |config: &mut CacheConfig| {
-                local.copy_settings(&settings, config);
+                settings.copy_to(config, local.config.gc.default_retention_period);
                 if patch.require_signed_by.is_some() {
                     config.require_signed_by(settings.require_signed_by.clone());
                 }

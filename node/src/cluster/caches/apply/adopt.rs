@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use attic_p2p::directory::fallback_names;
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::CacheConfig;
-use attic_store::{CacheName, PublicKey, SecretKey};
+use attic_store::{CacheName, SecretKey};
 
-use crate::caches::settings::{Retiring, Settings};
+use crate::caches::settings::Settings;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::apply::Applier;
 use crate::cluster::files::ClusterFileError;
@@ -146,7 +146,7 @@ impl Applier {
         let follow = |here: &CacheName, settings: &mut Settings| {
             // The node that set the period to its default keeps announcing that.
             let has_default_period = is_own_change && settings.retention_period.is_none();
-            follow_config(settings, config);
+            settings.follow(config);
             settings.retention_period.take_if(|_| has_default_period);
             settings.founded_as = (here != founded).then(|| founded.clone());
         };
@@ -203,7 +203,7 @@ impl Applier {
         let founded = &config.genesis.name;
         let cache = self.local.caches.reshare(&left.name, |here, settings| {
             if !leads {
-                follow_config(settings, config);
+                settings.follow(config);
             }
             settings.founded_as = (here != founded).then(|| founded.clone());
         })?;
@@ -215,34 +215,4 @@ impl Applier {
 /// Whether the cache is reattached but not yet reconciled.
 pub(super) fn is_rejoining(cache: &Cache) -> bool {
     cache.settings.shared_as.is_some() && cache.settings.left.is_some()
-}
-
-/// Copies the cluster's configuration into the local settings.
-fn follow_config(settings: &mut Settings, config: &CacheConfig) {
-    settings.public = config.public;
-    settings.priority = config.priority.cast_signed();
-    settings.store_dir = config.store_dir.clone();
-    settings.retention_period = Some(config.retention.unwrap_or(0));
-    settings.keep_references = config.keep_references;
-    // Otherwise a limit that an older version has set on this node stays.
-    if let Some(required) = &config.required {
-        settings.require_signed_by = required.keys.clone();
-    }
-    if let Some(mark) = config.tenant {
-        settings.tenant = mark.is_set;
-    }
-    let mut keys = config.public_keys.iter().cloned();
-    settings.public_key = keys.next();
-    settings.old_public_keys = keys.collect();
-    let retiring = |key: &PublicKey| {
-        Some(Retiring {
-            key: key.clone(),
-            until: config.key_end(key)?.0,
-        })
-    };
-    settings.retiring = settings
-        .old_public_keys
-        .iter()
-        .filter_map(retiring)
-        .collect();
 }

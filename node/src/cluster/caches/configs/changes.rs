@@ -141,7 +141,7 @@ impl CacheConfigs {
     /// Makes `config` say what the local settings say.
     pub(crate) fn copy_local_settings(&self, cache: &Cache, config: &mut CacheConfig) {
         let settings = &cache.settings;
-        self.local.copy_settings(settings, config);
+        settings.copy_to(config, self.local.config.gc.default_retention_period);
         if let Some(required) = &config.required
             && required.keys != settings.require_signed_by
         {

@@ -135,20 +135,8 @@ impl CacheConfigs {
     }
 
     fn first_config(&self, cache: &Cache, genesis: CacheGenesis) -> CacheConfig {
-        let mut config = CacheConfig {
-            genesis,
-            version: 1,
-            public_keys: Vec::new(),
-            priority: 0,
-            public: cache.settings.public,
-            store_dir: cache.settings.store_dir.clone(),
-            retention: None,
-            destroyed: false,
-            keep_references: true,
-            history: Vec::new(),
-            required: None,
-            tenant: None,
-        };
+        let mut config = CacheConfig::new(genesis);
+        config.public = cache.settings.public;
         if !cache.settings.require_signed_by.is_empty() {
             config.require_signed_by(cache.settings.require_signed_by.clone());
         }

@@ -1,0 +1,142 @@
+//! Copies a cache's settings between their formats: the file, the API and the cluster's record.
+
+use std::time::Duration;
+
+use attic_p2p::record::CacheConfig;
+use attic_store::PublicKey;
+
+use crate::api::{CachePatch, CacheView, RetentionPeriod, RetiringKey};
+use crate::caches::cache::Cache;
+use crate::caches::error::CacheError;
+use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
+
+impl Settings {
+    pub(super) fn patched(mut self, patch: &CachePatch) -> Result<Settings, CacheError> {
+        self.public = patch.public.unwrap_or(self.public);
+        self.priority = patch.priority.unwrap_or(self.priority);
+        if let Some(store_dir) = &patch.store_dir {
+            self.store_dir = store_dir.parse()?;
+        }
+        if let Some(keys) = &patch.skip_signed_by {
+            self.skip_signed_by = parse_keys(keys)?;
+        }
+        if let Some(names) = &patch.upstream_key_names {
+            self.upstream_key_names = bounded(names)?.to_vec();
+        }
+        self.cache_everything = patch.cache_everything.unwrap_or(self.cache_everything);
+        if let Some(keys) = &patch.require_signed_by {
+            self.require_signed_by = parse_keys(keys)?;
+        }
+        match patch.retention_period {
+            Some(RetentionPeriod::Global) => self.retention_period = None,
+            Some(RetentionPeriod::Period(seconds)) => self.retention_period = Some(seconds),
+            None => {}
+        }
+        self.keep_references = patch.keep_references.unwrap_or(self.keep_references);
+        self.tenant = patch.tenant.unwrap_or(self.tenant);
+        if let Some(quota) = patch.quota {
+            self.quota = (quota > 0).then_some(quota);
+        }
+        Ok(self)
+    }
+
+    /// Copies the settings that are the same on all members into a cache's configuration.
+    pub(crate) fn copy_to(&self, config: &mut CacheConfig, default_retention: Duration) {
+        let retention = self.retention(default_retention);
+        config.priority = self.priority.cast_unsigned();
+        config.store_dir = self.store_dir.clone();
+        config.retention = retention.map(|period| period.as_secs());
+        config.keep_references = self.keep_references;
+    }
+
+    /// Copies the cluster's configuration into the local settings.
+    pub(crate) fn follow(&mut self, config: &CacheConfig) {
+        self.public = config.public;
+        self.priority = config.priority.cast_signed();
+        self.store_dir = config.store_dir.clone();
+        self.retention_period = Some(config.retention.unwrap_or(0));
+        self.keep_references = config.keep_references;
+        // Otherwise a limit that an older version has set on this node stays.
+        if let Some(required) = &config.required {
+            self.require_signed_by = required.keys.clone();
+        }
+        if let Some(mark) = config.tenant {
+            self.tenant = mark.is_set;
+        }
+        let mut keys = config.public_keys.iter().cloned();
+        self.public_key = keys.next();
+        self.old_public_keys = keys.collect();
+        let retiring = |key: &PublicKey| {
+            Some(Retiring {
+                key: key.clone(),
+                until: config.key_end(key)?.0,
+            })
+        };
+        self.retiring = self.old_public_keys.iter().filter_map(retiring).collect();
+    }
+}
+
+impl CachePatch {
+    /// Whether the patch changes the configuration of a shared cache.
+    pub(crate) fn is_for_all_members(&self) -> bool {
+        self.priority.is_some()
+            || self.store_dir.is_some()
+            || self.retention_period.is_some()
+            || self.keep_references.is_some()
+            || self.require_signed_by.is_some()
+            || self.tenant.is_some()
+    }
+}
+
+impl Cache {
+    /// The API representation.
+    pub(crate) fn view(&self) -> CacheView {
+        let texts = |keys: &[PublicKey]| keys.iter().map(PublicKey::to_string).collect();
+        let settings = &self.settings;
+        let old_keys = settings.old_public_keys.iter().rev();
+        let retiring = settings
+            .retiring
+            .iter()
+            .filter(|old| settings.old_public_keys.contains(&old.key))
+            .map(|old| RetiringKey {
+                key: old.key.to_string(),
+                until: old.until,
+            });
+        CacheView {
+            name: self.name.clone(),
+            public: settings.public,
+            priority: settings.priority,
+            store_dir: settings.store_dir.to_string(),
+            public_key: self
+                .public_key()
+                .map_or_else(String::new, |key| key.to_string()),
+            old_public_keys: old_keys.map(PublicKey::to_string).collect(),
+            ended_keys: Vec::new(),
+            skip_signed_by: texts(&settings.skip_signed_by),
+            upstream_key_names: settings.upstream_key_names.clone(),
+            cache_everything: settings.cache_everything,
+            require_signed_by: texts(&settings.require_signed_by),
+            shared: settings.shared_as.is_some(),
+            founded_as: settings.founded_as.clone(),
+            unshared_because: None,
+            older_writers: Vec::new(),
+            retention_period: settings
+                .retention_period
+                .map_or(RetentionPeriod::Global, RetentionPeriod::Period),
+            retiring_keys: retiring.collect(),
+            keep_references: settings.keep_references,
+            tenant: settings.tenant,
+            quota: settings.quota,
+        }
+    }
+}
+
+fn parse_keys(texts: &[String]) -> Result<Vec<PublicKey>, CacheError> {
+    let parse = |text: &String| Ok(text.trim().parse()?);
+    bounded(texts)?.iter().map(parse).collect()
+}
+
+fn bounded(keys: &[String]) -> Result<&[String], CacheError> {
+    let fits = (keys.len() <= KEYS_MAX).then_some(keys);
+    fits.ok_or(CacheError::TooManyKeys(keys.len()))
+}
