@@ -10,13 +10,7 @@ pub(crate) fn path(number: u64) -> StorePath {
 
 pub(crate) fn info(number: u64, nar_size: u64, references: &[u64]) -> PathInfo {
     PathInfo {
-        path: path(number),
-        nar_hash: NarHash::of(&number.to_le_bytes()),
-        nar_size,
         references: references.iter().copied().map(path).collect(),
-        deriver: None,
-        ca: None,
-        signatures: Vec::new(),
-        other_lines: Default::default(),
+        ..PathInfo::new(path(number), NarHash::of(&number.to_le_bytes()), nar_size)
     }
 }

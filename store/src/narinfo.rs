@@ -129,6 +129,20 @@ pub struct PathInfo {
 }
 
 impl PathInfo {
+    /// A path without references, signatures or any other optional property.
+    pub fn new(path: StorePath, nar_hash: NarHash, nar_size: u64) -> PathInfo {
+        PathInfo {
+            path,
+            nar_hash,
+            nar_size,
+            references: BTreeSet::new(),
+            deriver: None,
+            ca: None,
+            signatures: Vec::new(),
+            other_lines: OtherLines::default(),
+        }
+    }
+
     /// The fingerprint that this path's signatures cover.
     pub fn fingerprint(&self, store_dir: &StoreDir) -> Fingerprint {
         Fingerprint::new(

@@ -141,14 +141,8 @@ mod tests {
     fn info(&(number, others): &(u8, &[u8])) -> PathInfo {
         let path = |number| StorePath::new(hash(number), "x").unwrap();
         PathInfo {
-            path: path(number),
-            nar_hash: NarHash::from_bytes([0; 32]),
-            nar_size: 1,
             references: others.iter().copied().map(path).collect(),
-            deriver: None,
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
+            ..PathInfo::new(path(number), NarHash::from_bytes([0; 32]), 1)
         }
     }
 

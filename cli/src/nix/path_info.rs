@@ -10,7 +10,7 @@
 //! or `{method, hash}`; a signature is `name:base64` or `{keyName, sig}`; a reference is a full
 //! path or a base name. Every form is accepted regardless of the declared version.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use attic_node_core::nix_store::inputs::Registration;
 use attic_store::hash::HashError;
@@ -103,16 +103,11 @@ impl Reader {
         let bad = |field| PathInfoError::Field(field, path.to_owned());
         let bad_hash = |error| PathInfoError::NarHash(path.to_owned(), error);
         let nar_hash = hash_text(&entry["narHash"]).ok_or_else(|| bad("narHash"));
-        let mut info = PathInfo {
-            path: self.store_path(path)?,
-            nar_hash: nar_hash?.parse().map_err(bad_hash)?,
-            nar_size: entry["narSize"].as_u64().ok_or_else(|| bad("narSize"))?,
-            references: BTreeSet::new(),
-            deriver: None,
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
-        };
+        let mut info = PathInfo::new(
+            self.store_path(path)?,
+            nar_hash?.parse().map_err(bad_hash)?,
+            entry["narSize"].as_u64().ok_or_else(|| bad("narSize"))?,
+        );
         let references = entry["references"].as_array();
         for reference in references.ok_or_else(|| bad("references"))? {
             let reference = reference.as_str().ok_or_else(|| bad("references"))?;

@@ -142,15 +142,6 @@ fn nar_hash(input: &Input) -> NarHash {
 fn info_of(input: &Input) -> PathInfo {
     match &input.valid {
         Some(valid) => valid.info.clone(),
-        None => PathInfo {
-            path: input.path.clone(),
-            nar_hash: nar_hash(input),
-            nar_size: 0,
-            references: BTreeSet::new(),
-            deriver: None,
-            ca: None,
-            signatures: Default::default(),
-            other_lines: Default::default(),
-        },
+        None => PathInfo::new(input.path.clone(), nar_hash(input), 0),
     }
 }

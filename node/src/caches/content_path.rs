@@ -155,17 +155,12 @@ mod tests {
         GOLDEN
             .into_iter()
             .map(|(path, nar_hash, ca, references)| PathInfo {
-                path: path.parse().unwrap(),
-                nar_hash: nar_hash.parse().unwrap(),
-                nar_size: 120,
                 references: references
                     .iter()
                     .map(|path| path.parse().unwrap())
                     .collect(),
-                deriver: None,
                 ca: Some(ca.parse().unwrap()),
-                signatures: Vec::new(),
-                other_lines: Default::default(),
+                ..PathInfo::new(path.parse().unwrap(), nar_hash.parse().unwrap(), 120)
             })
     }
 

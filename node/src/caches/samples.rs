@@ -27,19 +27,13 @@ impl Samples {
         let path = StorePath::new(hash, NAME).expect("the name is well-formed");
         let address = format!("fixed:r:sha256:{}", nar_hash.nix32());
         let mut info = PathInfo {
-            path: path.clone(),
-            nar_hash,
-            nar_size: nar.len() as u64,
-            references: BTreeSet::new(),
-            deriver: None,
             // With a content address Nix wants no signature, and its trust in the key goes untested.
             ca: if cache.secret.is_none() {
                 address.parse().ok()
             } else {
                 None
             },
-            signatures: Vec::new(),
-            other_lines: Default::default(),
+            ..PathInfo::new(path.clone(), nar_hash, nar.len() as u64)
         };
         sign(cache, &mut info);
         let mut samples = self.0.lock();

@@ -215,14 +215,8 @@ mod tests {
         let mut plan = Plan::new();
         for &(name, mib, references) in paths {
             let info = PathInfo {
-                path: path(name),
-                nar_hash: nar(name),
-                nar_size: mib << 20,
                 references: references.chars().map(path).collect(),
-                deriver: None,
-                signatures: Default::default(),
-                ca: None,
-                other_lines: Default::default(),
+                ..PathInfo::new(path(name), nar(name), mib << 20)
             };
             plan.add(&info, name, now);
         }

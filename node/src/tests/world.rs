@@ -254,16 +254,7 @@ pub(super) fn import(store: &Store, lease: &Lease, contents: &[u8]) -> Announced
 
 /// An unsigned path without references.
 pub(super) fn path_info(hash: StorePathHash, nar_hash: NarHash, nar_size: u64) -> PathInfo {
-    PathInfo {
-        path: StorePath::new(hash, "file").unwrap(),
-        nar_hash,
-        nar_size,
-        references: Default::default(),
-        deriver: None,
-        ca: None,
-        signatures: Vec::new(),
-        other_lines: Default::default(),
-    }
+    PathInfo::new(StorePath::new(hash, "file").unwrap(), nar_hash, nar_size)
 }
 
 pub(super) fn numbered_hash(number: u32) -> StorePathHash {

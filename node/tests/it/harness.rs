@@ -297,14 +297,9 @@ impl Sample {
 
     pub(crate) fn info(&self) -> PathInfo {
         PathInfo {
-            path: self.path.clone(),
-            nar_hash: self.nar_hash(),
-            nar_size: self.nar.len() as u64,
             references: self.references.clone(),
             deriver: self.deriver.clone(),
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
+            ..PathInfo::new(self.path.clone(), self.nar_hash(), self.nar.len() as u64)
         }
     }
 

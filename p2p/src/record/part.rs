@@ -60,16 +60,11 @@ impl PathRecord {
     }
 
     fn head(&self) -> PathRecord {
-        let info = PathInfo {
-            path: self.info.path.clone(),
-            nar_hash: self.info.nar_hash,
-            nar_size: self.info.nar_size,
-            references: Default::default(),
-            deriver: None,
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
-        };
+        let info = PathInfo::new(
+            self.info.path.clone(),
+            self.info.nar_hash,
+            self.info.nar_size,
+        );
         let renews = self.renews.clone();
         PathRecord {
             info,

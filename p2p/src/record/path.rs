@@ -249,14 +249,13 @@ mod tests {
         };
         let key = SecretKey::generate("cache.example.org-1", [7; 32]).unwrap();
         let mut info = PathInfo {
-            path: path("hello-2.12.1", 1),
-            nar_hash: NarHash::from_bytes([2; 32]),
-            nar_size: 226_560,
             references: (2..7).map(|byte| path("glibc-2.38-27", byte)).collect(),
             deriver: Some(path("hello-2.12.1.drv", 8)),
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
+            ..PathInfo::new(
+                path("hello-2.12.1", 1),
+                NarHash::from_bytes([2; 32]),
+                226_560,
+            )
         };
         let fingerprint = info.fingerprint(&StoreDir::default());
         info.signatures.push(key.sign(fingerprint.as_ref()));

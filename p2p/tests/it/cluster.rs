@@ -159,14 +159,13 @@ impl Cluster {
         let name = format!("package-{number}-2.12.1");
         let bytes = number.to_le_bytes();
         let info = PathInfo {
-            path: StorePath::new(path_hash(number), &name).unwrap(),
-            nar_hash: NarHash::of(&bytes),
-            nar_size: 226_560,
             references: (0..5).map(reference).collect(),
             deriver: StorePath::new(path_hash(number + 9), &format!("{name}.drv")).ok(),
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
+            ..PathInfo::new(
+                StorePath::new(path_hash(number), &name).unwrap(),
+                NarHash::of(&bytes),
+                226_560,
+            )
         };
         PathRecord {
             cache: self.cache(),

@@ -1,5 +1,3 @@
-use std::collections::BTreeSet;
-
 use proptest::prelude::*;
 
 use super::*;
@@ -13,16 +11,11 @@ fn path_row(index: u8, published_at: u64) -> Change {
     let path = format!("{}-p", StorePathHash::from_bytes([index; 20]));
     Change::Path(PathRow {
         cache: cache(),
-        info: PathInfo {
-            path: path.parse().expect("store path"),
-            nar_hash: NarHash::from_bytes([(published_at % 3) as u8; 32]),
-            nar_size: 1 + published_at,
-            references: BTreeSet::new(),
-            deriver: None,
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
-        },
+        info: PathInfo::new(
+            path.parse().expect("store path"),
+            NarHash::from_bytes([(published_at % 3) as u8; 32]),
+            1 + published_at,
+        ),
         published_at,
         pushed_at: published_at,
         pushers: Default::default(),

@@ -241,14 +241,8 @@ fn path_row(index: u8, nar: &Imported, references: &[u8], published_at: u64) -> 
     PathRow {
         cache: cache(),
         info: PathInfo {
-            path: path(index),
-            nar_hash: nar.nar_hash,
-            nar_size: nar.nar_size,
             references: references.iter().copied().map(path).collect(),
-            deriver: None,
-            ca: None,
-            signatures: Vec::new(),
-            other_lines: Default::default(),
+            ..PathInfo::new(path(index), nar.nar_hash, nar.nar_size)
         },
         published_at,
         pushed_at: published_at,

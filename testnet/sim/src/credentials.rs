@@ -134,14 +134,9 @@ impl Credentials {
         let mut path = PathRecord {
             cache: self.cache(),
             info: PathInfo {
-                path: store_path(number, &name),
-                nar_hash: NarHash::of(&content),
-                nar_size: 3 * len,
                 references: references.collect(),
                 deriver: Some(store_path(usize::MAX - number, &format!("{name}.drv"))),
-                ca: None,
-                signatures: Vec::new(),
-                other_lines: Default::default(),
+                ..PathInfo::new(store_path(number, &name), NarHash::of(&content), 3 * len)
             },
             file_hash: FileHash::of(&content),
             file_size: len,

@@ -4,7 +4,6 @@
 //! is a single file, so Nix makes no read-only folder that would resist removal.
 
 use std::array;
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::ops::ControlFlow;
@@ -57,15 +56,13 @@ fn write_path(dir: &Path, name: &str, contents: &[u8]) -> io::Result<LocalPath> 
     let digest = hasher.finish();
     let hash = StorePathHash::from_bytes(array::from_fn(|index| digest[index]));
     let info = PathInfo {
-        path: StorePath::new(hash, name).map_err(io::Error::other)?,
-        nar_hash: NarHash::from_bytes(digest),
-        nar_size,
-        references: BTreeSet::new(),
-        deriver: None,
         // With a content address, Nix would not check the signature.
         ca: None,
-        signatures: Vec::new(),
-        other_lines: Default::default(),
+        ..PathInfo::new(
+            StorePath::new(hash, name).map_err(io::Error::other)?,
+            NarHash::from_bytes(digest),
+            nar_size,
+        )
     };
     Ok(LocalPath::new(info, location))
 }

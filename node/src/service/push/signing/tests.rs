@@ -18,14 +18,8 @@ fn path(number: u8) -> StorePath {
 
 fn info(number: u8, references: &[u8]) -> PathInfo {
     PathInfo {
-        path: path(number),
-        nar_hash: NarHash::from_bytes([number; 32]),
-        nar_size: 1000,
         references: references.iter().copied().map(path).collect(),
-        deriver: None,
-        ca: None,
-        signatures: Vec::new(),
-        other_lines: Default::default(),
+        ..PathInfo::new(path(number), NarHash::from_bytes([number; 32]), 1000)
     }
 }
 
