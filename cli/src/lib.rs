@@ -73,7 +73,6 @@ mod shell;
 mod show;
 mod signals;
 mod steps;
-mod topological;
 mod ui;
 mod unattended;
 

@@ -86,6 +86,7 @@ mod sha256;
 pub mod signature;
 pub mod split_mix;
 pub mod store_path;
+pub mod topological;
 
 mod base64;
 mod cap_share;

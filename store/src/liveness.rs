@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::store_path::StorePathHash;
+use crate::topological::references_first;
 
 /// A path considered for eviction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +63,11 @@ pub fn eviction_order(
     pinned: impl IntoIterator<Item = StorePathHash>,
 ) -> Vec<(StorePathHash, LastUse)> {
     let kept = closure(candidates, pinned);
-    let order = referrers_first(candidates);
+    let mut order = references_first(candidates.keys().copied(), |hash| {
+        let references = candidates[&hash].references.iter().rev().copied();
+        references.filter(|reference| candidates.contains_key(reference))
+    });
+    order.reverse();
     let mut last_uses: BTreeMap<StorePathHash, LastUse> = candidates
         .iter()
         .map(|(hash, candidate)| (*hash, candidate.last_use))
@@ -83,32 +88,6 @@ pub fn eviction_order(
     // A stable sort keeps ties in topological order.
     evictable.sort_by_key(|(_, last_use)| *last_use);
     evictable
-}
-
-/// Sorts paths topologically, referrers first, by an iterative depth-first search.
-fn referrers_first(candidates: &Candidates) -> Vec<StorePathHash> {
-    enum Step {
-        Enter(StorePathHash),
-        Leave(StorePathHash),
-    }
-    let mut seen = BTreeSet::new();
-    let mut references_first = Vec::with_capacity(candidates.len());
-    for root in candidates.keys() {
-        let mut todo = vec![Step::Enter(*root)];
-        while let Some(step) = todo.pop() {
-            match step {
-                Step::Enter(hash) if candidates.contains_key(&hash) && seen.insert(hash) => {
-                    todo.push(Step::Leave(hash));
-                    let references = &candidates[&hash].references;
-                    todo.extend(references.iter().copied().map(Step::Enter));
-                }
-                Step::Enter(_) => {}
-                Step::Leave(hash) => references_first.push(hash),
-            }
-        }
-    }
-    references_first.reverse();
-    references_first
 }
 
 /// The paths that a use protects from expiry. A pin always protects the whole closure.

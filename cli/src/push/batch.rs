@@ -9,8 +9,7 @@ use std::mem;
 
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
-
-use crate::topological::references_first;
+use attic_store::topological::references_first;
 
 /// Some paths that are read, sent and committed together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +27,7 @@ pub(crate) fn batches(infos: &[&PathInfo]) -> Vec<Batch> {
         let references = infos[at].references.iter();
         references.filter_map(|path| position.get(path).copied())
     };
-    let groups = group(infos, &references_first(infos.len(), references));
+    let groups = group(infos, &references_first(0..infos.len(), references));
     let mut batch_of = BTreeMap::new();
     for (number, group) in groups.iter().enumerate() {
         batch_of.extend(group.iter().map(|&at| (&infos[at].path, number)));

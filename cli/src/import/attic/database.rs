@@ -12,10 +12,10 @@ use std::sync::{Mutex, MutexGuard};
 use attic_node_core::sys::sqlite::{self, OpenError};
 use attic_store::hash::NarHash;
 use attic_store::store_path::StorePathHash;
+use attic_store::topological::references_first;
 use rusqlite::{Connection, Row, ToSql};
 
 use crate::import::{ImportError, Result};
-use crate::topological::references_first;
 
 /// A read-only connection.
 #[derive(Debug)]
@@ -115,7 +115,7 @@ impl Database {
             let hashes = names.iter().filter_map(|name| hash_part(name));
             references[*number] = hashes.filter_map(|hash| numbers.get(&hash)).collect();
         }
-        let order = references_first(ids.len(), |at| references[at].iter().map(|at| **at));
+        let order = references_first(0..ids.len(), |at| references[at].iter().map(|at| **at));
         Ok(order.into_iter().map(|at| ids[at]).collect())
     }
 
