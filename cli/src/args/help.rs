@@ -135,6 +135,21 @@ const GROUPS: &[(&str, &[ListedVerb])] = &[
             "sudo attic-node uninstall",
         ] },
     ]),
+    ("Use a cache, also on somebody else's node", &[
+        ListedVerb { verb: "login", page: "guides/access.md", examples: &[
+            "attic-node login work https://cache.example.org TOKEN",
+            "attic-node login",
+            "attic-node login --remove work",
+        ] },
+        ListedVerb { verb: "use", page: "guides/install.md", examples: &[
+            "attic-node use main",
+            "attic-node use work:team",
+            "sudo attic-node use team --system",
+        ] },
+        ListedVerb { verb: "unuse", page: "guides/install.md", examples: &[
+            "attic-node unuse main",
+        ] },
+    ]),
     ("Put paths into a cache", &[
         ListedVerb { verb: "push", page: "guides/publishing.md", examples: &[
             "sudo attic-node push main ./result",
@@ -247,19 +262,6 @@ const GROUPS: &[(&str, &[ListedVerb])] = &[
         ] },
         ListedVerb { verb: "join", page: "guides/install.md", examples: &[
             "attic-node join TICKET",
-        ] },
-        ListedVerb { verb: "login", page: "guides/access.md", examples: &[
-            "attic-node login work https://cache.example.org TOKEN",
-            "attic-node login",
-            "attic-node login --remove work",
-        ] },
-        ListedVerb { verb: "use", page: "guides/install.md", examples: &[
-            "attic-node use main",
-            "attic-node use work:team",
-            "sudo attic-node use team --system",
-        ] },
-        ListedVerb { verb: "unuse", page: "guides/install.md", examples: &[
-            "attic-node unuse main",
         ] },
         ListedVerb { verb: "queue", page: "guides/publishing.md", examples: &[
             "attic-node queue hook attic-node-hook",
