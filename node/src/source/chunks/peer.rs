@@ -1,30 +1,46 @@
-//! A peer's state in one transfer, and the conditions for scheduling it.
+//! What the transfer of one NAR knows of one peer, or of the bucket.
+//!
+//! The transfer asks each peer which sections (runs of chunks) it has, and passes the answer to the
+//! scheduler, which requests chunks at once. So a far peer's answer waits a little for nearer ones.
+//!
+//! A `Peer` exists only while its query is open, and an answer is never taken back, only replaced.
+//! `transfer/search.rs` adds peers and sets their tier and role. `transfer.rs` hands them their
+//! answers, and removes those whose query has failed.
 
 use std::time::Duration;
 
-use attic_p2p::fetch::{STALLED_AFTER, Tier, WAIT_MAX};
+use attic_p2p::fetch::{Event, STALLED_AFTER, Tier, WAIT_MAX};
+use attic_p2p::ids::NodeId;
 use attic_p2p::link::Link;
-use attic_p2p::wire::Have;
+use attic_p2p::wire::{Have, SectionSet};
 use tokio::time::Instant;
 
 use crate::exchange::link::Call;
 
-/// A peer that may be a source.
 pub(super) struct Peer {
+    /// How far it is; less is nearer. [`Tier::Origin`] is the bucket.
     pub(super) tier: Tier,
     /// Whether it is known to hold the whole NAR.
     pub(super) is_holder: bool,
     /// Whether it is known to download the NAR.
-    pub(super) is_downloader: bool,
+    is_downloader: bool,
     pub(super) query: Call,
+    /// Whether anything has come for `query`, if only the names of other downloaders.
     pub(super) is_answered: bool,
+    /// The sections that it has; `None` until it says so.
     pub(super) have: Option<Have>,
-    /// Whether the scheduler knows its `tier` and `have`.
-    pub(super) is_scheduled: bool,
-    /// Its latest intent, until the scheduler gets it.
-    pub(super) intent: Option<Vec<u32>>,
+    scheduler_view: SchedulerView,
+    /// The sections that it is fetching from a far source, until the scheduler is told.
+    intent: Option<Vec<u32>>,
     link: Link,
     asked_at: Instant,
+}
+
+/// What the scheduler knows of a peer's `tier` and `have`.
+#[derive(PartialEq)]
+enum SchedulerView {
+    Stale,
+    Current,
 }
 
 impl Peer {
@@ -36,7 +52,7 @@ impl Peer {
             query,
             is_answered: false,
             have: None,
-            is_scheduled: false,
+            scheduler_view: SchedulerView::Stale,
             intent: None,
             link,
             asked_at: Instant::now(),
@@ -44,14 +60,57 @@ impl Peer {
     }
 
     pub(super) fn set_tier(&mut self, tier: Tier) {
-        self.is_scheduled &= tier == self.tier;
-        self.tier = tier;
+        if std::mem::replace(&mut self.tier, tier) != tier {
+            self.scheduler_view = SchedulerView::Stale;
+        }
+    }
+
+    pub(super) fn set_have(&mut self, have: Have) {
+        self.have = Some(have);
+        self.scheduler_view = SchedulerView::Stale;
+    }
+
+    pub(super) fn set_intent(&mut self, sections: Vec<u32>) {
+        self.intent = Some(sections);
+        self.expect_chunks();
     }
 
     pub(super) fn mark_as_downloader(&mut self) {
-        if !std::mem::replace(&mut self.is_downloader, true) && self.have == Some(Have::Nothing) {
-            self.is_scheduled = false;
+        if !std::mem::replace(&mut self.is_downloader, true) {
+            self.expect_chunks();
         }
+    }
+
+    /// The scheduler forgets a peer that has nothing, and so has to be told of it again.
+    fn expect_chunks(&mut self) {
+        if self.have == Some(Have::Nothing) {
+            self.scheduler_view = SchedulerView::Stale;
+        }
+    }
+
+    pub(super) fn has_news(&self) -> bool {
+        self.have.is_some()
+            && (self.scheduler_view == SchedulerView::Stale || self.intent.is_some())
+    }
+
+    /// The events that update the scheduler of a NAR with `len` sections. A neighbour that
+    /// `shares_work` or has an intent is a source even before it has the manifest.
+    pub(super) fn take_news(&mut self, node: NodeId, len: u32, shares_work: bool) -> Vec<Event> {
+        let mut news = Vec::new();
+        if self.scheduler_view == SchedulerView::Stale
+            && let Some(mut have) = self.have.clone()
+        {
+            if have == Have::Nothing && (shares_work || self.intent.is_some()) {
+                have = Have::Partial(SectionSet::empty(len));
+            }
+            let tier = self.tier;
+            news.push(Event::Source { node, tier, have });
+            self.scheduler_view = SchedulerView::Current;
+        }
+        if let Some(sections) = self.intent.take() {
+            news.push(Event::Intent { node, sections });
+        }
+        news
     }
 
     /// Whether this peer's answer is worth waiting for before a source of `tier` is used.

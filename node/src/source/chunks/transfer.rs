@@ -321,33 +321,18 @@ impl ChunkSession {
         let mut due: Vec<(Tier, NodeId)> = self
             .peers
             .iter()
-            .filter(|(_, peer)| {
-                peer.have.is_some() && (!peer.is_scheduled || peer.intent.is_some())
-            })
+            .filter(|(_, peer)| peer.has_news())
             .filter(|(_, peer)| !self.peers.values().any(|other| other.holds_back(peer.tier)))
             .map(|(node, peer)| (peer.tier, *node))
             .collect();
         due.sort_unstable();
         for (tier, node) in due {
-            let is_joining =
+            let shares_work =
                 tier == Tier::Lan && self.downloaders.contains(&node) && self.are_holders_far();
-            let Some(peer) = self.peers.get_mut(&node) else {
-                continue;
-            };
-            let intent = peer.intent.take();
-            let have = match peer.have.clone() {
-                // A neighbour whose manifest is still on the line already takes its share.
-                Some(Have::Nothing) if is_joining || intent.is_some() => {
-                    Have::Partial(SectionSet::empty(scheduler.map.layout.sections()))
+            if let Some(peer) = self.peers.get_mut(&node) {
+                for event in peer.take_news(node, scheduler.map.layout.sections(), shares_work) {
+                    scheduler.step(event);
                 }
-                Some(have) => have,
-                None => continue,
-            };
-            if !std::mem::replace(&mut peer.is_scheduled, true) {
-                scheduler.step(Event::Source { node, tier, have });
-            }
-            if let Some(sections) = intent {
-                scheduler.step(Event::Intent { node, sections });
             }
         }
     }
@@ -455,22 +440,14 @@ impl ChunkSession {
         let event = match (response.body, &mut peer.have) {
             // The scheduler would take it for progress.
             (ResponseBody::Have(have), Some(known)) if have == *known => return,
-            (ResponseBody::Have(have), known) => {
-                *known = Some(have);
-                peer.is_scheduled = false;
-                return;
-            }
-            (ResponseBody::Intent(sections), known) => {
-                peer.is_scheduled &= *known != Some(Have::Nothing);
-                peer.intent = Some(sections);
-                return;
-            }
+            (ResponseBody::Have(have), _) => return peer.set_have(have),
+            (ResponseBody::Intent(sections), _) => return peer.set_intent(sections),
             (ResponseBody::Gained(sections), Some(Have::Partial(have))) => {
                 insert_all(have, sections.iter().copied());
                 Event::Gained { node, sections }
             }
             // The peer has started fetching.
-            (ResponseBody::Gained(sections), known @ Some(Have::Nothing)) => {
+            (ResponseBody::Gained(sections), Some(Have::Nothing)) => {
                 let Some(map) = self.download.chunk_map() else {
                     // The section count is still unknown, so query the peer again later.
                     self.peers.remove(&node);
@@ -478,9 +455,7 @@ impl ChunkSession {
                 };
                 let mut have = SectionSet::empty(map.layout.sections());
                 insert_all(&mut have, sections);
-                *known = Some(Have::Partial(have));
-                peer.is_scheduled = false;
-                return;
+                return peer.set_have(Have::Partial(have));
             }
             (ResponseBody::Others(nodes), _) => return self.note_others(node, nodes),
             // The next search for sources queries this peer again.
