@@ -184,22 +184,19 @@ impl Fetch {
     /// When to send [`Event::Tick`] if nothing else happens before; `None` once it is over.
     pub fn next_wake(&self) -> Option<Duration> {
         let checked_at = self.checked_at.unwrap_or_default();
-        (!self.over).then(|| {
-            if self.requests.is_empty() || self.only_waits() {
-                checked_at + IDLE_CHECK_EVERY
-            } else {
-                checked_at + CHECK_EVERY
-            }
-        })
+        // Frequent checks only serve to send a request, or to move one to another source.
+        let has_choice = self.sources.iter().count() > 1 && !self.sources.has_crowded_holder();
+        if self.over {
+            None
+        } else if self.requests.is_empty() || (!has_choice && self.is_all_requested()) {
+            Some(checked_at + IDLE_CHECK_EVERY)
+        } else {
+            Some(checked_at + CHECK_EVERY)
+        }
     }
 
-    /// Whether all chunks are asked for, and no request may go elsewhere soon.
-    fn only_waits(&self) -> bool {
-        let has_choice = self.sources.iter().count() > 1 && !self.sources.has_crowded_holder();
-        !has_choice
-            && self
-                .needed()
-                .all(|section| self.chunks.open_in(section) == 0)
+    fn is_all_requested(&self) -> bool {
+        self.needed().all(|at| self.chunks.open_in(at) == 0)
     }
 
     /// Ends the download and cancels all requests.

@@ -160,10 +160,10 @@ impl Fetch {
     /// Requests the reader will need soon and that take longer than usual, at quiet sources.
     fn late(&self, now: Duration) -> Vec<(RequestId, NodeId)> {
         let head = self.reader_section();
-        let end_game = self.needed().all(|at| self.chunks.open_in(at) == 0);
+        let is_all_requested = self.is_all_requested();
         self.requests.matching(|request| {
             let soon = (head..head.saturating_add(WINDOW)).contains(&request.section);
-            (soon || end_game) && !request.hedged && self.is_late(now, request)
+            (soon || is_all_requested) && !request.hedged && self.is_late(now, request)
         })
     }
 
