@@ -489,7 +489,7 @@ impl<L: Log> Replica<L> {
     /// Records a peer's tip for this node's log.
     ///
     /// Lost segments can still be fetched as long as this instance has not written.
-    fn receive_own_log(&mut self, now: Millis, seq: u64) {
+    fn note_own_tip(&mut self, now: Millis, seq: u64) {
         let is_news = seq > self.directory.seq(self.me);
         match &mut self.phase {
             Phase::Starting { known_end, .. } => *known_end = seq.max(*known_end),

@@ -18,15 +18,15 @@ pub(super) struct Sync {
     /// Peers that have logs which were left to another session. They are asked when it ends.
     pub(super) standby: BTreeSet<NodeId>,
     /// Peers to be asked soon, and whether they may ask back.
-    pub(super) due: BTreeMap<NodeId, bool>,
+    due: BTreeMap<NodeId, bool>,
     /// Scheduled syncs, after a failed request or when this node has new segments.
-    pub(super) retries: BTreeMap<NodeId, Millis>,
+    retries: BTreeMap<NodeId, Millis>,
     /// Peers that missed gossip, with the earliest time of the next sync for that reason.
-    pub(super) unsent: BTreeMap<NodeId, Millis>,
+    unsent: BTreeMap<NodeId, Millis>,
     pub(super) sessions: BTreeMap<NodeId, Session>,
     pub(super) next_id: u64,
     /// When a random peer is asked; `None` before the first event.
-    pub(super) next_round: Option<Millis>,
+    next_round: Option<Millis>,
     random: SplitMix64,
     /// Whether a peer has reported its tip of this node's log.
     pub(super) knows_own_tip: bool,
@@ -149,6 +149,24 @@ impl Sync {
         self.sessions.remove(&node);
     }
 
+    /// The next peer to start a session with, if there is room, and whether it may ask back.
+    pub(super) fn take_due(&mut self) -> Option<(NodeId, bool)> {
+        if self.sessions.len() >= SESSIONS_MAX {
+            return None;
+        }
+        let is_free = |peer: &&NodeId| !self.sessions.contains_key(peer);
+        let peer = *self.due.keys().find(is_free)?;
+        self.standby.remove(&peer);
+        self.due.remove_entry(&peer)
+    }
+
+    pub(super) fn take_session(&mut self, peer: NodeId, request: u64) -> Option<Session> {
+        if self.sessions.get(&peer)?.id != request {
+            return None;
+        }
+        self.sessions.remove(&peer)
+    }
+
     /// The session has fetched all that it could.
     pub(super) fn complete(&mut self, session: &Session) {
         if session.is_partial {
@@ -167,10 +185,15 @@ impl Sync {
 
     /// Schedules a retry. The request may have been lost when a duplicate connection closed, and
     /// waiting for the next round could leave this node a minute behind.
-    pub(super) fn failed(&mut self, now: Millis, node: NodeId) {
-        if self.peers.contains_key(&node) {
-            self.retries.insert(node, now.plus(RETRY_AFTER));
+    pub(super) fn failed(&mut self, now: Millis, session: &Session) {
+        if let Some(pace) = self.peers.get_mut(&session.peer) {
+            if session.step != Step::Hello {
+                pace.failed();
+            }
+            self.retries.insert(session.peer, now.plus(RETRY_AFTER));
         }
+        // The next round comes sooner. Its random choice favours neither the silent peer nor the lowest id.
+        self.next_round = self.next_round.map(|at| at.min(now.plus(AFTER_FAILURE)));
     }
 
     /// Syncs with all peers soon. For segments that gossip may not bring them, such as the first write.
@@ -279,13 +302,6 @@ impl Sync {
             let wait = half + self.random() % (2 * half + 1);
             self.next_round = Some(now.plus(Duration::from_millis(wait)));
         }
-    }
-
-    /// Moves the next random round forward after a failure. A random choice avoids favouring the
-    /// silent peer or the lowest id.
-    pub(super) fn sync_with_another(&mut self, now: Millis) {
-        let soon = now.plus(AFTER_FAILURE);
-        self.next_round = self.next_round.map(|at| at.min(soon));
     }
 
     pub(super) fn random_peer(&mut self) -> Option<NodeId> {

@@ -1,6 +1,14 @@
-//! Compares log tips with peers and answers their requests.
-
-use std::collections::btree_map::Entry;
+//! Anti-entropy: finds the segments that a peer has and this node lacks, and answers the same for peers.
+//!
+//! A *session* with a peer has one request in flight, which its [`Step`] names:
+//!
+//! 1. `Hello` sends the *summary*, a hash of the *tips* (last segments) of all logs. If the peer's
+//!    differs, it answers with a hash for each of 64 *buckets* of logs. A `u64` is a set of buckets.
+//! 2. `Tips` asks for the tips in the buckets that differ. A log that is longer there becomes a *want*.
+//! 3. `Pull`, `Probe` and `Awaited` fetch the wants. `Shards` and `Repair` deal with corruption.
+//!
+//! A response takes its session out of the table, and only `send_request` puts it back. So a session
+//! ends when it is dropped. Data flows only to the requester: `sync_back` invites the peer to ask too.
 
 use bytes::Bytes;
 
@@ -8,7 +16,7 @@ use crate::directory::NODES_MAX;
 use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{RESPONSE_LEN_MAX, Range, Summary, SyncRequest, SyncResponse, tips_in};
-use crate::replica::peers::{PeerTips, SESSIONS_MAX, Session, Step};
+use crate::replica::peers::{PeerTips, Session, Step};
 use crate::replica::{Action, Replica};
 use crate::time::Millis;
 
@@ -17,13 +25,7 @@ impl<L: Log> Replica<L> {
     pub(super) fn start_sessions(&mut self, now: Millis) {
         self.sync.tick(now);
         self.request_damaged(now);
-        while self.sync.sessions.len() < SESSIONS_MAX {
-            let is_free = |peer: &&NodeId| !self.sync.sessions.contains_key(peer);
-            let Some(&peer) = self.sync.due.keys().find(is_free) else {
-                return;
-            };
-            let sync_back = self.sync.due.remove(&peer).unwrap_or(false);
-            self.sync.standby.remove(&peer);
+        while let Some((peer, sync_back)) = self.sync.take_due() {
             let summary = self.summary().all;
             let hello = SyncRequest::Hello { summary, sync_back };
             self.send_request(now, Session::with(peer), Step::Hello, hello);
@@ -76,8 +78,8 @@ impl<L: Log> Replica<L> {
                 fold_version,
                 first,
             }) => {
-                let may = self.may_compare(now, summary, fold_version);
-                SyncResponse::Shards(may.then(|| self.digests_from(first)))
+                let may_compare = self.may_compare(now, summary, fold_version);
+                SyncResponse::Shards(may_compare.then(|| self.digests_from(first)))
             }
             Err(error) => {
                 self.blame(from, format!("request: {error}"));
@@ -89,6 +91,7 @@ impl<L: Log> Replica<L> {
         self.actions.push(Action::Respond { id, bytes });
     }
 
+    /// A node is *joining* until it has caught up with its cluster for the first time.
     fn respond_to_hello(&mut self, from: NodeId, summary: u64, sync_back: bool) -> SyncResponse {
         let mine = self.summary();
         let differs = mine.all != summary;
@@ -107,7 +110,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// A request for one dropped log is answered with the segments that drop it and later jobs.
+    /// A request for the dropped log of a CI job gets the segments that drop it and later ones.
     fn in_place_of_dropped(&self, ranges: Vec<Range>) -> Vec<Range> {
         match ranges[..] {
             [Range { node, to, .. }] if self.directory.is_forgotten(node) => self
@@ -154,19 +157,11 @@ impl<L: Log> Replica<L> {
         id: u64,
         bytes: Option<Bytes>,
     ) {
-        let session = match self.sync.sessions.entry(from) {
-            Entry::Occupied(session) if session.get().id == id => session.remove(),
-            Entry::Occupied(_) | Entry::Vacant(_) => return,
+        let Some(session) = self.sync.take_session(from, id) else {
+            return;
         };
         let Some(bytes) = bytes.filter(|bytes| !bytes.is_empty()) else {
-            if session.step != Step::Hello
-                && let Some(pace) = self.sync.peers.get_mut(&from)
-            {
-                pace.failed();
-            }
-            self.sync.failed(now, from);
-            self.sync.sync_with_another(now);
-            return;
+            return self.sync.failed(now, &session);
         };
         let response = match SyncResponse::decode(&bytes) {
             Ok(response) => response,
@@ -193,17 +188,18 @@ impl<L: Log> Replica<L> {
                     is_joining,
                 },
             ) => {
-                self.receive_own_log(now, yours);
+                self.note_own_tip(now, yours);
                 // Nodes that join together agree with each other long before they know the cluster.
                 session.is_partial = is_joining && self.is_joining();
                 self.sync.knows_own_tip |= !session.is_partial;
                 self.lags.insert(from, PeerTips::default());
                 match buckets.map(|theirs| self.summary().differing(&theirs)) {
+                    // The logs are equal, so the states derived from them can be compared.
                     None => {
                         self.sync.complete(&session);
-                        self.continue_comparison(now, session);
+                        self.compare_digests(now, session);
                     }
-                    Some(0) => {}
+                    Some(NO_BUCKETS) => {}
                     Some(buckets) => self.request_tips(now, session, buckets),
                 }
             }
@@ -216,7 +212,8 @@ impl<L: Log> Replica<L> {
                 let wants = tips.iter().filter_map(|tip| self.want(tip));
                 session.wants.extend(wants);
                 // A peer that defers every bucket would hold the session for ever.
-                if complete != 0 && deferred != 0 && session.wants.len() < NODES_MAX {
+                let has_more = complete != NO_BUCKETS && deferred != NO_BUCKETS;
+                if has_more && session.wants.len() < NODES_MAX {
                     self.request_tips(now, session, deferred)
                 } else {
                     self.pull(now, session)
@@ -250,14 +247,13 @@ impl<L: Log> Replica<L> {
 
     fn request_tips(&mut self, now: Millis, session: Session, all: u64) {
         let buckets = self.sync.pace(session.peer).some_of(all);
-        let step = Step::Tips {
-            buckets,
-            later: all & !buckets,
-        };
+        let later = all & !buckets;
+        let step = Step::Tips { buckets, later };
         self.send_request(now, session, step, SyncRequest::Tips { buckets });
     }
 }
 
+const NO_BUCKETS: u64 = 0;
 /// Overhead in bytes, per response and per segment.
 const RESPONSE_HEAD_MAX: usize = 16;
 const SEGMENT_HEAD_MAX: usize = 3;

@@ -12,7 +12,7 @@ use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
     /// Goes on comparing with a peer whose log ends are equal, if it is time.
-    pub(in crate::replica) fn continue_comparison(&mut self, now: Millis, session: Session) {
+    pub(in crate::replica) fn compare_digests(&mut self, now: Millis, session: Session) {
         if self.repair.compare_at.is_none_or(|at| at > now) {
             return;
         }
@@ -70,7 +70,7 @@ impl<L: Log> Replica<L> {
         self.repair.shard = first.wrapping_add(SHARDS_PER_REQUEST);
         match self.repair.shard {
             0 => self.repair.compare_at = Some(now.plus(COMPARE_EVERY)),
-            _ if differing.is_none() => self.continue_comparison(now, session),
+            _ if differing.is_none() => self.compare_digests(now, session),
             _ => {}
         }
     }
