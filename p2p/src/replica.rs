@@ -80,11 +80,11 @@ pub struct Replica<L> {
     /// Whether this instance has written to this node's log.
     has_written: bool,
     /// Bytes written to this node's log since the last scan for obsolete records.
-    unexamined_bytes: usize,
-    /// The value of `unexamined_bytes` that triggers the next scan.
-    examine_after: usize,
+    bytes_since_scan: usize,
+    /// The value of `bytes_since_scan` that triggers the next scan.
+    scan_after: usize,
     /// The length of this node's log after the last scan or checkpoint; 0 before the first.
-    examined_len: u64,
+    scanned_len: u64,
     wake: Option<Millis>,
     /// The output of the event being handled.
     actions: Vec<Action>,
@@ -287,9 +287,9 @@ impl<L: Log> Replica<L> {
             too_long: BTreeMap::new(),
             repair: Repair::default(),
             has_written: false,
-            unexamined_bytes: 0,
-            examine_after: EXAMINE_BYTES_MIN,
-            examined_len: 0,
+            bytes_since_scan: 0,
+            scan_after: SCAN_BYTES_MIN,
+            scanned_len: 0,
             wake: None,
             actions: Vec::new(),
         })
@@ -731,4 +731,4 @@ const START_ALONE: Duration = Duration::from_secs(3);
 const START_AMONG_PEERS: Duration = Duration::from_secs(30);
 
 /// Minimum growth between scans.
-const EXAMINE_BYTES_MIN: usize = 1 << 20;
+const SCAN_BYTES_MIN: usize = 1 << 20;

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use crate::log::{Log, LogError};
 use crate::replica::checkpoint_parts::Checkpoint;
-use crate::replica::{Action, EXAMINE_BYTES_MIN, Replica};
+use crate::replica::{Action, Replica, SCAN_BYTES_MIN};
 use crate::segment::Segment;
 use crate::time::Millis;
 
@@ -17,8 +17,8 @@ impl<L: Log> Replica<L> {
         let checkpoint = self.checkpoint.as_mut()?;
         let Some(part) = checkpoint.next_part() else {
             self.checkpoint = None;
-            self.unexamined_bytes = 0;
-            self.examined_len = self.log.len_bytes(self.me);
+            self.bytes_since_scan = 0;
+            self.scanned_len = self.log.len_bytes(self.me);
             return None;
         };
         let body = match checkpoint.read_part(&self.log) {
@@ -38,17 +38,17 @@ impl<L: Log> Replica<L> {
     /// each eighth. This keeps scanning within a few times the cost of writing.
     fn compact(&mut self) {
         let is_due_for_ci_jobs = self.is_due_for_ci_jobs();
-        if self.unexamined_bytes < self.examine_after && !is_due_for_ci_jobs {
+        if self.bytes_since_scan < self.scan_after && !is_due_for_ci_jobs {
             return;
         }
-        self.unexamined_bytes = 0;
+        self.bytes_since_scan = 0;
         // A scan blocks while it reads the whole log, so a long one is spared that while it is mostly live.
         let len = self.log.len_bytes(self.me);
-        self.examined_len = len;
+        self.scanned_len = len;
         if (ESTIMATED_FROM..self.near_end()).contains(&len)
             && self.directory.live_path_bytes(self.me) > len / 2
         {
-            self.examine_after = self.growth_to_examine(len as usize);
+            self.scan_after = self.growth_to_scan(len as usize);
             return;
         }
         let live = match self.directory.live_records(self.me, &self.log) {
@@ -67,9 +67,9 @@ impl<L: Log> Replica<L> {
         } else {
             kept <= all / 2
         };
-        self.examine_after = self.growth_to_examine(all);
+        self.scan_after = self.growth_to_scan(all);
         if is_worth_it {
-            self.examine_after = self.growth_to_examine(kept).max(self.examine_after);
+            self.scan_after = self.growth_to_scan(kept).max(self.scan_after);
             self.checkpoint = Checkpoint::new(live, &self.certificate);
         }
     }
@@ -77,11 +77,11 @@ impl<L: Log> Replica<L> {
     /// Every CI job downloads all logs. So once jobs are forgotten, a log is scanned after each
     /// eighth, and shortened if that saves a quarter.
     fn is_due_for_ci_jobs(&self) -> bool {
-        if self.unexamined_bytes == 0 || self.directory.forgotten().next().is_none() {
+        if self.bytes_since_scan == 0 || self.directory.forgotten().next().is_none() {
             return false;
         }
         let len = self.log.len_bytes(self.me);
-        SHORTENED_FOR_JOBS.contains(&len) && len >= self.examined_len / 8 * 9
+        SHORTENED_FOR_JOBS.contains(&len) && len >= self.scanned_len / 8 * 9
     }
 
     /// The length from which a log is close to refusing ordinary records.
@@ -90,19 +90,19 @@ impl<L: Log> Replica<L> {
     }
 
     /// The growth that triggers the next scan of a log of this length.
-    fn growth_to_examine(&self, log_bytes: usize) -> usize {
+    fn growth_to_scan(&self, log_bytes: usize) -> usize {
         let growth = match self.near_end().saturating_sub(log_bytes as u64) {
             0 => log_bytes / 8,
             left => usize::try_from(left).map_or(log_bytes / 2, |left| left.min(log_bytes / 2)),
         };
-        EXAMINE_BYTES_MIN.max(growth)
+        SCAN_BYTES_MIN.max(growth)
     }
 
     /// The log stays as it is, since a partial checkpoint is ignored. A peer may repair it.
     fn give_up_checkpoint(&mut self, error: LogError) {
         if self.checkpoint.take().is_some() {
-            self.unexamined_bytes = 0;
-            self.examine_after = EXAMINE_BYTES_MIN;
+            self.bytes_since_scan = 0;
+            self.scan_after = SCAN_BYTES_MIN;
         }
         self.repair.suspect(error.node, error.seq);
         self.actions.push(Action::LogFailed(error));

@@ -1,4 +1,4 @@
-//! Records that wait to be written together.
+//! Encoded records that wait to be written to this node's log together, as one segment.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,10 +7,9 @@ use crate::record::Record;
 use crate::segment::{BODY_LEN_MAX, Segment};
 use crate::time::Millis;
 
-/// Records that wait to be written together, in wire form.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    pub(super) records: VecDeque<Vec<u8>>,
+    records: VecDeque<Vec<u8>>,
     pub(super) bytes: usize,
     pub(super) first_at: Millis,
     last_at: Millis,
@@ -38,8 +37,11 @@ impl Outbox {
         true
     }
 
-    /// Queues a record ahead of all others.
-    pub(super) fn push_front(&mut self, now: Millis, encoded: Vec<u8>) {
+    /// Queues a record ahead of all others, unless it is there.
+    pub(super) fn begin_with(&mut self, now: Millis, encoded: Vec<u8>) {
+        if self.records.front() == Some(&encoded) {
+            return;
+        }
         self.bytes += encoded.len();
         self.records.push_front(encoded);
         self.first_at = now;
@@ -115,8 +117,13 @@ impl Outbox {
 pub(super) struct Staged {
     pub(super) segment: Segment,
     pub(super) relies_on_others: bool,
-    /// How many records of the outbox it has; none if it is part of a checkpoint.
-    pub(super) records: usize,
+    pub(super) content: Content,
+}
+
+pub(super) enum Content {
+    /// This many records from the front of the outbox.
+    Records(usize),
+    CheckpointPart,
 }
 
 /// Flush after this long without a new record.

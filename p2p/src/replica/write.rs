@@ -1,4 +1,9 @@
-//! Writes the records of the outbox to this node's log.
+//! Appends to this node's own log, one signed *segment* (batch of records) at a time.
+//!
+//! A segment has new records from the *outbox*, or a part of a *checkpoint*, which restates the live
+//! records so that older segments can go. It is signed, *staged* until the disk has it, and only then
+//! applied to the directory and gossiped. Otherwise a crash could make this node sign its number
+//! twice. Records leave the outbox last, so a failed write loses none.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -6,7 +11,7 @@ use std::time::Duration;
 use crate::directory::{Refused, needs};
 use crate::log::Log;
 use crate::record::Record;
-use crate::replica::outbox::Staged;
+use crate::replica::outbox::{Content, Staged};
 use crate::replica::{Action, Replica};
 use crate::segment::{Place, Segment};
 use crate::time::Millis;
@@ -20,7 +25,7 @@ impl<L: Log> Replica<L> {
             Err(refused) => self.blame(self.me, format!("own segment: {refused}")),
         }
         self.abandon_write();
-        self.outbox.paused_until = now.plus(PAUSE);
+        self.outbox.paused_until = now.plus(RETRY_AFTER);
     }
 
     /// The records stay in the outbox. A partial checkpoint is ignored, and the next one starts over.
@@ -38,7 +43,7 @@ impl<L: Log> Replica<L> {
                     break;
                 }
             }
-            self.take_own(now, &staged)?;
+            self.apply_and_publish(now, &staged)?;
         }
         Ok(())
     }
@@ -48,8 +53,11 @@ impl<L: Log> Replica<L> {
         if self.staged.is_some() {
             return Ok(self.staged.take());
         }
-        let part = self.next_checkpoint_part(now).map(|part| (part, 0));
-        let Some((segment, records)) = part.or_else(|| self.sign_due_records(now)) else {
+        let (segment, content) = if let Some(part) = self.next_checkpoint_part(now) {
+            (part, Content::CheckpointPart)
+        } else if let Some((segment, count)) = self.sign_due_records(now) {
+            (segment, Content::Records(count))
+        } else {
             return Ok(None);
         };
         self.directory.check(&segment, &self.log)?;
@@ -59,7 +67,7 @@ impl<L: Log> Replica<L> {
         Ok(Some(Staged {
             segment,
             relies_on_others,
-            records,
+            content,
         }))
     }
 
@@ -68,7 +76,12 @@ impl<L: Log> Replica<L> {
         if self.outbox.due_at()? > now {
             return None;
         }
-        self.introduce(now);
+        if self.directory.seq(self.me) == 0 {
+            // Peers accept a log only if it begins with its author's certificate.
+            let certificate = Record::Member(self.certificate.clone());
+            let encoded = certificate.encode().expect("certificates are short");
+            self.outbox.begin_with(now, encoded);
+        }
         let (body, count) = self.outbox.next_body();
         if count == 0 {
             return None;
@@ -77,7 +90,7 @@ impl<L: Log> Replica<L> {
         Some((segment.expect("the body is of records and fits"), count))
     }
 
-    /// Reports the commits that are written, and those that never will be.
+    /// Tells waiting callers that their records are written, or never will be, as the log has ended.
     pub(super) fn send_receipts(&mut self) {
         // Until the start is over, the directory may lack records that this node has written.
         // A stop waits for a receipt, and should not leave half a checkpoint.
@@ -96,19 +109,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Puts this node's certificate at the start of its first segment.
-    fn introduce(&mut self, now: Millis) {
-        if self.directory.seq(self.me) > 0 {
-            return;
-        }
-        let certificate = Record::Member(self.certificate.clone());
-        let encoded = certificate.encode().expect("certificates are short");
-        if self.outbox.records.front() != Some(&encoded) {
-            self.outbox.push_front(now, encoded);
-        }
-    }
-
-    /// The position of this node's next segment.
+    /// The position of this node's next segment. Its hybrid logical clock never goes back.
     pub(super) fn next_place(&self, now: Millis) -> Place {
         let tip = self.directory.tip(self.me);
         Place {
@@ -119,23 +120,21 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Stores, folds and publishes a segment of this node.
-    fn take_own(&mut self, now: Millis, staged: &Staged) -> Result<(), Refused> {
+    fn apply_and_publish(&mut self, now: Millis, staged: &Staged) -> Result<(), Refused> {
         self.take(&staged.segment)?;
-        if !self.has_written {
-            self.has_written = true;
+        if !std::mem::replace(&mut self.has_written, true) {
+            // Gossip may not reach the peers yet.
             self.sync.sync_with_all(now);
         }
         let bytes = staged.segment.bytes();
-        self.unexamined_bytes += bytes.len();
+        self.bytes_since_scan += bytes.len();
         // A checkpoint adds nothing for peers that are up to date, and the others fetch it.
-        if staged.records > 0 {
+        if let Content::Records(count) = staged.content {
             self.actions.push(Action::Publish(bytes.clone()));
-            self.outbox.remove(staged.records, now);
+            self.outbox.remove(count, now);
         }
         Ok(())
     }
 }
 
-/// Retry delay after a log failure.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
