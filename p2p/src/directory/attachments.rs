@@ -39,10 +39,8 @@ impl Directory {
         cache: CacheId,
         key: &str,
     ) -> Result<Vec<Attachment>, LogError> {
-        let tag = key_tag(key);
-        let from = self.attached_keys.from(&(tag, [0; 20], 0));
         let mut attachments = Vec::new();
-        for (_, hash, _) in from.take_while(|(other, ..)| *other == tag) {
+        for (_, hash, _) in self.attached_keys.with_prefix(key_tag(key), |row| row.0) {
             attachments.extend(self.attachments(log, cache, StorePathHash::from_bytes(*hash))?);
         }
         attachments.retain(|attachment| attachment.key == key);
@@ -127,15 +125,9 @@ impl Directory {
         cache: u16,
         hash: StorePathHash,
     ) -> impl Iterator<Item = &AttachmentRow> {
-        let hash = *hash.as_bytes();
-        let from = self.attachments.from(&AttachmentRow {
-            cache,
-            hash,
-            key: [0; 8],
-            author: 0,
-            position: Position { seq: 0, index: 0 },
-        });
-        from.take_while(move |row| row.cache == cache && row.hash == hash)
+        let path = (cache, *hash.as_bytes());
+        self.attachments
+            .with_prefix(path, |row| (row.cache, row.hash))
     }
 }
 

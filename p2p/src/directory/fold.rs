@@ -408,9 +408,8 @@ impl Directory {
         cache: u16,
         hash: StorePathHash,
     ) -> impl Iterator<Item = &PathRow> {
-        let hash = reversed(hash.as_bytes());
-        let from = self.paths.from(&PathRow::first_of(cache, hash));
-        from.take_while(move |row| row.cache == cache && row.hash == hash)
+        let path = (cache, reversed(hash.as_bytes()));
+        self.paths.with_prefix(path, |row| (row.cache, row.hash))
     }
 
     /// Removes the NAR row of a removed path, unless another path needs it.
@@ -423,13 +422,10 @@ impl Directory {
 
     /// The paths that match a NAR row.
     pub(super) fn rows_linked_by(&self, link: super::NarRow) -> impl Iterator<Item = &PathRow> {
-        let mut hash = [0; 20];
-        hash[..link.hash_prefix.len()].copy_from_slice(&link.hash_prefix);
-        let from = self.paths.from(&PathRow::first_of(link.cache, hash));
-        let same = from.take_while(move |row| {
-            row.cache == link.cache && row.hash.starts_with(&link.hash_prefix)
-        });
-        same.filter(move |row| row.tag == link.tag)
+        let prefix = |row: &PathRow| (row.cache, row.nar_row().hash_prefix);
+        self.paths
+            .with_prefix((link.cache, link.hash_prefix), prefix)
+            .filter(move |row| row.tag == link.tag)
     }
 
     fn fold_holds(&mut self, author: u32, seal: Seal, tags: Vec<NarTag>, holds: bool) {

@@ -37,11 +37,7 @@ impl Holders {
         &self,
         byte: u8,
     ) -> impl Iterator<Item = (NarTag, impl Iterator<Item = u32>)> {
-        let tag = NarTag::from_bytes([byte, 0, 0, 0, 0, 0, 0, 0]);
-        let rows = self
-            .rows
-            .from(&HolderRow { tag, set: 0 })
-            .take_while(move |row| row.tag.as_bytes()[0] == byte);
+        let rows = self.rows.with_prefix(byte, |row| row.tag.as_bytes()[0]);
         rows.map(|row| (row.tag, decode(self.sets.members(row.set))))
     }
 
@@ -92,8 +88,7 @@ impl Holders {
     }
 
     fn row(&self, tag: NarTag) -> Option<HolderRow> {
-        let found = self.rows.from(&HolderRow { tag, set: 0 }).next().copied();
-        found.filter(|row| row.tag == tag)
+        self.rows.with_prefix(tag, |row| row.tag).next().copied()
     }
 }
 

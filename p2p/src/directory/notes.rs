@@ -122,15 +122,8 @@ impl Directory {
     }
 
     fn notes_of(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &NoteRow> {
-        let hash = *hash.as_bytes();
-        let position = Position { seq: 0, index: 0 };
-        let from = self.notes.from(&NoteRow {
-            cache,
-            hash,
-            author: 0,
-            position,
-        });
-        from.take_while(move |row| row.cache == cache && row.hash == hash)
+        let path = (cache, *hash.as_bytes());
+        self.notes.with_prefix(path, |row| (row.cache, row.hash))
     }
 }
 

@@ -7,7 +7,7 @@ use attic_store::{CacheName, NarHash, PublicKey, StorePathHash};
 use crate::directory::fold::Opened;
 use crate::directory::position::Position;
 use crate::directory::views::{CacheView, Liveness, PinView, fallback_names};
-use crate::directory::{Directory, Durable, NarRow, PathRow};
+use crate::directory::{Directory, NarRow, PathRow};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::record::{CacheConfig, Grant, NarTag, PathRecord, Record, Right};
@@ -97,12 +97,8 @@ impl Directory {
     }
 
     fn links(&self, cache: u16, tag: NarTag) -> impl Iterator<Item = &NarRow> {
-        let from = self.by_nar.from(&NarRow {
-            tag,
-            cache,
-            hash_prefix: [0; 4],
-        });
-        from.take_while(move |link| link.tag == tag && link.cache == cache)
+        self.by_nar
+            .with_prefix((tag, cache), |row| (row.tag, row.cache))
     }
 
     /// Up to `limit` hash parts of published, unremoved paths after `after`, in order. Signatures
@@ -220,15 +216,9 @@ impl Directory {
     }
 
     fn is_durable_at(&self, author: u32, position: Position) -> bool {
-        let first = Durable {
-            author,
-            position,
-            by: 0,
-        };
-        let of_record = self.durable.from(&first);
-        let mut of_record =
-            of_record.take_while(|other| (other.author, other.position) == (author, position));
-        of_record.any(|durable| self.is_keeper(self.nodes.name(durable.by)))
+        self.durable
+            .with_prefix((author, position), |row| (row.author, row.position))
+            .any(|durable| self.is_keeper(self.nodes.name(durable.by)))
     }
 
     /// The segment in which `node` last published a path, even if it was removed since. `None` if

@@ -521,16 +521,9 @@ impl Directory {
     }
 
     fn tombstones_of(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &Tombstone> {
-        let hash = *hash.as_bytes();
-        let reason = DelReason::Expired;
-        let from = self.tombstones.from(&Tombstone {
-            cache,
-            hash,
-            by: 0,
-            at: 0,
-            reason,
-        });
-        from.take_while(move |row| row.cache == cache && row.hash == hash)
+        let path = (cache, *hash.as_bytes());
+        self.tombstones
+            .with_prefix(path, |row| (row.cache, row.hash))
     }
 
     pub(super) fn fold_tombstones(&mut self, by: u32, tombstones: &Tombstones) -> Option<()> {

@@ -92,6 +92,22 @@ impl<T: Copy + Ord> Table<T> {
         first.iter().chain(rest.iter().flatten())
     }
 
+    /// The values whose `prefix` is `key`, ascending. `prefix` must return their leading fields.
+    pub(crate) fn with_prefix<K: Ord>(
+        &self,
+        key: K,
+        prefix: fn(&T) -> K,
+    ) -> impl Iterator<Item = &T> {
+        let is_below = |value: &T| prefix(value) < key;
+        let ends_below = |chunk: &Vec<T>| chunk.last().is_some_and(is_below);
+        let mut chunks = self.chunks[self.chunks.partition_point(ends_below)..].iter();
+        let first = chunks.next().map_or(&[][..], Vec::as_slice);
+        first[first.partition_point(is_below)..]
+            .iter()
+            .chain(chunks.flatten())
+            .take_while(move |value| prefix(value) == key)
+    }
+
     /// All values, ascending.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.chunks.iter().flatten()
@@ -134,6 +150,8 @@ mod tests {
             prop_assert!(table.iter().eq(twin.iter()));
             for start in [0, 1, 500, 2999, 3000] {
                 prop_assert!(table.from(&start).eq(twin.range(start..)));
+                let same = twin.iter().filter(|value| *value / 700 == start / 700);
+                prop_assert!(table.with_prefix(start / 700, |value| value / 700).eq(same));
             }
             table.retain(|value| value % 3 == 0);
             twin.retain(|value| value % 3 == 0);

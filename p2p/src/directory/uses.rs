@@ -12,7 +12,7 @@ use crate::directory::{Directory, Removal, TouchRow};
 use crate::ids::CacheId;
 use crate::log::{Log, LogError};
 use crate::membership::time::UnixTime;
-use crate::record::{DelReason, PathTag, Record, Touch};
+use crate::record::{PathTag, Record, Touch};
 
 impl Directory {
     /// Up to `limit` published, unremoved paths after `after`, in order. Signatures are not
@@ -152,14 +152,8 @@ impl Directory {
     }
 
     fn touches_of(&self, cache: u16, tag: PathTag) -> impl Iterator<Item = &TouchRow> {
-        let first = TouchRow {
-            cache,
-            tag,
-            author: 0,
-            hour: 0,
-        };
-        let from = self.touches.from(&first);
-        from.take_while(move |row| (row.cache, row.tag) == (cache, tag))
+        self.touches
+            .with_prefix((cache, tag), |row| (row.cache, row.tag))
     }
 
     /// The valid removals of a record: by its author or by a writer of the cache `name`.
@@ -177,13 +171,8 @@ impl Directory {
 
     /// The removals of a record, authorised or not.
     pub(super) fn all_removals(&self, place: (u32, Position)) -> impl Iterator<Item = &Removal> {
-        let from = self.removals.from(&Removal {
-            author: place.0,
-            position: place.1,
-            by: 0,
-            reason: DelReason::Expired,
-        });
-        from.take_while(move |removal| (removal.author, removal.position) == place)
+        self.removals
+            .with_prefix(place, |row| (row.author, row.position))
     }
 }
 
