@@ -380,11 +380,10 @@ impl Directory {
             .rows_of(cache, hash)
             .find(|row| row.author == author)
             .copied();
-        let Derived {
-            parts, referrers, ..
-        } = self.derived(author)?;
-        referrers.add((cache, position), &path.info);
-        parts.add_path(position, path, older.map(|older| older.position));
+        let derived = self.derived(author)?;
+        derived.referrers.add((cache, position), &path.info);
+        let replaced = older.map(|older| older.position);
+        derived.parts.add_path(position, path, replaced);
         if let Some(older) = older {
             self.paths.remove(&older);
             self.unlink(&older);
@@ -600,24 +599,18 @@ impl Directory {
                 self.changes.add(Change::Withdrawn(*cache));
             }
         }
-        self.tombstones
-            .retain(|tombstone| !authors.contains(&tombstone.by));
-        self.quarantined_builds
-            .retain(|tombstone, _| !authors.contains(&tombstone.by));
-        self.ended_keys.retain(|(_, by), _| !authors.contains(by));
-        self.notes.retain(|note| !authors.contains(&note.author));
-        self.attachments
-            .retain(|row| !authors.contains(&row.author));
-        self.attached_keys.retain(|(.., by)| !authors.contains(by));
-        self.durable
-            .retain(|durable| !authors.contains(&durable.by));
-        self.touches
-            .retain(|touch| !authors.contains(&touch.author));
-        self.revoked_tokens
-            .retain(|(_, by), _| !authors.contains(by));
+        let stays = |author: u32| !authors.contains(&author);
+        self.tombstones.retain(|row| stays(row.by));
+        self.quarantined_builds.retain(|row, _| stays(row.by));
+        self.ended_keys.retain(|(_, by), _| stays(*by));
+        self.notes.retain(|row| stays(row.author));
+        self.attachments.retain(|row| stays(row.author));
+        self.attached_keys.retain(|(.., by)| stays(*by));
+        self.durable.retain(|row| stays(row.by));
+        self.touches.retain(|row| stays(row.author));
+        self.revoked_tokens.retain(|(_, by), _| stays(*by));
         let before = self.removals.len();
-        self.removals
-            .retain(|removal| !authors.contains(&removal.by));
+        self.removals.retain(|row| stays(row.by));
         if self.removals.len() < before {
             // The affected paths are not in memory.
             self.changes.everything();

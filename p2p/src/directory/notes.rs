@@ -46,11 +46,8 @@ impl Directory {
             let Some(note) = notes.paths.into_iter().find(|note| note.hash == hash) else {
                 continue;
             };
-            for signature in note
-                .signatures
-                .into_iter()
-                .take(config.public_keys.len() + SPARE)
-            {
+            let signatures_max = config.public_keys.len() + SPARE;
+            for signature in note.signatures.into_iter().take(signatures_max) {
                 if !path.info.signatures.contains(&signature) && is_valid(&signature) {
                     path.info.add_signature(signature);
                 }

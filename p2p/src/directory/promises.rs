@@ -7,8 +7,7 @@ use attic_store::StorePathHash;
 use crate::directory::Directory;
 use crate::directory::changes::Change;
 use crate::ids::{CacheId, Dot, NodeId};
-use crate::record::Abilities;
-use crate::record::{BuildTag, Contact, Frontier, NarTag, Presence, Promises};
+use crate::record::{Abilities, BuildTag, Contact, Frontier, NarTag, Presence, Promises};
 
 impl Directory {
     /// Whether `node` is among the [`promisers`](Self::promisers) of a build.
@@ -84,10 +83,8 @@ impl Directory {
             *end = dot.seq.max(*end);
         }
         // A successor that lacks a quarantine would give up its build for the quarantined one.
-        for tombstone in hashes
-            .iter()
-            .flat_map(|hash| self.valid_tombstones(cache, *hash))
-        {
+        let tombstones = |hash: &StorePathHash| self.valid_tombstones(cache, *hash);
+        for tombstone in hashes.iter().flat_map(tombstones) {
             let node = self.nodes.name(tombstone.by);
             ends.insert(node, self.seq(node));
         }

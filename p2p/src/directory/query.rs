@@ -459,13 +459,8 @@ impl Directory {
         path: PathRecord,
     ) -> Result<Option<PathRecord>, LogError> {
         let locate = |(author, position)| {
-            let (_, parts) = self
-                .authors
-                .get(&author)?
-                .derived
-                .parts
-                .by_head
-                .get(&position)?;
+            let derived = &self.authors.get(&author)?.derived;
+            let (_, parts) = derived.parts.by_head.get(&position)?;
             Some(parts.iter().map(move |part| self.dot(author, *part)))
         };
         let Some(parts) = self.place(&dot).and_then(locate) else {

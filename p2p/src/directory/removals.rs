@@ -91,12 +91,9 @@ impl Directory {
     ) -> Result<BTreeSet<NarTag>, LogError> {
         let mut nars = BTreeSet::from_iter(self.builds(cache, hash));
         if nars.is_empty() {
-            let records = self.logged_records(log, cache, hash)?;
-            nars.extend(
-                records
-                    .iter()
-                    .map(|record| NarTag::of(&record.info.nar_hash)),
-            );
+            for record in self.logged_records(log, cache, hash)? {
+                nars.insert(NarTag::of(&record.info.nar_hash));
+            }
         }
         let earlier = self.quarantined_builds(cache, hash);
         nars.extend(earlier.into_iter().map(|(_, nar)| nar));

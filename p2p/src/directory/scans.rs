@@ -41,22 +41,13 @@ impl Directory {
                 let is_newest = rows.any(|row| (row.author, row.position) == (by, position));
                 Ok((is_newest && !ignored.contains(&hash)).then_some(path.info))
             };
-            author
-                .derived
-                .referrers
-                .retain_unreferenced(paths, look_up)?;
+            let derived = &author.derived;
+            derived.referrers.retain_unreferenced(paths, look_up)?;
             // The references of a long path are in its parts.
-            for (head, _) in author
-                .derived
-                .parts
-                .by_head
-                .iter()
-                .filter(|(_, parts)| parts.0 == cache)
-            {
-                for reference in look_up(&(number, *head))?
-                    .iter()
-                    .flat_map(|info| &info.references)
-                {
+            let long_paths = &derived.parts.by_head;
+            for (head, _) in long_paths.iter().filter(|(_, parts)| parts.0 == cache) {
+                let info = look_up(&(number, *head))?;
+                for reference in info.iter().flat_map(|info| &info.references) {
                     paths.remove(reference.hash());
                 }
             }

@@ -28,10 +28,8 @@ impl Fetch {
                 _ => peers.demote(now, node),
             }
         }
-        for (id, node) in self
-            .requests
-            .matching(|sent| sent.issued + self.deadline(&sent.node) <= now)
-        {
+        let is_lost = |sent: &Request| sent.issued + self.deadline(&sent.node) <= now;
+        for (id, node) in self.requests.matching(is_lost) {
             self.actions.push(Action::Cancel { node, request: id });
             self.drop_request(node, id, peers);
             self.count_error(now, node, peers);
@@ -96,11 +94,7 @@ impl Fetch {
     /// Whether another source would deliver sooner. A peer is never asked twice, since its stream
     /// loses nothing. The origin is, as each request has a connection of its own.
     fn is_worth_leaving(&self, now: Duration, node: NodeId, peers: &PeerTable) -> bool {
-        if self
-            .sources
-            .get(&node)
-            .is_some_and(|source| source.tier == Tier::Origin)
-        {
+        if self.sources.tier(&node) == Some(Tier::Origin) {
             return true;
         }
         let mut requests = self

@@ -36,11 +36,8 @@ impl Fetch {
             return (now >= since + NO_SOURCE_AFTER).then_some(FetchError::NoSource);
         }
         self.sourceless_since = None;
-        if self
-            .sources
-            .iter()
-            .any(|(node, _)| peers.is_outranked(self.urgency, node))
-        {
+        let mut nodes = self.sources.iter().map(|(node, _)| node);
+        if nodes.any(|node| peers.is_outranked(self.urgency, node)) {
             self.deferred_at = now;
         }
         self.no_progress(now, peers)

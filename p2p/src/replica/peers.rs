@@ -174,11 +174,8 @@ impl Sync {
         }
         self.has_caught_up = true;
         self.has_news_from_bucket = false;
-        if self
-            .requested
-            .get(&session.peer)
-            .is_some_and(|id| *id < session.first_id)
-        {
+        let requested_after = self.requested.get(&session.peer);
+        if requested_after.is_some_and(|id| *id < session.first_id) {
             self.requested.remove(&session.peer);
         }
     }

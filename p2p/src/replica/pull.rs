@@ -49,11 +49,8 @@ impl<L: Log> Replica<L> {
         let window = self.sync.pace(session.peer).window;
         if let Some(node) = self.next_awaited(&session, &being_pulled) {
             session.awaited.insert(node);
-            let ranges = vec![Range {
-                node,
-                from: 1,
-                to: window.min(AWAITED_WINDOW),
-            }];
+            let to = window.min(AWAITED_WINDOW);
+            let ranges = vec![Range { node, from: 1, to }];
             return self.send_request(now, session, Step::Awaited, SyncRequest::Pull { ranges });
         }
         let wants = &session.wants;
@@ -81,10 +78,8 @@ impl<L: Log> Replica<L> {
     fn next_awaited(&self, session: &Session, being_pulled: &BTreeSet<NodeId>) -> Option<NodeId> {
         let mut blocked = Vec::new();
         for want in &session.wants {
-            blocked.push(
-                self.waiting
-                    .get(want.node, self.directory.next_wanted(want.node))?,
-            );
+            let next = self.directory.next_wanted(want.node);
+            blocked.push(self.waiting.get(want.node, next)?);
         }
         self.directory
             .awaited(blocked.into_iter())
@@ -98,11 +93,8 @@ impl<L: Log> Replica<L> {
     }
 
     fn is_still_wanted(&self, now: Millis, want: &Want) -> bool {
-        let is_refused = self
-            .too_long
-            .get(&want.node)
-            .is_some_and(|until| now < *until);
-        !is_refused
+        let refused_until = self.too_long.get(&want.node);
+        refused_until.is_none_or(|until| now >= *until)
             && !self.directory.has_forked(want.node)
             && !self.directory.is_forgotten(want.node)
             && (want.contradicts || self.missing(want) > 0)

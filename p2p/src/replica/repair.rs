@@ -137,12 +137,8 @@ impl<L: Log> Replica<L> {
         };
         self.repair.request_at = now.plus(REQUEST_PAUSE);
         let ranges = self.damaged_ranges(self.sync.pace(peer).window as usize);
-        self.send_request(
-            now,
-            Session::with(peer),
-            Step::Repair,
-            SyncRequest::Pull { ranges },
-        );
+        let request = SyncRequest::Pull { ranges };
+        self.send_request(now, Session::with(peer), Step::Repair, request);
     }
 
     /// Up to `count` damaged segments, last first, since each one's id comes from its successor. They

@@ -82,16 +82,9 @@ impl LogWriter {
     /// Waits like [`barrier`](Self::barrier), without a time limit.
     pub(crate) async fn written(&self) {
         let (receipt, outcome) = oneshot::channel();
+        let records = Vec::new();
         // The channels close only when the runtime ends.
-        if self
-            .records
-            .send(Batch {
-                records: Vec::new(),
-                receipt,
-            })
-            .await
-            .is_ok()
-        {
+        if self.records.send(Batch { records, receipt }).await.is_ok() {
             let _ = outcome.await;
         }
     }
@@ -106,12 +99,8 @@ impl LogWriter {
     /// Folds log segments from the bucket into the replica, as far as they fit.
     pub(crate) async fn fold(&self, segments: Vec<Bytes>) {
         let (folded, done) = oneshot::channel();
-        if self
-            .segments
-            .send(FoundSegments { segments, folded })
-            .await
-            .is_ok()
-        {
+        let found = FoundSegments { segments, folded };
+        if self.segments.send(found).await.is_ok() {
             let _ = done.await;
         }
     }

@@ -50,10 +50,8 @@ impl ManifestRequests {
     /// Whether a request waits on a link that delivers.
     pub(super) fn is_queued(&self) -> bool {
         self.open.iter().any(|(node, open)| {
-            !self
-                .links
-                .to(*node)
-                .is_stalled(open.active_at, NEXT_REQUEST_AFTER)
+            let link = self.links.to(*node);
+            !link.is_stalled(open.active_at, NEXT_REQUEST_AFTER)
         })
     }
 

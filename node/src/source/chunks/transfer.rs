@@ -358,10 +358,8 @@ impl ChunkSession {
             && !self.download.is_pass_through()
         {
             let object = self.nar.object();
-            let _ = self
-                .context
-                .progress
-                .try_send(provider::Event::Intent { object, sections });
+            let intent = provider::Event::Intent { object, sections };
+            let _ = self.context.progress.try_send(intent);
         }
     }
 

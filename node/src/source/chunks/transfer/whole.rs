@@ -31,13 +31,8 @@ impl ChunkSession {
         let exchange = &self.context.exchange;
         let holders = self.context.holders.of(&self.nar);
         // Only the scheduler leaves a slow holder for another, and a tiny NAR is not worth that.
-        if holders
-            .iter()
-            .filter(|(_, tier)| *tier < Tier::Origin)
-            .count()
-            > 1
-            && !self.download.is_tiny()
-        {
+        let peers = holders.iter().filter(|(_, tier)| *tier < Tier::Origin);
+        if peers.count() > 1 && !self.download.is_tiny() {
             return None;
         }
         let (node, tier) = holders
