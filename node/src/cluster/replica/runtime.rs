@@ -21,8 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use crate::cluster::clock::Clock;
-use crate::cluster::directory::events::{ClusterEvent, Events};
-use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::cluster::network::request::SyncLogs;
@@ -76,14 +75,11 @@ pub(crate) struct FoundSegments {
 
 /// Drives a replica until it is dropped.
 pub(crate) struct Runtime {
-    view: DirectoryView,
     context: ClusterContext,
     exchange: Exchange,
     topic: Topic,
     pending: Pending,
     reads: mpsc::Sender<RuntimeEvent>,
-    /// Downloads learn of holders from here, as the reactor may be waiting for the disk.
-    events: Events,
     /// Reply channels of requests that the replica has not answered yet.
     responders: BTreeMap<u64, oneshot::Sender<Bytes>>,
     /// Receipts of batches that are not in the log yet.
@@ -149,13 +145,11 @@ impl Runtime {
         reads: mpsc::Sender<RuntimeEvent>,
     ) -> Runtime {
         Runtime {
-            view: context.view.clone(),
             context: context.clone(),
             exchange,
             topic,
             pending: Pending::default(),
             reads,
-            events: context.events.clone(),
             responders: BTreeMap::new(),
             receipts: BTreeMap::new(),
             next_id: 0,
@@ -178,7 +172,7 @@ impl Runtime {
         mut found: mpsc::Receiver<FoundSegments>,
         news: mpsc::Sender<RuntimeEvent>,
     ) {
-        self.handle(Event::Tick, None).await;
+        self.handle(Event::Tick).await;
         loop {
             let wake = self.wake.unwrap_or_else(|| Instant::now() + IDLE);
             tokio::select! {
@@ -191,14 +185,14 @@ impl Runtime {
                     None => return,
                 },
                 Some(FoundSegments { segments, folded }) = found.recv() => {
-                    self.handle(Event::FromBucket(segments), None).await;
+                    self.handle(Event::FromBucket(segments)).await;
                     // The caller may be gone.
                     let _ = folded.send(());
                 }
-                Some(response) = self.requests.join_next() => self.handle(joined(response), None).await,
+                Some(response) = self.requests.join_next() => self.handle(joined(response)).await,
                 Some(synced) = self.syncing.join_next() => {
                     joined(synced);
-                    self.handle(Event::Tick, None).await;
+                    self.handle(Event::Tick).await;
                 }
                 room = news.reserve(), if !self.pending.0.is_empty() => match room {
                     Ok(room) => room.send(self.pending.0.pop_front().expect("it is not empty")),
@@ -207,7 +201,7 @@ impl Runtime {
                 },
                 () = sleep_until(wake.into()) => {
                     self.wake = None;
-                    self.handle(Event::Tick, None).await;
+                    self.handle(Event::Tick).await;
                 }
             }
         }
@@ -244,14 +238,14 @@ impl Runtime {
     async fn network_event(&mut self, event: NetworkEvent) {
         match event {
             NetworkEvent::PeerUp { node, .. } => {
-                self.handle(Event::PeerUp(node), None).await;
-                self.events.send(ClusterEvent::HoldersChanged);
-                self.events.send(ClusterEvent::OfferChanged);
+                self.handle(Event::PeerUp(node)).await;
+                self.context.events.send(ClusterEvent::HoldersChanged);
+                self.context.events.send(ClusterEvent::OfferChanged);
                 self.pending.push(RuntimeEvent::PeerUp(node));
             }
             NetworkEvent::PeerDown { node } => {
-                self.handle(Event::PeerDown(node), None).await;
-                self.events.send(ClusterEvent::HoldersChanged);
+                self.handle(Event::PeerDown(node)).await;
+                self.context.events.send(ClusterEvent::HoldersChanged);
                 self.pending.push(RuntimeEvent::PeerDown(node));
             }
             NetworkEvent::Reached { node, address } => {
@@ -261,10 +255,10 @@ impl Runtime {
                 from, bytes, token, ..
             } => {
                 self.count(|counters| counters.gossip_received += 1);
-                self.handle(Event::Gossip { from, bytes }, Some(token))
-                    .await;
+                let gossip = Event::Gossip { from, bytes };
+                self.handle_all(vec![gossip], Some(token)).await;
             }
-            NetworkEvent::GossipUnsent { node } => self.handle(Event::Unsent(node), None).await,
+            NetworkEvent::GossipUnsent { node } => self.handle(Event::Unsent(node)).await,
             NetworkEvent::Request { from, bytes, reply } => self.request(from, bytes, reply).await,
             NetworkEvent::Misbehaved { node, what } => {
                 self.count(|counters| counters.misbehaved += 1);
@@ -281,7 +275,7 @@ impl Runtime {
                 self.next_id += 1;
                 let id = self.next_id;
                 self.responders.insert(id, reply);
-                self.handle(Event::Request { from, id, bytes }, None).await;
+                self.handle(Event::Request { from, id, bytes }).await;
             }
             Some(query) if !follows_changes(&query) => {
                 let asked = RuntimeEvent::Asked { from, query, reply };
@@ -297,14 +291,14 @@ impl Runtime {
         }
     }
 
-    async fn handle(&mut self, event: Event, token: Option<GossipToken>) {
-        self.handle_all(vec![event], token).await;
+    async fn handle(&mut self, event: Event) {
+        self.handle_all(vec![event], None).await;
     }
 
     /// Passes events to the replica and performs the resulting actions.
     async fn handle_all(&mut self, events: Vec<Event>, mut token: Option<GossipToken>) {
         let now = self.clock.now();
-        let view = self.view.clone();
+        let view = self.context.view.clone();
         let handled = blocking(move || {
             let mut replica = view.replica();
             let mut actions = Vec::new();
@@ -313,17 +307,13 @@ impl Runtime {
             }
             let unwritten = replica.backlog().outbox_bytes;
             let is_sync_due = replica.log().disk.is_sync_due();
-            (
-                actions,
-                replica.is_starting(),
-                replica.repairs(),
-                unwritten,
-                is_sync_due,
-            )
+            let is_starting = replica.is_starting();
+            let repairs = replica.repairs();
+            (actions, is_starting, repairs, unwritten, is_sync_due)
         });
         let (actions, is_starting, repairs, unwritten, is_sync_due) = handled.await;
         if is_sync_due && self.syncing.is_empty() {
-            let view = self.view.clone();
+            let view = self.context.view.clone();
             self.syncing.spawn(blocking(move || view.sync_due()));
         }
         self.unwritten = unwritten;
@@ -387,11 +377,11 @@ impl Runtime {
                 }
             }
             Action::Changed(changes) => {
-                if changes
-                    .iter()
-                    .any(|change| matches!(change, Change::Holders(_) | Change::Everything))
-                {
-                    self.events.send(ClusterEvent::HoldersChanged);
+                // Downloads learn of holders from here, as the reactor may be waiting for the disk.
+                let of_holders =
+                    |change| matches!(change, &Change::Holders(_) | &Change::Everything);
+                if changes.iter().any(of_holders) {
+                    self.context.events.send(ClusterEvent::HoldersChanged);
                 }
                 self.pending.push(RuntimeEvent::Changed(changes));
             }
