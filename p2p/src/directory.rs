@@ -92,7 +92,14 @@ pub const SHARDS: usize = 256;
 /// Increase it whenever the same logs fold to different rows.
 pub const FOLD_VERSION: u64 = 7;
 
-/// The state derived from all logs.
+/// Indexes of the records of all logs. In them a node is a `u32` and a cache a `u16`.
+///
+/// Every row names the log that it came from, so one log can be taken out and folded again. Only
+/// forks, revocations and the lists of ended CI jobs outlast their log.
+///
+/// Only `fold.rs` and `fold/` change it, with the `fold_…` methods that they call in the file of each
+/// kind of record. Each change ends in `settle`, which reports it. All other methods only read,
+/// but for `refold`, which replaces the whole.
 pub struct Directory {
     genesis: Genesis,
     cluster: ClusterId,
@@ -175,7 +182,7 @@ pub struct Stats {
     pub held_nars: usize,
     /// Removals that are kept.
     pub removals: usize,
-    /// Durability claims by keepers.
+    /// Statements that a record's data is in the bucket.
     pub durable: usize,
     /// Last-read times reported by nodes.
     pub touches: usize,
@@ -450,7 +457,7 @@ struct AttachmentRow {
     position: Position,
 }
 
-/// A claim, by node `by`, that the data of the record at `position` of `author` is in the bucket.
+/// A statement, by node `by`, that the data of the record at `position` of `author` is in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Durable {
     author: u32,

@@ -41,6 +41,7 @@ use crate::signed::Signed;
 use crate::time::Millis;
 
 pub use crate::replica::peers::{Lag, SyncProgress};
+pub use crate::replica::repair_state::Repairs;
 
 mod checkpoint;
 mod checkpoint_parts;
@@ -55,9 +56,17 @@ mod sync;
 mod waiting;
 mod write;
 
-pub use crate::replica::repair_state::Repairs;
-
-/// A node's copy of all logs.
+/// Holds the logs, the directory folded from them, and all that is on its way into them.
+///
+/// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in
+/// `Phase::Running`, one at a time. `actions` is empty between events.
+///
+/// | file | changes |
+/// |---|---|
+/// | this one | `phase`; fills `outbox`; puts segments into `log` and `directory`, or into `waiting` |
+/// | `write.rs`, `checkpoint.rs` | empty `outbox` and `checkpoint` into `staged`; plan the scans |
+/// | `sync.rs`, `pull.rs`, `lag.rs` | `sync` (the sessions with peers) and `lags` |
+/// | `repair.rs`, `repair/compare.rs` | `repair`; replace a damaged segment, or the whole `directory` |
 pub struct Replica<L> {
     me: NodeId,
     identity: Identity,

@@ -476,7 +476,7 @@ impl Directory {
         }
     }
 
-    /// Authority is checked at query time. Claims about a log that does not count are kept but have
+    /// Authority is checked at query time. Records about a log that does not count are kept but have
     /// no effect.
     fn fold_durable(&mut self, by: u32, dots: &[Dot]) {
         for dot in dots {
