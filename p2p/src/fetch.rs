@@ -2,7 +2,7 @@
 //!
 //! A [`Fetch`] schedules the download of one NAR from any number of sources. It is a value: events
 //! go in, actions come out, time is an argument, randomness is a seed. The caller moves the bytes
-//! and verifies every chunk before it reports it.
+//! and verifies every chunk before it reports it. A *section* is a run of chunks.
 //!
 //! - A client reads in order, so the [`WINDOW`] of sections at the reader comes first and in order.
 //!   Everything behind it, up to the read-ahead the caller allows, comes rarest first with ties
@@ -17,8 +17,8 @@
 //!   wrong bytes is banned.
 //! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks
 //!   one node to fetch each scarce section. The others wait, and take over if nothing moves.
-//! - Near sources come before far ones. A node announces an *intent* for the sections that it asks of a far source, and
-//!   its neighbours wait for them, so that each crosses their line once.
+//! - Near sources come before far ones. A node announces an *intent* for the sections that it asks of
+//!   a far source, and its neighbours wait for them, so that each crosses their line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
 //! [`SOURCES_MAX`] and the bytes that may be under way.

@@ -1,4 +1,5 @@
-//! How far one node's log has been folded.
+//! How far one node's log has been folded (applied to the directory), and its checkpoint: the
+//! segments that restate its live records and replace all earlier ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The changes that folding reports.
+//! What may differ in the directory after it has folded (applied) new log segments.
 
 use attic_store::StorePathHash;
 

@@ -1,4 +1,4 @@
-//! Checks segments before they are folded.
+//! Checks that a log segment follows its predecessor and may be folded (applied to the directory).
 
 use std::collections::BTreeMap;
 

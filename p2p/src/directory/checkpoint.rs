@@ -1,4 +1,4 @@
-//! The contents of a node's next checkpoint.
+//! The contents of a node's next checkpoint, which replaces its log with the records that still count.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;

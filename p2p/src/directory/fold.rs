@@ -1,4 +1,5 @@
-//! How segments become state.
+//! Folding: applies the records of log segments to the directory. A *cut* is where a revocation ends
+//! a log, a *seal* encrypts a record of a private cache, and a *carrier* is a log that has a statement.
 //!
 //! Each log's contribution depends only on that log, and the directory only on the contributions. A
 //! log can thus be removed and refolded at any time, which is how checkpoints, quarantine and

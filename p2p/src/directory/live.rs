@@ -1,4 +1,4 @@
-//! The live records of a node's own log, which form its next checkpoint.
+//! Finds the records of a node's own log that still have an effect. A checkpoint keeps only these.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Signatures that were added to paths after their records.
+//! Notes: records that add signatures to paths which were published earlier.
 
 use attic_store::{Signature, StorePathHash};
 

@@ -2,7 +2,6 @@
 
 use crate::ids::Dot;
 
-/// Place of a record in its author's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 // Padding would add four bytes to the row of every path.
 #[repr(C, packed(2))]

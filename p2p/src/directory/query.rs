@@ -1,4 +1,5 @@
-//! Directory queries.
+//! Looks up caches, paths, holders, pins and grants (keys that are encrypted for one member).
+//! A *dot* is a record's id, a *row* its entry in an index, and a *keeper* a member that writes the bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Authorisation checks, made at query time.
+//! Decides from certificates, rights and revocations whose records count. Runs at query time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Last-use times of paths, for garbage collection.
+//! Last-use times of paths, for garbage collection. A *touch* records the paths read in one hour.
 //!
 //! The latest touch by any author counts. Touches are not verified, so a member can keep any path
 //! that it may read from expiring, but cannot make a path expire early.

@@ -1,4 +1,4 @@
-//! Tracks which chunks are held, requested or open.
+//! Tracks which chunks are held, requested or open (neither), by section (run of chunks).
 
 use std::sync::Arc;
 

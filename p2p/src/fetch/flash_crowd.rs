@@ -1,4 +1,5 @@
-//! Divides the work when many nodes fetch the same NAR from few complete sources.
+//! Divides the work when many nodes fetch the same NAR from few complete sources. Rendezvous hashing
+//! ranks them for each section (run of chunks): rank 0 fetches it, and the next takes over if it stalls.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! This node's rank for each section among the nodes that fetch the same NAR.
+//! This node's rank for each section (run of chunks) in the *crowd* of nodes that fetch the same NAR.
+//! The first in rank fetches a *scarce* section, which only complete sources have.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Chooses the next chunks and their sources.
+//! Chooses the next section (run of chunks) to request, and its source. The origin is the bucket.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The sources of a NAR and their sections.
+//! The sources of a NAR, and the sections (runs of chunks) that each has.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Handles late and unanswered requests.
+//! Takes requests away from stalled sources, and hedges late ones: repeats them at a second source.
 
 use std::cmp::Reverse;
 use std::time::Duration;

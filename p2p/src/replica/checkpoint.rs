@@ -1,4 +1,4 @@
-//! Compacts this node's log when most of it is obsolete.
+//! Compacts this node's log when most of it is obsolete: a *checkpoint* restates the live records.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Divides a checkpoint into parts, and reads them from the log one at a time.
+//! Divides a checkpoint (a log's live records) into segments, and reads them one at a time.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! Fetches the segments that a comparison has found missing, a window at a time.
+//! Fetches missing log segments from a peer. A *want* is a log that is longer there, and the *window*
+//! is the number of segments in one request. A session ends unless it sends another request.
 
 use std::collections::BTreeSet;
 

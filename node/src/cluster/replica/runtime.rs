@@ -30,7 +30,7 @@ use crate::exchange::{BanCause, Exchange};
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined};
 
-/// An event for the reactor.
+/// An event for the reactor, the task that applies the cluster's changes to this node.
 #[derive(Debug)]
 pub(crate) enum RuntimeEvent {
     /// The directory changed.

@@ -1,4 +1,4 @@
-//! Checks the frames that peers and the bucket send.
+//! Checks the frames (compressed chunks) that peers and the bucket send against the manifest.
 
 use std::time::Duration;
 

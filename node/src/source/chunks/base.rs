@@ -1,4 +1,4 @@
-//! The base of a transfer, with the region of each chunk.
+//! The *base* is a similar NAR that is here. A peer may send a chunk as a delta to a *region* of it.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::{BaseRegions, ChunkRange, REGIONS_MAX};

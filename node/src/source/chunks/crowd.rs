@@ -1,4 +1,4 @@
-//! Finds the holders whose cable a crowd shares.
+//! Finds the holders whose cable is shared by a *crowd*: many nodes that fetch the same NAR.
 //!
 //! A crowd divides the sections of a large NAR. A small one is on its way before its fetchers have
 //! met. So a holder that had a crowd lately counts as far for small NARs: the node asks its

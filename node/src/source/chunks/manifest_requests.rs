@@ -1,4 +1,4 @@
-//! The open requests for the manifest of a NAR.
+//! Decides when to ask one more peer for a NAR's manifest (list of chunks), and when to give up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

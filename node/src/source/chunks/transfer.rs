@@ -1,4 +1,5 @@
 //! The transfer of one NAR: finds peers that have chunks, gets the manifest, and feeds the scheduler.
+//! The *provider* serves what has arrived to other members. A *pass-through* is not stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Compares the folded state with a peer and determines which side is wrong.
+//! Compares the directory with a peer's, by the digest of each shard (256th), and finds who is wrong.
 
 use crate::directory::{Change, FOLD_VERSION};
 use crate::ids::NodeId;
