@@ -1,5 +1,6 @@
 //! Checks the frames (compressed chunks) that peers and the bucket send against the manifest.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::fetch::{Event, RequestId};
@@ -15,6 +16,7 @@ use crate::download::error::DownloadError;
 use crate::exchange::link::{ReceivedFrame, matches_entry};
 use crate::metrics::Origin;
 use crate::source::chunks::base::ChunkBase;
+use crate::sys::task::blocking;
 
 /// A frame that is not checked yet.
 pub(super) struct UncheckedFrame {
@@ -24,8 +26,23 @@ pub(super) struct UncheckedFrame {
     pub(super) frame: ReceivedFrame,
 }
 
-/// Hands the right frames to the download, and returns the scheduler's events for all. Blocks.
-pub(super) fn accept(
+/// Hands the right frames to the download, and returns the scheduler's events for all.
+pub(super) async fn accept(
+    download: Arc<Download>,
+    map: Arc<ChunkMap>,
+    base: Option<Arc<ChunkBase>>,
+    arrivals: Vec<UncheckedFrame>,
+) -> Result<Vec<Event>, DownloadError> {
+    let is_tiny = download.is_tiny();
+    let check = move || accept_blocking(&download, &map, base.as_deref(), arrivals);
+    if is_tiny {
+        check()
+    } else {
+        blocking(check).await
+    }
+}
+
+fn accept_blocking(
     download: &Download,
     map: &ChunkMap,
     base: Option<&ChunkBase>,

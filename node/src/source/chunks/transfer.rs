@@ -372,12 +372,7 @@ impl ChunkSession {
             let download = Arc::clone(&self.download);
             let map = Arc::clone(&scheduler.map);
             let base = scheduler.base.clone();
-            let check = move || accept(&download, &map, base.as_deref(), arrivals);
-            if self.download.is_tiny() {
-                self.batch.spawn(async { check() });
-            } else {
-                self.batch.spawn_blocking(check);
-            }
+            self.batch.spawn(accept(download, map, base, arrivals));
         }
     }
 

@@ -19,7 +19,6 @@ use crate::source::chunks::arrival::{UncheckedFrame, accept};
 use crate::source::chunks::crowd::SMALL_LEN;
 use crate::source::chunks::manifest_requests::ManifestRequests;
 use crate::source::chunks::transfer::ChunkSession;
-use crate::sys::task::blocking;
 
 impl ChunkSession {
     /// Asks no far or slow holder: there deltas, local chunks and neighbours save more.
@@ -59,13 +58,7 @@ impl ChunkSession {
         let Ok(Some(frames)) = timeout(WAIT_MAX, self.receive_frames(node, call, map)).await else {
             return Ok(false);
         };
-        let events = if self.download.is_tiny() {
-            accept(&self.download, map, None, frames)?
-        } else {
-            let download = Arc::clone(&self.download);
-            let map = Arc::clone(map);
-            blocking(move || accept(&download, &map, None, frames)).await?
-        };
+        let events = accept(Arc::clone(&self.download), Arc::clone(map), None, frames).await?;
         if events.contains(&Event::Bad { node }) {
             let why = "sent bytes that do not match the request";
             self.context.exchange.ban(node, BanCause::WrongBytes, why);
