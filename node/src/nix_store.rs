@@ -71,7 +71,7 @@ impl NixStore {
             privacy,
             public_keys: config.public_keys.iter().cloned().collect(),
             catalog: Catalog::new(&config.root),
-            checks: Checks::default(),
+            checks: Checks::open(data.damaged_store_paths()),
             private_inputs: PrivateInputs::new(config.public_keys.iter().cloned().collect()),
             inventory: RwLock::default(),
             scan: Mutex::default(),
@@ -211,12 +211,17 @@ impl NixStore {
 
     /// Whether `cache` may serve a path from a Nix store. Both ends of a transfer check this.
     pub(crate) fn trusts(&self, cache: &Cache, info: &PathInfo) -> bool {
-        let dir = StoreDir::default();
-        let fingerprint = info.fingerprint(&dir);
-        let public_signer = self.public_keys.verify(&fingerprint, &info.signatures);
-        (public_signer.is_some() || is_signed(cache, info))
-            && cache.settings.store_dir == dir
+        (self.is_publicly_signed(info) || is_signed(cache, info))
+            && cache.settings.store_dir == StoreDir::default()
             && may_show(cache, info)
+    }
+
+    /// Whether one of `nix-store.public-keys` has signed the path.
+    pub(crate) fn is_publicly_signed(&self, info: &PathInfo) -> bool {
+        let fingerprint = info.fingerprint(&StoreDir::default());
+        self.public_keys
+            .verify(&fingerprint, &info.signatures)
+            .is_some()
     }
 
     /// Also protects the path from Nix's collector for some seconds, so call it for each piece.

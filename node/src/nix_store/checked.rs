@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -17,13 +17,15 @@ use serde::{Deserialize, Serialize};
 use crate::nix_store::archive::Archive;
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::dump::DumpError;
+use crate::sys::data_dir::{Secrecy, read_file, replace_file};
+use crate::sys::log::chain;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::stamp::Stamp;
 
 /// How closely a path is compared with Nix's record of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Check {
-    /// Reads no file. Enough for a receiver that hashes the NAR before Nix gets a byte.
+    /// Reads no file. Enough where the bytes are checked later.
     Size,
     #[default]
     Hash,
@@ -126,8 +128,9 @@ pub(crate) enum Outcome {
     Unusable,
 }
 
-#[derive(Default)]
 pub(super) struct Checks {
+    /// Lists the damaged paths, each of which could break another download after a restart.
+    file: PathBuf,
     state: Mutex<ChecksState>,
     check_ended: Condvar,
 }
@@ -137,16 +140,6 @@ struct ChecksState {
     good: Recent<StorePathHash, Arc<Checked>>,
     /// A repair replaces the path, which changes its stamp.
     damaged: BTreeMap<StorePath, Stamp>,
-}
-
-impl Default for ChecksState {
-    fn default() -> ChecksState {
-        ChecksState {
-            running: Vec::new(),
-            good: Recent::new(GOOD),
-            damaged: BTreeMap::new(),
-        }
-    }
 }
 
 impl ChecksState {
@@ -162,6 +155,22 @@ impl ChecksState {
 }
 
 impl Checks {
+    pub(super) fn open(file: PathBuf) -> Checks {
+        let damaged = read_file(&file)
+            .ok()
+            .and_then(|text| serde_json::from_str(&text).ok());
+        let state = ChecksState {
+            running: Vec::new(),
+            good: Recent::new(GOOD),
+            damaged: damaged.unwrap_or_default(),
+        };
+        Checks {
+            file,
+            state: Mutex::new(state),
+            check_ended: Condvar::new(),
+        }
+    }
+
     pub(super) fn check(&self, catalog: &Catalog, info: &PathInfo, check: Check) -> Outcome {
         let hash = *info.path.hash();
         let mut state = self.state.lock();
@@ -206,11 +215,23 @@ impl Checks {
                 tracing::error!(
                     "the Nix store is damaged: run `sudo nix-store --repair-path /nix/store/{path}`"
                 );
-                let stamp = Stamp::of(&location);
-                self.state.lock().damaged.insert(path.clone(), stamp);
+                self.note_damage(path, Stamp::of(&location));
             }
         }
         None
+    }
+
+    /// A repaired path may stay in the file, since its stamp differs.
+    fn note_damage(&self, path: &StorePath, stamp: Stamp) {
+        let mut state = self.state.lock();
+        state.damaged.insert(path.clone(), stamp);
+        let text = serde_json::to_string(&state.damaged).expect("a store path is a text");
+        if let Err(error) = replace_file(&self.file, &text, Secrecy::Secret) {
+            tracing::warn!(
+                cause = chain(&error),
+                "save the damaged paths of the Nix store"
+            );
+        }
     }
 
     /// A piece that is unreadable or fails its checksum has the whole path hashed.

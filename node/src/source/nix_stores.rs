@@ -3,7 +3,8 @@
 //! **Trust**: a path must pass the rules of [`nix_store`](crate::nix_store) for signatures. Its bytes
 //! have no checksum but the NAR's hash, so a NAR of up to [`VERIFIED_FIRST_MAX`] is verified before
 //! its first byte is served, unless that takes over a minute. A larger one is hashed by its
-//! owner first. A member that has hashed a path, and alone has sent a wrong NAR of it, is banned.
+//! owner first, unless it is publicly signed: after wrong bytes, Nix fetches that from the public
+//! cache. A member that has hashed a path, and alone has sent a wrong NAR of it, is banned.
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A
 //! lookup asks at most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with
@@ -391,13 +392,17 @@ impl RemoteNar for NixStoreNar {
         let info = self.info.clone();
         let members = self.members.clone();
         let bases = Arc::clone(&self.bases);
+        let mut check = first_check(info.nar_size);
+        if check == Check::Hash && self.local.nix_store.is_publicly_signed(&info) {
+            check = Check::Size;
+        }
         Box::new(PieceTransfer::new(
             self.id,
             info,
             members,
             bases,
             self.alternative.clone(),
-            first_check(self.info.nar_size),
+            check,
         ))
     }
 
@@ -427,8 +432,8 @@ pub(super) fn holdback(nar_size: u64) -> Holdback {
     }
 }
 
-/// The owner's check before it sends a NAR. Nix cannot recover from wrong bytes, so one of the two
-/// ends hashes the NAR before Nix gets any.
+/// The owner's check before it sends a NAR. Wrong bytes from Nix's last substituter fail a build, so
+/// one of the two ends hashes the NAR before Nix gets any.
 pub(super) fn first_check(nar_size: u64) -> Check {
     match holdback(nar_size) {
         Holdback::Everything => Check::Size,

@@ -160,6 +160,11 @@ impl DataDir {
         self.root.join("sharing.json")
     }
 
+    /// The paths of the Nix store that were found damaged.
+    pub(crate) fn damaged_store_paths(&self) -> PathBuf {
+        self.root.join("damaged-store-paths.json")
+    }
+
     /// The lists of removed paths, each under the name of its cache.
     pub(crate) fn removed(&self) -> PathBuf {
         self.root.join("removed")

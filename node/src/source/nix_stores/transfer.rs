@@ -93,7 +93,7 @@ impl PieceTransfer {
         let mut check = Check::Hash;
         if self.fetcher.is_none() {
             decoder = self.bases.find(self.cache, &self.info, &self.members).await;
-            if decoder.is_none() {
+            if decoder.is_none() && !is_suspect {
                 check = self.first_check;
             }
         }
@@ -101,7 +101,7 @@ impl PieceTransfer {
         let fetcher = Arc::new(PieceFetcher {
             precedence: Precedence::new(move || ranked.urgency() == Urgency::Client),
             decoder: decoder.map(Arc::new),
-            unhashed: UnhashedSenders::new(self.cache, &self.info, check),
+            unhashed: UnhashedSenders::new(self.cache, &self.info, check, download.spec.holdback),
             download: Arc::clone(download),
             cache: self.cache,
             info: self.info.clone(),

@@ -1,7 +1,7 @@
 //! The members that have sent pieces of a NAR without hashing their copy of it.
 //!
-//! That is safe while the NAR is held back, since this node hashes it. They hash their copies after
-//! all if the NAR is wrong, or takes so long that Nix must get its beginning.
+//! This node hashes the NAR, and holds all of it or its end back until then. The senders hash their
+//! copies after all if the NAR is wrong, or is held back for so long that Nix must get its beginning.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::download::spec::Holdback;
 use crate::nix_store::checked::Check;
 use crate::source::nix_stores::member::MemberStore;
 use crate::sys::task::spawn;
@@ -23,19 +24,26 @@ pub(super) struct UnhashedSenders {
     nar: NarHash,
     query: StoreQuery,
     check: Check,
+    holdback: Holdback,
     started_at: Instant,
     senders: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
 }
 
 impl UnhashedSenders {
     /// `check` is the least that members must do in this run.
-    pub(super) fn new(cache: CacheId, info: &PathInfo, check: Check) -> UnhashedSenders {
+    pub(super) fn new(
+        cache: CacheId,
+        info: &PathInfo,
+        check: Check,
+        holdback: Holdback,
+    ) -> UnhashedSenders {
         let hash = *info.path.hash();
         let nar = info.nar_hash;
         UnhashedSenders {
             nar,
             query: StoreQuery::Hash { cache, hash, nar },
             check,
+            holdback,
             started_at: Instant::now(),
             senders: Mutex::default(),
         }
@@ -43,7 +51,7 @@ impl UnhashedSenders {
 
     /// Whether the NAR can be held back no longer.
     pub(super) fn is_overdue(&self) -> bool {
-        self.started_at.elapsed() >= HOLDBACK_MAX
+        self.holdback == Holdback::Everything && self.started_at.elapsed() >= HOLDBACK_MAX
     }
 
     /// A member that was suspected once hashes every path, so a liar cannot plead damage twice.

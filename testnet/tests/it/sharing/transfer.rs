@@ -74,8 +74,14 @@ fn damage_reaches_no_client_and_is_named_and_repaired_from_another_store() {
 #[test]
 fn damage_in_the_only_copy_is_a_miss_and_is_sent_only_if_the_nar_is_held_back() {
     for (len, is_held_back) in [(2 << 20, true), (65 << 20, false)] {
-        let sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
-        let path = sharing.install(&[0], "tool-1.0", &vec![7; len]);
+        let builds = format!("share-local-builds = true\nshare-sources = true\n{LONG_DEADLINE}");
+        let sharing = SharingCluster::new(&[&builds, LONG_DEADLINE]);
+        let path = sharing.stores[0].add_file("tool-1.0", &vec![7; len]);
+        let database = sharing.stores[0].physical("/nix/var/nix/db/db.sqlite");
+        let database = rusqlite::Connection::open(database).unwrap();
+        database
+            .execute("UPDATE ValidPaths SET ultimate = 1", [])
+            .unwrap();
         sharing.await_offer(1, 1, &path);
         damage(&sharing, 0, &path);
         assert!(matches!(sharing.nodes[1].read(&path), Served::Absent));
@@ -83,6 +89,29 @@ fn damage_in_the_only_copy_is_a_miss_and_is_sent_only_if_the_nar_is_held_back() 
         assert_eq!(sharing.status(0).served_bytes > 0, is_held_back);
         assert!(!sharing.nodes[1].log().contains("peer banned"));
     }
+}
+
+#[test]
+fn a_large_publicly_signed_path_is_sent_at_once_and_its_damage_breaks_one_fetch() {
+    let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+    let path = sharing.install(&[0], "tool-1.0", &vec![7; 65 << 20]);
+    let other = sharing.install(&[0], "other-1.0", b"x");
+    sharing.await_offer(1, 1, &path);
+    damage(&sharing, 0, &path);
+    let url = sharing.look_up(1, "main", &path).unwrap();
+    let mut client = sharing.nodes[1].connect();
+    client.begin_download(&url);
+    assert!(client.read_body((65 << 20) + 112).is_err());
+    assert!(matches!(sharing.nodes[1].read(&path), Served::Absent));
+    sharing.await_status(0, |status| status.offer.damaged.len() == 1);
+    assert!(!sharing.nodes[1].log().contains("peer banned"));
+
+    for node in 0..2 {
+        sharing.nodes[node].stop();
+        sharing.nodes[node].start_again();
+    }
+    sharing.await_offer(1, 1, &other);
+    assert_eq!(sharing.look_up(1, "main", &path), None);
 }
 
 #[test]

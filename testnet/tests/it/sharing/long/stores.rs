@@ -1,4 +1,4 @@
-//! Stores that are huge, use the case hack, or that only their daemon can list.
+//! Stores that are huge or damaged, use the case hack, or that only their daemon can list.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -11,8 +11,9 @@ use testnet::node::TestNode;
 use testnet::program::{self, Running, until, user_cache};
 use testnet::sharing::SharingCluster;
 use testnet::sys::temp_dir;
+use testnet::tools::newer_nix;
 
-use crate::sharing::LONG_DEADLINE;
+use crate::sharing::{LONG_DEADLINE, damage};
 
 #[test]
 fn half_a_million_paths_take_ten_bits_each() {
@@ -31,6 +32,28 @@ fn half_a_million_paths_take_ten_bits_each() {
     assert_eq!(sharing.status(0).offer.paths, 500_001);
     sharing.nodes[1].read_whole(&path);
     assert!(sharing.nodes[0].rss_peak() < 200 << 20);
+}
+
+#[test]
+fn after_damaged_bytes_the_next_substituter_is_used_also_with_newer_nix() {
+    let newer = newer_nix().into_iter().map(|nix| nix.bin.join("nix-store"));
+    for nix_store in newer.chain(["nix-store".into()]) {
+        let sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+        let path = sharing.install(&[0], "tool", &vec![7; 65 << 20]);
+        let public = temp_dir();
+        let url = format!(
+            "file://{}?compression=zstd&priority=99",
+            public.path().display()
+        );
+        sharing.stores[0].copy_to(&url, &[&path]).succeeds();
+        sharing.await_offer(1, 1, &path);
+        damage(&sharing, 0, &path);
+
+        let realise = ["--realise", &path, "--option", "extra-substituters", &url];
+        sharing.stores[1].run_ok(nix_store.to_str().unwrap(), &realise);
+        assert!(sharing.stores[1].read(&path) == vec![7; 65 << 20]);
+        assert!(sharing.status(0).served_bytes >= 65 << 20);
+    }
 }
 
 /// Two members. The first can only ask the daemon of its store, as if it may not read the database.
