@@ -115,6 +115,7 @@ impl NixStore {
         }
         let rules = self.rules(caches);
         let knowledge = self.privacy.now();
+        let _search = self.catalog.search();
         let valid = self.catalog.find_all(hashes).unwrap_or_default();
         valid
             .iter()
@@ -176,6 +177,7 @@ impl NixStore {
         cache: &Cache,
         hash: &StorePathHash,
     ) -> StoreOffer {
+        let _search = self.catalog.search();
         let Ok(Some(details)) = self.catalog.find(hash) else {
             return StoreOffer::Absent;
         };
@@ -243,10 +245,8 @@ impl NixStore {
         path: &StorePath,
     ) -> Vec<PathInfo> {
         let inventory = self.inventory();
-        let newest = inventory.family(path).take(FAMILY_LEN_MAX);
-        newest
-            .filter_map(|hash| self.offered(caches, cache, &hash))
-            .collect()
+        let newest: Vec<_> = inventory.family(path).take(FAMILY_LEN_MAX).collect();
+        self.all_offered(caches, cache, &newest)
     }
 
     /// Finds chunks of `path` in another build of it. Only an offered path is used: a writer of

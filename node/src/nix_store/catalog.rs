@@ -21,12 +21,32 @@ use crate::sys::stamp::Stamp;
 
 pub(super) struct Catalog {
     root: PathBuf,
-    /// Held while the database is open: closing one descriptor of a file drops all locks that the
-    /// process has on it.
-    reading: Mutex<()>,
+    database: Mutex<Database>,
     session: Mutex<Session>,
     /// The daemon's earlier answers that are final, since it takes a request for each path.
     final_entries: Mutex<HashMap<String, CatalogEntry>>,
+}
+
+/// There is one connection at most: closing a descriptor of a file drops all locks that the process
+/// has on it.
+#[derive(Default)]
+struct Database {
+    /// With the version at its opening. Without a write-ahead log, a connection notices no change.
+    connection: Option<(Connection, Version)>,
+    searches: usize,
+}
+
+/// Keeps the database open between queries, since each opening may read a write-ahead log of 160 MB.
+pub(super) struct Search<'a>(&'a Mutex<Database>);
+
+impl Drop for Search<'_> {
+    fn drop(&mut self) {
+        let mut database = self.0.lock();
+        database.searches -= 1;
+        if database.searches == 0 {
+            database.connection = None;
+        }
+    }
 }
 
 /// Differs after paths were added or deleted. After they were signed, too, if
@@ -60,6 +80,7 @@ impl InputStore for Catalog {
     }
 
     fn closure(&self, paths: &BTreeSet<StorePath>) -> io::Result<Vec<ValidPath>> {
+        let _search = self.search();
         let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
         let mut next: Vec<StorePathHash> = seen.iter().copied().collect();
         let mut closure = Vec::new();
@@ -83,7 +104,7 @@ impl Catalog {
     pub(super) fn new(root: &Path) -> Catalog {
         Catalog {
             root: root.to_owned(),
-            reading: Mutex::default(),
+            database: Mutex::default(),
             session: Mutex::new(Session::new(root.join(SOCKET))),
             final_entries: Mutex::default(),
         }
@@ -112,6 +133,11 @@ impl Catalog {
         self.root.join(DATABASE).exists()
     }
 
+    pub(super) fn search(&self) -> Search<'_> {
+        self.database.lock().searches += 1;
+        Search(&self.database)
+    }
+
     pub(super) fn find(&self, hash: &StorePathHash) -> io::Result<Option<Details>> {
         Ok(self.find_all(&[*hash])?.pop())
     }
@@ -135,6 +161,7 @@ impl Catalog {
 
     /// Visits every path at least once. Look-ups go on meanwhile.
     pub(super) fn each(&self, visit: &mut dyn FnMut(&CatalogEntry) -> Visited) -> io::Result<()> {
+        let _search = self.search();
         let mut after = 0;
         loop {
             match self.read(|database| database::page(database, after)) {
@@ -191,10 +218,21 @@ impl Catalog {
 
     fn read<T>(&self, query: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> io::Result<T> {
         let file = self.root.join(DATABASE);
-        let alone = self.reading.lock();
-        let opened = sqlite::open(&file).map_err(|error| chain(&error));
-        let read = opened.and_then(|database| query(&database).map_err(|error| chain(&error)));
-        MutexGuard::unlock_fair(alone);
+        let mut database = self.database.lock();
+        let version = self.version();
+        let kept = database.connection.take();
+        let opened = match kept.filter(|(_, opened_at)| *opened_at == version) {
+            Some((connection, _)) => Ok(connection),
+            None => sqlite::open(&file).map_err(|error| chain(&error)),
+        };
+        let read = opened.and_then(|connection| {
+            let rows = query(&connection).map_err(|error| chain(&error))?;
+            if database.searches > 0 {
+                database.connection = Some((connection, version));
+            }
+            Ok(rows)
+        });
+        MutexGuard::unlock_fair(database);
         read.map_err(|cause| io::Error::other(format!("read {}: {cause}", file.display())))
     }
 
@@ -206,3 +244,27 @@ impl Catalog {
 const DATABASE: &str = "nix/var/nix/db/db.sqlite";
 const DATABASE_LOG: &str = "nix/var/nix/db/db.sqlite-wal";
 const SOCKET: &str = "nix/var/nix/daemon-socket/socket";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_search_keeps_its_connection_until_the_database_changes() {
+        let root = tempfile::tempdir().unwrap();
+        let file = root.path().join(DATABASE);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        let write = |sql| Connection::open(&file).unwrap().execute_batch(sql).unwrap();
+        write("PRAGMA journal_mode = wal; CREATE TABLE first (id)");
+        let catalog = Catalog::new(root.path());
+        let run = |sql| catalog.read(|database| database.execute_batch(sql)).is_ok();
+
+        let search = catalog.search();
+        assert!(run("ATTACH ':memory:' AS mark"));
+        assert!(run("DETACH mark"));
+        write("CREATE TABLE second (id)");
+        assert!(run("SELECT * FROM second; ATTACH ':memory:' AS mark"));
+        drop(search);
+        assert!(!run("DETACH mark"));
+    }
+}

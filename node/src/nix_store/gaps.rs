@@ -25,6 +25,7 @@ impl NixStore {
         if !self.is_on() || rules.local_builds.is_none() {
             return Ok(Vec::new());
         }
+        let _search = self.catalog.search();
         let knowledge = self.privacy.now();
         let mut newest = VecDeque::new();
         self.catalog.each(&mut |entry| {
