@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::api::builds::{
     BuildAdvice, BuildEvent, BuildRequest, BuildView, Builder, HookReport, NixCommand, Offer,
-    main_output,
+    Outputs, main_output,
 };
 use crate::builds::own::{OwnBuilds, build_id};
 use crate::cluster::network::context::ClusterContext;
@@ -70,6 +70,7 @@ impl Builds {
         let BuildRequest {
             command, outputs, ..
         } = &request;
+        self.note_events(command, &request.events);
         let advice = self.advice(command, outputs);
         let starts = advice == BuildAdvice::Build && request.would_start;
         let claim = starts.then(|| self.own.begin(command, outputs, Duration::ZERO));
@@ -90,10 +91,23 @@ impl Builds {
         let command = &report.command;
         // Keeps the waiter while the command runs.
         self.with_waiter(command, |_| ());
-        let events = report.events.iter();
-        for (build, event) in
-            events.filter_map(|(outputs, event)| Some((build_id(outputs)?, event)))
-        {
+        self.note_events(command, &report.events);
+        for (outputs, millis) in &report.running {
+            self.own
+                .renew(command, outputs, Duration::from_millis(*millis));
+        }
+        let offer = |outputs: &Vec<StorePath>| match self.advice(command, outputs) {
+            BuildAdvice::Fetch(offer) => Some(offer),
+            BuildAdvice::Build | BuildAdvice::Wait(_) => None,
+        };
+        report.waiting.iter().filter_map(offer).collect()
+    }
+
+    fn note_events(&self, command: &NixCommand, events: &[(Outputs, BuildEvent)]) {
+        for (outputs, event) in events {
+            let Some(build) = build_id(outputs) else {
+                continue;
+            };
             match event {
                 BuildEvent::Ended => self.own.end(build),
                 BuildEvent::Fetched => self.count_fetched(build),
@@ -106,15 +120,6 @@ impl Builds {
                 }
             }
         }
-        for (outputs, millis) in &report.running {
-            self.own
-                .renew(command, outputs, Duration::from_millis(*millis));
-        }
-        let offer = |outputs: &Vec<StorePath>| match self.advice(command, outputs) {
-            BuildAdvice::Fetch(offer) => Some(offer),
-            BuildAdvice::Build | BuildAdvice::Wait(_) => None,
-        };
-        report.waiting.iter().filter_map(offer).collect()
     }
 
     /// The longest first.

@@ -119,15 +119,7 @@ impl Adviser {
         };
         let has_slot = question.is_local && !is_full && can_build(&self.settings, request);
         let would_start = has_slot && self.running.len() < self.slots.users;
-        // The end of another build changes no advice, so Nix need not wait for its report.
-        if self.has_news()
-            && self
-                .events
-                .iter()
-                .any(|(build, event)| *build == outputs || *event != BuildEvent::Ended)
-        {
-            self.send_report(Vec::new());
-        }
+        self.note_fetches();
         if self.fetches.is_running(&outputs) {
             return Some(Answer {
                 must_wait: true,
@@ -140,6 +132,7 @@ impl Adviser {
                 command,
                 outputs: outputs.clone(),
                 would_start,
+                events: std::mem::take(&mut self.events),
             };
             self.call(async |client| client.build_advice(&request).await.ok())
         });
@@ -166,8 +159,7 @@ impl Adviser {
     }
 
     pub(super) fn has_news(&mut self) -> bool {
-        let is_gone = self.answered_at.elapsed() >= SILENCE_MAX;
-        self.events.extend(self.fetches.take_ended(is_gone));
+        self.note_fetches();
         !self.events.is_empty()
     }
 
@@ -235,6 +227,11 @@ impl Adviser {
         }
         self.fetches.start(offer, url, &self.settings);
         true
+    }
+
+    fn note_fetches(&mut self) {
+        let is_gone = self.answered_at.elapsed() >= SILENCE_MAX;
+        self.events.extend(self.fetches.take_ended(is_gone));
     }
 
     fn note_ends(&mut self, asked: Option<&str>) {

@@ -53,6 +53,9 @@ pub struct BuildRequest {
     pub outputs: Outputs,
     /// Whether it starts at once if the advice is to build.
     pub would_start: bool,
+    /// As in a [`HookReport`], which Nix's next question would have to wait for.
+    #[serde(default)]
+    pub events: Vec<(Outputs, BuildEvent)>,
 }
 
 /// The answer to a [`BuildRequest`].

@@ -39,6 +39,7 @@ fn request_for(output: &str, cache: &str, would_start: bool) -> Request {
             command,
             outputs,
             would_start,
+            events: Vec::new(),
         },
     )
 }
