@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 
 use crate::cache_name::CacheName;
 use crate::cap_share::Pressure;
+use crate::collect::live::LiveRecord;
 use crate::error::{Result, StoreError};
 use crate::guard::{Clearance, Guard, PathList};
 use crate::hash::NarHash;
@@ -165,14 +166,14 @@ impl Inner {
     /// Predicts [`Inner::collect`] without these paths. Estimates only the first eviction round.
     fn dry_run(&self, options: &CollectOptions, without: &PathSet) -> Result<CollectReport> {
         let bytes_before = self.packs.size_bytes();
-        let new_report = |dropped: &BTreeSet<NarHash>| CollectReport {
+        let new_report = |scan: &PathScan| CollectReport {
             bytes_before,
-            dropped_nars: dropped.len() as u64,
+            dropped_nars: scan.unreferenced.len() as u64,
             ..CollectReport::default()
         };
-        let dropped = self.unreferenced_nars(without)?;
-        let mut report = new_report(&dropped);
-        let held_back = self.dry_run_packs(options, &dropped, &mut report)?;
+        let scan = self.scan_paths(without)?;
+        let mut report = new_report(&scan);
+        let held_back = self.dry_run_packs(options, &scan, &mut report)?;
         if let Some(pressure) = self.pressure() {
             let left = self.size.total().saturating_sub(report.freed_bytes);
             let wanted = pressure.wanted(left, 0, held_back);
@@ -180,14 +181,14 @@ impl Inner {
                 let (granted, unconfirmed) = self.eviction_plan(wanted)?;
                 let mut removed = without.clone();
                 removed.extend(granted.into_iter().chain(unconfirmed));
-                let dropped = self.unreferenced_nars(&removed)?;
-                report = new_report(&dropped);
+                let scan = self.scan_paths(&removed)?;
+                report = new_report(&scan);
                 report.evicted_paths = (removed.len() - without.len()) as u64;
                 let full = CollectOptions {
                     full: true,
                     ..*options
                 };
-                self.dry_run_packs(&full, &dropped, &mut report)?;
+                self.dry_run_packs(&full, &scan, &mut report)?;
             }
         }
         report.bytes_after = bytes_before.saturating_sub(report.freed_bytes);
@@ -208,9 +209,9 @@ impl Inner {
             bytes_before,
             ..CollectReport::default()
         };
-        let dropped = self.drop_nars()?;
-        report.dropped_nars = dropped.len() as u64;
-        self.collect_packs(options, &dropped, &mut report)?;
+        let scan = self.drop_nars()?;
+        report.dropped_nars = scan.unreferenced.len() as u64;
+        self.collect_packs(options, &scan, &mut report)?;
         if let Some(pressure) = self.pressure()
             && self.size.total() > pressure.start
         {
@@ -228,7 +229,7 @@ impl Inner {
     fn collect_packs(
         &self,
         options: &CollectOptions,
-        dropped: &BTreeSet<NarHash>,
+        scan: &PathScan,
         report: &mut CollectReport,
     ) -> Result<()> {
         let rounds = if options.full { FULL_ROUNDS_MAX } else { 1 };
@@ -237,7 +238,7 @@ impl Inner {
             let freed_before = report.freed_bytes;
             // Each round counts the leased packs again.
             report.leased_packs = 0;
-            self.rewrite_packs(options, dropped, None, report)?;
+            self.rewrite_packs(options, scan, None, report)?;
             if report.freed_bytes == freed_before {
                 break;
             }
@@ -280,15 +281,15 @@ impl Inner {
 
     /// Drops and rewrites until the target is reached or no garbage is left that can be freed now.
     fn clear_garbage(&self, pressure: Pressure, report: &mut CollectReport) -> Result<Cleared> {
-        let dropped = self.drop_nars()?;
-        report.dropped_nars += dropped.len() as u64;
+        let scan = self.drop_nars()?;
+        report.dropped_nars += scan.unreferenced.len() as u64;
         self.seal_for_collection()?;
         let before = self.size.total();
         let options = CollectOptions {
             dry_run: false,
             full: true,
         };
-        let held_back = self.rewrite_packs(&options, &dropped, Some(pressure), report)?;
+        let held_back = self.rewrite_packs(&options, &scan, Some(pressure), report)?;
         self.measure_size();
         Ok(Cleared {
             held_back,
@@ -440,17 +441,21 @@ impl Inner {
             .collect();
         let index = self.index()?;
         let mut pinned = HashSet::new();
-        each_referenced(&index, &evictable, |nar| _ = pinned.insert(nar))?;
+        each_referenced(&index, &evictable, |nar, _| _ = pinned.insert(nar))?;
         pinned.iter().try_fold(0, |sum, nar| {
             Ok(sum + index.nar(nar)?.map_or(0, |row| row.file_size))
         })
     }
 
-    /// Unleased NARs past their grace period that no path outside `removed` refers to.
-    fn unreferenced_nars(&self, removed: &PathSet) -> Result<BTreeSet<NarHash>> {
+    /// Scans all paths outside `removed`.
+    fn scan_paths(&self, removed: &PathSet) -> Result<PathScan> {
         let index = self.index()?;
         let mut referenced = LiveSet::default();
-        each_referenced(&index, removed, |nar| referenced.insert(nar.as_bytes()))?;
+        let mut rows = LiveSet::default();
+        each_referenced(&index, removed, |nar, seq| {
+            referenced.insert(nar.as_bytes());
+            rows.insert_record(LiveRecord::Row { seq });
+        })?;
         let referenced = referenced.seal();
         let is_unheld = self.is_unheld();
         let mut unreferenced = BTreeSet::new();
@@ -460,7 +465,10 @@ impl Inner {
                 unreferenced.insert(hash);
             }
         }
-        Ok(unreferenced)
+        Ok(PathScan {
+            unreferenced,
+            rows: rows.seal(),
+        })
     }
 
     /// Tells whether a NAR is unleased and past its grace period.
@@ -472,8 +480,9 @@ impl Inner {
     }
 
     /// Drops unreferenced NARs. Publishing is blocked only while a few are checked again and dropped.
-    fn drop_nars(&self) -> Result<BTreeSet<NarHash>> {
-        let mut candidates = Vec::from_iter(self.unreferenced_nars(&HashSet::new())?);
+    fn drop_nars(&self) -> Result<PathScan> {
+        let PathScan { unreferenced, rows } = self.scan_paths(&HashSet::new())?;
+        let mut candidates = Vec::from_iter(unreferenced);
         // Of a NAR whose manifest has vanished, only the mark is left.
         candidates.extend(self.damaged.read().iter());
         let mut dropped = BTreeSet::new();
@@ -496,11 +505,14 @@ impl Inner {
                 }
             }
         }
-        Ok(dropped)
+        Ok(PathScan {
+            unreferenced: dropped,
+            rows,
+        })
     }
 
-    /// Every chunk that a lease holds or a NAR or a small object needs, except for the NARs in
-    /// `without`.
+    /// Every chunk that a lease holds or a NAR or a small object needs, and the manifests of
+    /// the NARs. Leaves out the NARs in `without`.
     pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveSet> {
         let mut live = LiveSet::default();
         // Read leases first. A lease that ends meanwhile leaves a NAR or object, found below.
@@ -510,6 +522,10 @@ impl Inner {
             if without.contains(&hash) {
                 continue;
             }
+            live.insert_record(LiveRecord::Manifest {
+                pack: row.pack,
+                offset: row.offset,
+            });
             match self.manifest_at(&hash, &row)? {
                 Some(manifest) => manifest
                     .all_chunks()
@@ -528,15 +544,27 @@ impl Inner {
     }
 }
 
-/// Visits the NARs of all paths outside `removed`.
-fn each_referenced(index: &Index, removed: &PathSet, mut visit: impl FnMut(NarHash)) -> Result<()> {
-    for row in index.all_paths() {
-        let row = row?;
+/// Visits the NAR and the row's sequence number of each path outside `removed`.
+fn each_referenced(
+    index: &Index,
+    removed: &PathSet,
+    mut visit: impl FnMut(NarHash, u64),
+) -> Result<()> {
+    for row in index.numbered_paths() {
+        let (row, seq) = row?;
         if !removed.contains(&(row.cache, *row.info.path.hash())) {
-            visit(row.info.nar_hash);
+            visit(row.info.nar_hash, seq);
         }
     }
     Ok(())
+}
+
+/// The findings of one pass over the paths in the index.
+struct PathScan {
+    /// Unleased NARs past their grace period that no path refers to.
+    unreferenced: BTreeSet<NarHash>,
+    /// The rows of the paths.
+    rows: LiveSet,
 }
 
 struct Cleared {

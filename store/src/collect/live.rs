@@ -1,6 +1,9 @@
-//! A compact set of live chunks or NARs.
+//! A compact set of live chunks, NARs or records.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use crate::fields::u64_at;
+use crate::pack_id::PackId;
 
 /// Hashes by their first eight bytes.
 ///
@@ -12,10 +15,28 @@ pub(crate) struct LiveSet {
     sealed: bool,
 }
 
+/// A record that a scan of the index has found in use.
+#[derive(Clone, Copy, Hash)]
+pub(super) enum LiveRecord {
+    Manifest { pack: PackId, offset: u32 },
+    Row { seq: u64 },
+}
+
+impl LiveRecord {
+    fn prefix(self) -> u64 {
+        BuildHasherDefault::<DefaultHasher>::new().hash_one(self)
+    }
+}
+
 impl LiveSet {
     pub(super) fn insert(&mut self, hash: &[u8; 32]) {
         debug_assert!(!self.sealed);
         self.prefixes.push(u64_at(hash, 0));
+    }
+
+    pub(super) fn insert_record(&mut self, record: LiveRecord) {
+        debug_assert!(!self.sealed);
+        self.prefixes.push(record.prefix());
     }
 
     /// Ends insertion and prepares for lookups.
@@ -30,5 +51,10 @@ impl LiveSet {
         debug_assert!(self.sealed);
         let prefix = u64_at(hash, 0);
         self.prefixes.binary_search(&prefix).is_ok()
+    }
+
+    pub(super) fn contains_record(&self, record: LiveRecord) -> bool {
+        debug_assert!(self.sealed);
+        self.prefixes.binary_search(&record.prefix()).is_ok()
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use crate::cap_share::Pressure;
-use crate::collect::live::LiveSet;
+use crate::collect::live::{LiveRecord, LiveSet};
 use crate::collect::pace::Pace;
-use crate::collect::{CollectOptions, CollectReport};
+use crate::collect::{CollectOptions, CollectReport, PathScan};
 use crate::error::Result;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::{NarRow, SeqRange};
@@ -71,14 +71,14 @@ impl Inner {
     pub(super) fn rewrite_packs(
         &self,
         options: &CollectOptions,
-        dropped: &BTreeSet<NarHash>,
+        scan: &PathScan,
         pressure: Option<Pressure>,
         report: &mut CollectReport,
     ) -> Result<u64> {
         // List these before reading the live set, so each is either leased by then or garbage.
         let being_written = self.packs.open_chunks();
-        let live = self.live_chunks(dropped)?;
-        let victims = self.choose(options, &live)?;
+        let live = self.live_chunks(&scan.unreferenced)?;
+        let victims = self.choose(options, scan, &live)?;
         let condemned = self.leases.condemn(victims.iter().map(|pack| pack.pack));
         let leased = victims
             .iter()
@@ -128,15 +128,15 @@ impl Inner {
         self.is_live(pack, entry, live, LiveBy::Copy, 0)
     }
 
-    /// Dry run of [`Inner::rewrite_packs`], assuming `dropped` is dropped and all packs are sealed.
+    /// Dry run of [`Inner::rewrite_packs`], as if the unreferenced NARs were dropped and all packs sealed.
     pub(super) fn dry_run_packs(
         &self,
         options: &CollectOptions,
-        dropped: &BTreeSet<NarHash>,
+        scan: &PathScan,
         report: &mut CollectReport,
     ) -> Result<u64> {
         let mut held_back = 0;
-        for victim in self.choose(options, &self.live_chunks(dropped)?)? {
+        for victim in self.choose(options, scan, &self.live_chunks(&scan.unreferenced)?)? {
             if self.leases.pins(&victim.pack) {
                 report.leased_packs += 1;
                 held_back += victim.garbage();
@@ -206,7 +206,12 @@ impl Inner {
     }
 
     /// The sealed packs worth rewriting, those with the least to copy first.
-    fn choose(&self, options: &CollectOptions, live: &LiveSet) -> Result<Vec<PackUsage>> {
+    fn choose(
+        &self,
+        options: &CollectOptions,
+        scan: &PathScan,
+        live: &LiveSet,
+    ) -> Result<Vec<PackUsage>> {
         let live_by = if options.full {
             LiveBy::Copy
         } else {
@@ -217,7 +222,7 @@ impl Inner {
             usages.push(match self.packs.file(pack)? {
                 Some(file) => {
                     let entries = read_contents(&file)?.entries;
-                    self.usage(&file, len, &entries, live, live_by)?
+                    self.usage(&file, len, &entries, scan, live, live_by)?
                 }
                 None => PackUsage::empty(pack, len),
             });
@@ -225,7 +230,7 @@ impl Inner {
         if options.dry_run {
             // A real collection would seal these first.
             for (file, entries) in self.packs.idle() {
-                usages.push(self.usage(&file, file.len()?, &entries, live, live_by)?);
+                usages.push(self.usage(&file, file.len()?, &entries, scan, live, live_by)?);
             }
         }
         let small = usages.iter().filter(|pack| self.is_small(pack)).count();
@@ -249,13 +254,25 @@ impl Inner {
         file: &PackFile,
         len: u64,
         entries: &[FooterEntry],
+        scan: &PathScan,
         live: &LiveSet,
         live_by: LiveBy,
     ) -> Result<PackUsage> {
         let mut usage = PackUsage::empty(file.id, len);
         let oldest_elsewhere = self.oldest_seq_outside(file.id)?;
         for entry in entries {
-            if self.is_live(file, entry, live, live_by, oldest_elsewhere)? {
+            // Most records were seen by the scans, and a random look-up in a large index is slow.
+            let was_seen = match entry.kind {
+                RecordKind::Manifest => live.contains_record(LiveRecord::Manifest {
+                    pack: file.id,
+                    offset: entry.offset,
+                }),
+                RecordKind::Row => file
+                    .read_row(entry)?
+                    .is_some_and(|row| scan.rows.contains_record(LiveRecord::Row { seq: row.seq })),
+                RecordKind::Chunk | RecordKind::Footer => false,
+            };
+            if was_seen || self.is_live(file, entry, live, live_by, oldest_elsewhere)? {
                 usage.live_bytes += entry.record_len()
             } else {
                 usage.dead_bytes += entry.record_len()
