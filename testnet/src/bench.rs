@@ -28,6 +28,7 @@ mod push;
 mod s3;
 mod scale;
 mod serve;
+mod team;
 mod versions;
 mod wrk;
 
@@ -64,6 +65,9 @@ pub enum Subject {
     /// 150 tiny builds (`ATTIC_NODE_BENCH_PATHS`) on a laptop with the README's recipe, against a machine
     /// without a node
     Hooks,
+    /// Three laptops with the README's recipe need one build at once, against three machines without a
+    /// node: a minute a round; not among `all`
+    Team,
     /// What `build-once on` adds to each of 200 trivial derivations (`ATTIC_NODE_BENCH_PATHS`), on machines
     /// with systemd; not among `all`
     BuildOnce,
@@ -172,7 +176,7 @@ impl Row {
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 22] = [
+    let benchmarks: [(Subject, bool, Measure); 23] = [
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
@@ -193,6 +197,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::S3, false, |_| s3::s3()),
         (Subject::Sharing, false, cluster::sharing::sharing),
         (Subject::BuildOnce, false, build_once::build_once),
+        (Subject::Team, false, team::team),
         (Subject::Versions, false, versions::versions),
         (Subject::Rivals, false, closure::rivals::rivals),
     ];

@@ -132,17 +132,23 @@ impl Link {
     }
 
     /// A receiver that has joined `member` and lists the paths of its cache. It has looked none up.
-    pub fn receiver_of_cache(&self, member: &TestNode, path_count: usize) -> TestNode {
-        let receiver = self.joined_receiver(member, "");
+    pub fn receiver_of_cache(
+        &self,
+        member: &TestNode,
+        path_count: usize,
+        config: &str,
+    ) -> TestNode {
+        let receiver = self.joined_receiver(member, config);
         until("the receiver to list the member's paths", || {
             receiver.view().paths == path_count as u64
         });
         receiver
     }
 
-    /// A receiver, a member whose cache has the closure of `root`, and a node on the hub.
-    pub fn cache_beyond_hub(&self, root: &str, path_count: usize) -> [TestNode; 3] {
-        let [receiver, member, hub] = [NEAR, FAR, HUB].map(|host| self.node(host, ""));
+    /// A receiver with `config`, a member whose cache has the closure of `root`, and a node on the hub.
+    pub fn cache_beyond_hub(&self, root: &str, path_count: usize, config: &str) -> [TestNode; 3] {
+        let receiver = self.receiver(config);
+        let [member, hub] = [FAR, HUB].map(|host| self.node(host, ""));
         let ticket = hub
             .run_ok(&["invite", "--write", "*", "--uses", "2"])
             .stdout;
@@ -162,13 +168,11 @@ impl Link {
         [receiver, member, hub]
     }
 
-    /// A receiver, and a member that shares what `key` has signed in `store`. The receiver has the
-    /// filter of that store.
-    pub fn share_store(&self, store: &NixClient, key: &KeyPair) -> [TestNode; 2] {
-        let trust = format!("[nix-store]\npublic-keys = [{:?}]\n", key.public);
-        let root = store.physical("/");
-        let member = self.member(&format!("{trust}share = true\nroot = {root:?}\n"));
-        let receiver = self.joined_receiver(&member, &trust);
+    /// A receiver with `config`, and a member that shares what `key` has signed in `store`. The
+    /// receiver has the filter of that store.
+    pub fn share_store(&self, store: &NixClient, key: &KeyPair, config: &str) -> [TestNode; 2] {
+        let member = self.member(&store.sharing_config(key));
+        let receiver = self.joined_receiver(&member, config);
         until("the receiver to have the member's filter", || {
             receiver.api_get::<SharingStatus>("nix-store").sources == 1
         });

@@ -81,6 +81,15 @@ impl NixClient {
         }
     }
 
+    /// The section with which a node shares this store, as in the README's recipe. `key` stands for
+    /// that of cache.nixos.org.
+    pub fn sharing_config(&self, key: &KeyPair) -> String {
+        self.run_ok("nix-store", &["--init"]);
+        let root = self.physical("/");
+        let key = &key.public;
+        format!("[nix-store]\nshare = true\nroot = {root:?}\npublic-keys = [{key:?}]\n")
+    }
+
     /// With another value of a `nix.conf` setting.
     pub fn set(mut self, name: &str, value: &str) -> NixClient {
         self.settings.retain(|(old, _)| old != name);

@@ -80,7 +80,7 @@ impl Packages {
         let url = format!("file://{}?compression=zstd", cache.path().display());
         self.store.copy_to(&url, &[&self.root]).succeeds();
         let nginx = serve(link, cache.path());
-        self.realise(link, &nginx.url(), &self.key.public)
+        self.realise(building_client(), link, &nginx.url(), &self.key.public)
     }
 
     /// Through a new node, from a member's cache.
@@ -88,25 +88,29 @@ impl Packages {
         let member = link.member("");
         let store = self.store.physical("/").display().to_string();
         member.run_ok(&["push", "main", "--store", &store, &self.root]);
-        let receiver = link.receiver_of_cache(&member, PACKAGE_COUNT + 1);
-        self.realise_through(link, &receiver)
+        let client = building_client();
+        let config = client.sharing_config(&self.key);
+        let receiver = link.receiver_of_cache(&member, PACKAGE_COUNT + 1, &config);
+        self.realise_through(client, link, &receiver)
     }
 
     /// Through a new node, from a member's Nix store.
     pub fn realise_from_nix_store(&self, link: &Link) -> Realisation {
-        let [receiver, _member] = link.share_store(&self.store, &self.key);
-        self.realise_through(link, &receiver)
+        let client = building_client();
+        let config = client.sharing_config(&self.key);
+        let [receiver, _member] = link.share_store(&self.store, &self.key, &config);
+        self.realise_through(client, link, &receiver)
     }
 
-    fn realise_through(&self, link: &Link, receiver: &TestNode) -> Realisation {
+    fn realise_through(&self, client: NixClient, link: &Link, receiver: &TestNode) -> Realisation {
         let keys = format!("{} {}", receiver.public_key("main"), self.key.public);
-        let mut realisation = self.realise(link, &receiver.url("main"), &keys);
+        let mut realisation = self.realise(client, link, &receiver.url("main"), &keys);
         realisation.log = receiver.log();
         realisation
     }
 
-    fn realise(&self, link: &Link, url: &str, keys: &str) -> Realisation {
-        let client = building_client().at(link.near());
+    fn realise(&self, client: NixClient, link: &Link, url: &str, keys: &str) -> Realisation {
+        let client = client.at(link.near());
         let derivation = client.instantiate(&self.expression);
         let client = client.substituter(url).trusting(keys);
         let mut command = client.command(&self.nix_store, &["--realise", &derivation]);

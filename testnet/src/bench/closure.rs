@@ -79,8 +79,9 @@ fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
         link: &link,
     };
     let through_nodes = |link: &Link| {
-        let nodes = start_nodes(case.route, origin, link, &baseline);
-        Fetch { link, ..fetch }.through(&nodes, &origin.key.public)
+        let client = NixClient::empty();
+        let nodes = start_nodes(case.route, origin, link, &baseline, &client);
+        Fetch { link, ..fetch }.through(client, &nodes, &origin.key.public)
     };
     let round = |number| {
         let (baseline_seconds, nix_cpu_seconds) = match &baseline {
@@ -110,22 +111,33 @@ fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
     row(case, &rounds[rounds.len() / 2])
 }
 
-/// New nodes, the receiver first, ready for Nix to fetch by this route.
-fn start_nodes(route: Route, origin: &Origin, link: &Link, baseline: &Baseline) -> Vec<TestNode> {
+/// New nodes, the receiver first, ready for Nix to fetch by this route. The receiver shares the
+/// store of `client`.
+fn start_nodes(
+    route: Route,
+    origin: &Origin,
+    link: &Link,
+    baseline: &Baseline,
+    client: &NixClient,
+) -> Vec<TestNode> {
+    let config = client.sharing_config(&origin.key);
     match route {
         Route::Warm => {
-            let receiver = link.receiver("");
+            let receiver = link.receiver(&config);
             receiver.push(&[&origin.root]).succeeds();
             vec![receiver]
         }
         Route::Cache | Route::Far => {
             let member = link.member("");
             member.push(&[&origin.root]).succeeds();
-            vec![link.receiver_of_cache(&member, origin.path_count), member]
+            vec![
+                link.receiver_of_cache(&member, origin.path_count, &config),
+                member,
+            ]
         }
-        Route::Store => link.share_store(&origin.store, &origin.key).into(),
+        Route::Store => link.share_store(&origin.store, &origin.key, &config).into(),
         Route::Relayed => link
-            .cache_beyond_hub(&origin.root, origin.path_count)
+            .cache_beyond_hub(&origin.root, origin.path_count, &config)
             .into(),
         Route::Upstream => {
             let Baseline::Nginx(nginx) = baseline else {
@@ -133,7 +145,7 @@ fn start_nodes(route: Route, origin: &Origin, link: &Link, baseline: &Baseline) 
             };
             let url = nginx.url();
             let keys = format!("public-keys = [{:?}]\n", origin.key.public);
-            vec![link.receiver(&format!("[[upstream]]\nurl = {url:?}\n{keys}"))]
+            vec![link.receiver(&format!("{config}[[upstream]]\nurl = {url:?}\n{keys}"))]
         }
     }
 }

@@ -17,11 +17,9 @@ pub(super) fn hooks(repeat: u32) -> Vec<Row> {
     let files = dir_with_program();
     let [server, laptop, bare] = [(); 3].map(|()| Machine::boot(&mut network, files.path()));
     for machine in [&laptop, &bare] {
-        machine.root_ok("echo 'substituters =' >> /etc/nix/nix.conf; systemctl restart nix-daemon");
+        use_no_public_cache(machine);
     }
-    server.root_ok(&format!("/mnt/attic-node install {RECIPE} --copies all"));
-    let ticket = server.root_ok("attic-node invite --write main").stdout;
-    laptop.root_ok(&format!("/mnt/attic-node install {RECIPE} {ticket}"));
+    install_recipe(&server, &[&laptop]);
 
     let count = env_number("ATTIC_NODE_BENCH_PATHS", 150);
     let mut serial = 0;
@@ -47,6 +45,18 @@ pub(super) fn hooks(repeat: u32) -> Vec<Row> {
         );
     }
     rows
+}
+
+pub(super) fn use_no_public_cache(machine: &Machine) {
+    machine.root_ok("echo 'substituters =' >> /etc/nix/nix.conf; systemctl restart nix-daemon");
+}
+
+pub(super) fn install_recipe(server: &Machine, laptops: &[&Machine]) {
+    server.root_ok(&format!("/mnt/attic-node install {RECIPE} --copies all"));
+    for laptop in laptops {
+        let ticket = server.root_ok("attic-node invite --write main").stdout;
+        laptop.root_ok(&format!("/mnt/attic-node install {RECIPE} {ticket}"));
+    }
 }
 
 /// For the machines' `/mnt`.

@@ -166,7 +166,9 @@ fn copy(figures: &mut Figures, cluster: &mut Cluster, count: usize, samples: &[S
     let quiet = load();
     let begun = Instant::now();
     cluster.admit(1, &[]);
-    patiently("the first copy", || copies(&cluster[1]) > 0);
+    figures.time("first copy", Goal::AtMost(10.0), || {
+        patiently("the first copy", || copies(&cluster[1]) > 0);
+    });
     for (what, ratio) in load().slowdown(quiet) {
         figures.add(
             &format!("{what} while copying, p99"),

@@ -36,10 +36,8 @@ pub(in crate::bench) fn crowd(repeat: u32) -> Vec<Row> {
         progress(&what);
         let rounds: Vec<_> = (0..repeat)
             .map(|_| {
-                round(
-                    office(&origin, laptops, medium, GIGABIT * mbit / 1000),
-                    &origin,
-                )
+                let (cluster, clients) = office(&origin, laptops, medium, GIGABIT * mbit / 1000);
+                round(cluster, &clients, &origin)
             })
             .collect();
         let [seconds, nginx_seconds, copies, received] = medians(&rounds);
@@ -54,13 +52,30 @@ pub(in crate::bench) fn crowd(repeat: u32) -> Vec<Row> {
     rows
 }
 
-/// Node 0 has the closure, and the others are the laptops.
-fn office(origin: &Origin, laptops: usize, medium: Medium, bytes_per_second: u64) -> Cluster {
+/// Node 0 has the closure, and the others are the laptops. Each shares the store of its Nix.
+fn office(
+    origin: &Origin,
+    laptops: usize,
+    medium: Medium,
+    bytes_per_second: u64,
+) -> (Cluster, Vec<NixClient>) {
     let mut cluster = Cluster::with_config(laptops + 1, ONE_COPY);
-    if medium == Medium::Air {
-        for laptop in 1..=laptops {
-            cluster.make_wireless(laptop);
+    let key = cluster[0].public_key("main");
+    let mut clients = Vec::new();
+    for laptop in 1..=laptops {
+        let client = NixClient::empty();
+        cluster[laptop].configure(&format!("{ONE_COPY}{}", client.sharing_config(&origin.key)));
+        if medium == Medium::Air {
+            cluster.network().make_wireless(laptop);
         }
+        cluster[laptop].crash_and_restart();
+        let node = &cluster[laptop];
+        clients.push(
+            client
+                .substituter(&node.url("main"))
+                .trusting(&key)
+                .on_host_of(node),
+        );
     }
     let mut cluster = cluster.join_all();
     cluster[0].push(&[&origin.root]).succeeds();
@@ -74,16 +89,12 @@ fn office(origin: &Origin, laptops: usize, medium: Medium, bytes_per_second: u64
             }
         }
     }
-    cluster
+    (cluster, clients)
 }
 
-fn round(mut cluster: Cluster, origin: &Origin) -> [f64; 4] {
+fn round(mut cluster: Cluster, clients: &[NixClient], origin: &Origin) -> [f64; 4] {
     let laptops = 1..cluster.size();
-    let clients: Vec<_> = laptops
-        .clone()
-        .map(|laptop| cluster.nix(laptop, "main"))
-        .collect();
-    let ours = fetch_all(&mut cluster, &clients, origin);
+    let ours = fetch_all(&mut cluster, clients, origin);
     for node in 0..cluster.size() {
         cluster[node].kill();
     }

@@ -51,11 +51,20 @@ impl Fetch<'_> {
 
     /// The seconds that it takes from the first of `nodes`, and the usage of each. Nix trusts
     /// `other_keys` beside the key of the node's cache.
-    pub(super) fn through(&self, nodes: &[TestNode], other_keys: &str) -> (f64, Vec<Usage>) {
+    pub(super) fn through(
+        &self,
+        client: NixClient,
+        nodes: &[TestNode],
+        other_keys: &str,
+    ) -> (f64, Vec<Usage>) {
         let keys = format!("{} {other_keys}", nodes[0].public_key("main"));
+        let client = client
+            .at(self.link.near())
+            .substituter(&nodes[0].url("main"))
+            .trusting(&keys);
         nodes.iter().for_each(reset_peak);
         let cpu_before: Vec<_> = nodes.iter().map(|node| cpu::of(node.pid())).collect();
-        let seconds = self.time(&nodes[0].url("main"), &keys);
+        let seconds = self.time_into(&client);
         until_idle(nodes);
         let usage = |(node, cpu_before): (&TestNode, f64)| Usage {
             cpu_seconds: cpu::of(node.pid()) - cpu_before,

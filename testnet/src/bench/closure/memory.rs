@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::fetch::{Fetch, Nix};
 use crate::bench::{Row, mib, progress};
 use crate::link::Link;
+use crate::nix::{KeyPair, NixClient};
 use crate::node::TestNode;
 use crate::seed::Seed;
 use crate::sys::env_number;
@@ -44,8 +45,13 @@ fn measure(shape: Shape) -> Row {
         link: &link,
     };
     progress("fetch them");
-    let nodes = [link.receiver_of_cache(&member, shape.path_count), member];
-    let (seconds, usage) = fetch.through(&nodes, "");
+    let client = NixClient::empty();
+    let config = client.sharing_config(&KeyPair::generate("public-1"));
+    let nodes = [
+        link.receiver_of_cache(&member, shape.path_count, &config),
+        member,
+    ];
+    let (seconds, usage) = fetch.through(client, &nodes, "");
     let nix = fetch.nix.version();
     let what = format!("memory of the receiver while Nix {nix} fetches {closure}");
     Row::new(what, usage[0].peak_mib, "MiB")

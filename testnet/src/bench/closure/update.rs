@@ -78,19 +78,11 @@ impl Update {
     fn fetch_from_member(&self, place: HeldIn) -> [f64; 2] {
         let client = self.client();
         let far_store = NixClient::empty();
-        let settings = |store: &NixClient| {
-            store.run_ok("nix-store", &["--init"]);
-            let key = &self.new.key.public;
-            format!(
-                "[nix-store]\npublic-keys = [{key:?}]\nroot = {:?}\n",
-                store.physical("/")
-            )
-        };
-        let shares = place == HeldIn::NixStore;
-        let member = self
+        let key = &self.new.key;
+        let member = self.link.member(&far_store.sharing_config(key));
+        let receiver = self
             .link
-            .member(&format!("{}share = {shares}\n", settings(&far_store)));
-        let receiver = self.link.joined_receiver(&member, &settings(&client));
+            .joined_receiver(&member, &client.sharing_config(key));
         let keys = format!("{} {}", self.new.key.public, receiver.public_key("main"));
         let client = client.substituter(&receiver.url("main")).trusting(&keys);
         let publish = |closure: &Closure| {

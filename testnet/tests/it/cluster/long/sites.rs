@@ -182,7 +182,7 @@ fn a_hub_relays_only_if_there_is_no_way_past_it() {
         (Link::past_hub(50, round_trip), Route::Direct),
         (Link::through_hub(50, round_trip), Route::Relayed),
     ] {
-        let [receiver, member, _hub] = link.cache_beyond_hub(&path, 1);
+        let [receiver, member, _hub] = link.cache_beyond_hub(&path, 1, "");
         fetch_verified(&NixClient::fresh(&receiver, "main"), &[&path]);
         let id = member.id();
         let sender = soon(&format!("the route to be {route:?}"), || {
