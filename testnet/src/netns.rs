@@ -68,9 +68,19 @@ impl Namespace {
     /// Limits the rate at which an interface sends. `None` lifts the limit.
     #[track_caller]
     pub(crate) fn limit(&self, interface: &str, bytes_per_second: Option<u64>) {
+        self.limit_with_queue(interface, bytes_per_second, "50ms");
+    }
+
+    /// Drops the packets that would wait for longer than `latency`, as `tc` writes it.
+    pub(crate) fn limit_with_queue(
+        &self,
+        interface: &str,
+        bytes_per_second: Option<u64>,
+        latency: &str,
+    ) {
         let queue = bytes_per_second.map_or("pfifo".to_owned(), |rate| {
             let burst = BURST_MIN.max(rate / BURSTS_PER_SECOND);
-            format!("tbf rate {rate}bps burst {burst} latency 50ms")
+            format!("tbf rate {rate}bps burst {burst} latency {latency}")
         });
         self.run("tc", &format!("qdisc replace dev {interface} root {queue}"));
     }

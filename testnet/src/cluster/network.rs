@@ -152,6 +152,13 @@ impl Network {
         self.switch.limit(&port(host), bytes_per_second);
     }
 
+    /// Like [`limit`](Network::limit), for a host with hundreds of connections. Its own queue is long:
+    /// if that refuses a packet 15 times, Linux ends the connection, and the other side never hears of it.
+    pub fn limit_server(&self, host: usize, bytes_per_second: u64) {
+        self.hosts[host].limit_with_queue("eth0", Some(bytes_per_second), "5s");
+        self.switch.limit(&port(host), Some(bytes_per_second));
+    }
+
     /// Has the programs that start on a host from now on take its interface for Wi-Fi.
     pub fn make_wireless(&self, host: usize) {
         self.hosts[host].make_wireless();

@@ -84,7 +84,8 @@ fn office(
     match medium {
         Medium::Air => network.share_air(1..laptops + 1, bytes_per_second),
         Medium::Switch => {
-            for host in 0..=laptops {
+            network.limit_server(0, bytes_per_second);
+            for host in 1..=laptops {
                 network.limit(host, Some(bytes_per_second));
             }
         }
@@ -146,7 +147,8 @@ fn fetch_all(cluster: &mut Cluster, clients: &[NixClient], origin: &Origin) -> F
     let seconds = timed(|| {
         in_parallel(0..clients.len(), |client| {
             let mut realise = clients[client].command(&nix_store, &["--realise", &origin.root]);
-            program::run(&mut realise).succeeds();
+            let log = program::run(&mut realise).succeeds().stderr;
+            assert!(!log.contains("retrying"), "a download broke off: {log}");
         })
     });
     Fetched {
