@@ -260,7 +260,7 @@ impl NixStore {
         let itself = self.offered(caches, cache, path.hash());
         let info =
             itself.or_else(|| self.offered_family(caches, cache, path).into_iter().next())?;
-        match (info.nar_size <= SEARCHED_LEN_MAX).then(|| self.check(&info, Check::Hash))? {
+        match (info.nar_size <= SEARCHED_LEN_MAX).then(|| self.check(&info, Check::Size))? {
             Outcome::Good(checked) => Some(move |id: &ChunkId| checked.chunk(id)),
             Outcome::Later | Outcome::Unusable => None,
         }
@@ -445,6 +445,6 @@ fn list(
     Ok(paths)
 }
 
-/// A client waits while a path is hashed, to be searched for chunks or to serve as a base.
+/// A client waits while a path is cut into chunks, to be searched or to serve as a base.
 pub(crate) const SEARCHED_LEN_MAX: u64 = 1 << 30;
 const FAMILY_LEN_MAX: usize = 4;

@@ -151,7 +151,7 @@ impl Fetch {
         }
     }
 
-    /// Marks chunks as held before anything is asked for. Sections that become complete are in
+    /// Marks chunks as held, and cancels no request for them. Sections that become complete are in
     /// [`Fetch::held`], without an action.
     pub fn hold(&mut self, chunks: impl IntoIterator<Item = u32>) {
         for chunk in chunks {

@@ -29,7 +29,7 @@ enum BasePlace {
 pub(crate) enum NoBase {
     /// It is gone, damaged or too large, or the other side may not read it.
     Unusable,
-    /// Another thread is hashing it, or too many other paths.
+    /// Another thread is checking it, or too many other paths.
     Later,
 }
 
@@ -50,7 +50,8 @@ impl Base {
         if info.nar_size > SEARCHED_LEN_MAX {
             return Err(NoBase::Unusable);
         }
-        match nix_store.check(info, Check::Hash) {
+        // A delta against a damaged base fails its checksum.
+        match nix_store.check(info, Check::Size) {
             Outcome::Good(checked) => Ok(Base::new(info, BasePlace::NixStore(checked))),
             Outcome::Later => Err(NoBase::Later),
             Outcome::Unusable => Err(NoBase::Unusable),

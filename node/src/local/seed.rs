@@ -27,19 +27,30 @@ impl Local {
             return None;
         }
         let find = self.nix_store.chunks_like(&self.caches, cache, path)?;
-        let mut encoder = FrameEncoder::new();
+        // The store compresses each chunk itself, on all processors.
+        let mut encoder = FrameEncoder::uncompressed();
         let in_time = |_: &_| started.elapsed() < TIME_MAX;
-        for id in missing.into_iter().take_while(in_time) {
-            let Some(chunk) = find(id) else { continue };
-            let frame = encoder.encode(&chunk).ok()?;
-            let len = chunk.len() as u32;
-            self.store.put_frame(lease, *id, len, &frame).ok()?;
-            self.metrics.nix_store.reused_bytes.inc_by(len.into());
+        for batch in missing.chunks(BATCH_LEN).take_while(in_time) {
+            let mut found = Vec::new();
+            for &id in batch {
+                if let Some(chunk) = find(id) {
+                    found.push((*id, chunk.len() as u32, encoder.encode(&chunk).ok()?));
+                }
+            }
+            let frames: Vec<_> = found
+                .iter()
+                .map(|(id, len, frame)| (*id, *len, &frame[..]))
+                .collect();
+            self.store.put_frames(lease, &frames).ok()?;
+            let bytes = found.iter().map(|(_, len, _)| u64::from(*len)).sum();
+            self.metrics.nix_store.reused_bytes.inc_by(bytes);
         }
         Some(())
     }
 }
 
+/// Each download that searches holds so many chunks in memory.
+const BATCH_LEN: usize = 8;
 /// Fewer chunks arrive faster than they are found.
 const MISSING_MIN: usize = 4;
 /// Well below the time after which a client's download is answered 404.

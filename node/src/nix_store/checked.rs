@@ -81,7 +81,7 @@ impl Checked {
         (!place.is_repeated).then_some(place.range.start)
     }
 
-    /// A range within the NAR. The files may have changed since they were hashed.
+    /// A range within the NAR. The caller checks the bytes.
     pub(crate) fn read(&self, range: Range<u64>) -> Option<Vec<u8>> {
         self.archive.read(range).ok()
     }

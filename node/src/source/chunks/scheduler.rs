@@ -85,11 +85,14 @@ impl Scheduler {
 
     /// Marks chunks that are already in the store as held.
     pub(super) fn hold(&mut self, chunks: Vec<u32>) {
+        let before = self.fetch.held().clone();
         self.fetch.hold(chunks.iter().copied());
         let stored = |chunk| (chunk, Block::stored(self.map.entry(chunk)));
         self.download
             .put_chunks(&self.map, chunks.into_iter().map(stored));
-        self.gained.extend(self.fetch.held().iter());
+        let held = self.fetch.held().iter();
+        self.gained
+            .extend(held.filter(|section| !before.contains(*section)));
 
         if self.fetch.held().is_full() {
             self.outcome = Some(Ok(()));

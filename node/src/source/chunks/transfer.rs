@@ -61,6 +61,7 @@ impl Transfer for ChunkTransfer {
             has_searched: false,
             nearest: None,
             reuses: false,
+            has_searched_nix_store: false,
             has_sought_base: false,
             is_reported: false,
             batch: JoinSet::new(),
@@ -91,6 +92,7 @@ struct ChunkSession {
     nearest: Option<Tier>,
     /// Whether local chunks and the bucket may be used.
     reuses: bool,
+    has_searched_nix_store: bool,
     has_sought_base: bool,
     /// Whether the provider knows of this transfer.
     is_reported: bool,
@@ -219,17 +221,19 @@ impl ChunkSession {
 
     /// Finds and leases the reusable chunks in the store. If the NAR is damaged, each chunk is
     /// verified, since more than one may be corrupt.
-    async fn find_local_chunks(&self, map: Arc<ChunkMap>) -> Result<Vec<u32>, DownloadError> {
+    async fn find_local_chunks(&mut self, map: Arc<ChunkMap>) -> Result<Vec<u32>, DownloadError> {
         if !self.reuses {
             return Ok(Vec::new());
         }
         let download = Arc::clone(&self.download);
         let nar = self.nar.clone();
         let holders = Arc::clone(&self.context.holders);
+        let searches_nix_store = self.should_search_nix_store();
+        self.has_searched_nix_store |= searches_nix_store;
         let find = move || -> Result<Vec<u32>, StoreError> {
             let store = download.store();
             let ids = map.ids();
-            if !download.is_pass_through() {
+            if searches_nix_store {
                 holders.seed(&nar, &download.lease, &ids);
             }
             let is_damaged = store.is_damaged(&nar.nar);
@@ -244,6 +248,19 @@ impl ChunkSession {
             Ok(local)
         };
         Ok(blocking(find).await?)
+    }
+
+    /// A near holder on a fast link sends chunks sooner than they are found in an older version.
+    fn should_search_nix_store(&self) -> bool {
+        if !self.reuses || self.has_searched_nix_store || self.download.is_pass_through() {
+            return false;
+        }
+        !self.peers.iter().any(|(node, peer)| {
+            peer.is_holder
+                && peer.tier <= Tier::Wireless
+                && peer.may_deliver()
+                && !self.context.exchange.is_slow(node)
+        })
     }
 
     /// Looks for a base, the first time that a peer's link is slow.
@@ -308,6 +325,11 @@ impl ChunkSession {
                     self.download.set_queued(self.peers.values().any(Peer::is_delivering));
                     if self.is_resuming() || self.peers.values().any(Peer::is_awaited) {
                         scheduler.step(Event::Resuming);
+                    }
+                    // A near link shows that it is slow only once it is used.
+                    if self.should_search_nix_store() {
+                        let map = Arc::clone(&scheduler.map);
+                        scheduler.hold(self.find_local_chunks(map).await?);
                     }
                     self.find_base(scheduler).await;
                     search_at = Instant::now() + SEARCH_EVERY;

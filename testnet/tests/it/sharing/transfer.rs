@@ -3,7 +3,7 @@
 use std::thread;
 
 use testnet::http::Request;
-use testnet::nix::NixClient;
+use testnet::nix::{NixClient, random_path};
 use testnet::program::{self, until};
 use testnet::served::Served;
 use testnet::sharing::SharingCluster;
@@ -148,8 +148,9 @@ fn a_copy_is_kept_on_request_and_the_upload_limit_holds() {
 }
 
 #[test]
-fn a_push_and_a_download_take_chunks_from_an_older_build() {
-    let open = format!("{LONG_DEADLINE}[http]\nlisten = \"0.0.0.0:0\"");
+fn a_push_and_a_slow_download_take_chunks_from_an_older_build() {
+    let open =
+        format!("{LONG_DEADLINE}upload-rate-max = \"3 MiB\"\n[http]\nlisten = \"0.0.0.0:0\"");
     let mut sharing = SharingCluster::new(&[
         &open,
         LONG_DEADLINE,
@@ -179,10 +180,36 @@ fn a_push_and_a_download_take_chunks_from_an_older_build() {
     let received = sharing.nodes[0].metric("attic_node_push_received_bytes_total");
     assert!(received.unwrap() < 1e6);
 
+    let other = random_path("measures-the-link", 5 << 20);
+    sharing.nodes[0].push(&[&other]).succeeds();
+    sharing.await_offer(1, 1, &other);
+    sharing.nodes[1].read_whole(&other);
+
     for (node, sources, reuses) in [(1, 1, true), (2, 2, false)] {
         sharing.await_offer(node, sources, &path);
+        let before = sharing.nodes[node].cluster_metric("bulk_received_bytes");
         sharing.nodes[node].read_whole(&path);
-        let received = sharing.nodes[node].cluster_metric("bulk_received_bytes");
+        let received = sharing.nodes[node].cluster_metric("bulk_received_bytes") - before;
         assert_eq!(received < 1e6, reuses, "node {node}: {received} bytes");
+    }
+}
+
+#[test]
+fn the_nix_store_is_searched_only_once_the_link_turns_out_to_be_slow() {
+    for (limit, len, is_slow) in [
+        ("", 1 << 20, false),
+        ("upload-rate-max = \"1 MiB\"", 16 << 20, true),
+    ] {
+        let sharing = SharingCluster::new(&[&format!("{LONG_DEADLINE}{limit}"), LONG_DEADLINE]);
+        let mut contents = noise(len);
+        sharing.install(&[1], "tool-1.0", &contents);
+        sharing.await_status(1, |status| status.offer.paths == 1);
+        contents[0] ^= 1;
+        let path = NixClient::host().add_file("tool-1.1", &contents);
+        sharing.nodes[0].push(&[&path]).succeeds();
+        sharing.await_offer(1, 0, &path);
+        sharing.nodes[1].read_whole(&path);
+        let received = sharing.nodes[1].cluster_metric("bulk_received_bytes");
+        assert_eq!(received < len as f64, is_slow, "{received} bytes");
     }
 }

@@ -60,7 +60,7 @@ fn a_shared_store_is_a_base_and_a_damaged_one_costs_only_time() {
     let status = update.sharing.nodes[1].run_ok(&["status"]);
     status.prints("Saved by deltas");
 
-    // The node has hashed its base by now, so it notices this only by a delta.
+    // The node does not hash its base, so it notices this only by a delta.
     let third = update.install(&[0], 3);
     update.sharing.stores[1].run_ok("nix-store", &["--delete", &second]);
     let first = update.install(&[0], 1);
