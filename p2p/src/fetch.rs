@@ -228,6 +228,9 @@ impl Fetch {
             Event::Source { node, .. } if node == self.me || peers.snapshot(now, &node).banned => {}
             Event::Source { node, tier, have } => match self.sections(have) {
                 Some(have) => {
+                    if self.is_overtaken(&node, tier) {
+                        self.withdraw(node, peers);
+                    }
                     self.sources.set(node, tier, have);
                     self.rendezvous.moved = now;
                     if tier.is_far() {

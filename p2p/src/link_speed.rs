@@ -1,5 +1,5 @@
-//! How fast a peer's link is, and so whether deltas are worth their processor time. Pure: time is
-//! an argument.
+//! How fast a peer's link is: whether deltas are worth their processor time, and whether another
+//! peer would deliver sooner. Pure: time is an argument.
 
 use std::time::{Duration, Instant};
 
@@ -28,16 +28,48 @@ pub struct LinkSpeed {
     /// The sample that is being taken.
     bytes: u64,
     waited: Duration,
+    latest: LatestAnswers,
+}
+
+/// The answers of the last two seconds or megabyte, of any length. They show a slow link sooner
+/// than a sample does.
+#[derive(Clone, Copy, Debug, Default)]
+struct LatestAnswers {
+    bytes: u64,
+    /// Without the round trip within a building, which is all the time of a short answer.
+    waited: Duration,
+}
+
+impl LatestAnswers {
+    fn add(&mut self, len: u64, waited: Duration) {
+        if self.bytes >= LATEST_LEN || self.waited >= SAMPLE_TIME {
+            self.bytes /= 2;
+            self.waited /= 2;
+        }
+        self.bytes += len;
+        self.waited += waited;
+    }
+
+    /// Bytes per second. Infinite if no answer was waited for.
+    fn rate(&self) -> f64 {
+        self.bytes.max(1) as f64 / self.waited.as_secs_f64()
+    }
 }
 
 impl LinkSpeed {
     pub(crate) fn note(&mut self, answer: Answer, now: Instant) {
         let previous = self.last_answer_at.replace(now);
-        if answer.is_delta || answer.len < ANSWER_LEN_MIN {
+        if answer.is_delta {
             return;
         }
-        let since = previous.map_or(answer.asked_at, |at| at.max(answer.asked_at));
-        self.waited += now.saturating_duration_since(since);
+        let waited_since =
+            |at: Instant| now.saturating_duration_since(previous.unwrap_or(at).max(at));
+        self.latest
+            .add(answer.len, waited_since(answer.asked_at + FAR_ROUND_TRIP));
+        if answer.len < ANSWER_LEN_MIN {
+            return;
+        }
+        self.waited += waited_since(answer.asked_at);
         self.bytes += answer.len;
         if self.bytes >= SAMPLE_LEN || self.waited >= SAMPLE_TIME {
             let sample = (self.bytes as f64 / self.waited.as_secs_f64()) as u64;
@@ -70,6 +102,25 @@ impl LinkSpeed {
             Some(_) | None => round_trip.is_some_and(|time| time >= FAR_ROUND_TRIP),
         }
     }
+
+    /// Whether this link keeps downloads waiting, and one of the `rivals` is four times as fast, or
+    /// none was tried. If this node's own line is the slow part, the rivals turn out to be slow too.
+    pub fn is_outrun(&self, rivals: impl FnOnce() -> Vec<LinkSpeed>, now: Instant) -> bool {
+        let rate = self.latest.rate();
+        let is_known =
+            self.has_answered_within(OUTRUN_FOR, now) && self.latest.waited >= LATEST_TIME_MIN;
+        if !is_known || rate >= AMPLE_RATE {
+            return false;
+        }
+        let mut tried = rivals();
+        tried.retain(|rival| rival.latest.bytes > 0 && rival.has_answered_within(SLOW_FOR, now));
+        tried.is_empty() || tried.iter().any(|rival| rival.latest.rate() > 4.0 * rate)
+    }
+
+    fn has_answered_within(&self, time: Duration, now: Instant) -> bool {
+        self.last_answer_at
+            .is_some_and(|at| now.saturating_duration_since(at) < time)
+    }
 }
 
 /// 120 Mbit/s, so that a link of 100 is clearly slow. At 300, frames arrive sooner than deltas.
@@ -79,6 +130,12 @@ const SLOW_FOR: Duration = Duration::from_secs(10 * 60);
 const ANSWER_LEN_MIN: u64 = 16 << 10;
 const SAMPLE_LEN: u64 = 4 << 20;
 const SAMPLE_TIME: Duration = Duration::from_secs(2);
+const LATEST_LEN: u64 = 1 << 20;
+const LATEST_TIME_MIN: Duration = Duration::from_millis(200);
+/// At this rate, the requests that a source holds take half a second.
+const AMPLE_RATE: f64 = 2e6;
+/// A link that has been outrun is no longer measured, so it is tried again after this time.
+const OUTRUN_FOR: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -111,6 +168,37 @@ mod tests {
         assert!(!speed.is_slow(NEAR, now + SLOW_FOR));
         receive(&mut speed, &mut now, 300, false);
         assert!(!speed.is_slow(FAR, now + SLOW_FOR));
+    }
+
+    /// After 400 answers of 2 kB, each asked for when the one before had come.
+    fn one_by_one(end: Instant, micros_each: u64) -> LinkSpeed {
+        let each = Duration::from_micros(micros_each);
+        let mut speed = LinkSpeed::default();
+        for left in (1..=400).rev() {
+            let asked_at = end - each * left;
+            speed.note(
+                Answer {
+                    len: 2000,
+                    is_delta: false,
+                    asked_at,
+                },
+                asked_at + each,
+            );
+        }
+        speed
+    }
+
+    #[test]
+    fn only_a_slow_link_is_outrun_and_only_by_a_faster_or_untried_one() {
+        let now = Instant::now() + Duration::from_secs(60);
+        let slow = one_by_one(now, 16_000);
+        let fast = one_by_one(now, 3_000);
+        let untried = LinkSpeed::default();
+        assert!(slow.is_outrun(|| vec![untried], now));
+        assert!(slow.is_outrun(|| vec![slow, fast], now));
+        assert!(!slow.is_outrun(|| vec![slow, untried], now));
+        assert!(!slow.is_outrun(|| vec![fast], now + OUTRUN_FOR));
+        assert!(!fast.is_outrun(|| vec![untried], now));
     }
 
     #[test]

@@ -398,6 +398,7 @@ fn sources(
     let holders = Arc::new(ClusterHolders {
         local: Arc::clone(local),
         context: context.clone(),
+        exchange: exchange.clone(),
         finder: Arc::clone(finder),
         provenance: Arc::clone(&provenance),
         bucket: bucket.clone(),

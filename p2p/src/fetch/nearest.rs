@@ -64,14 +64,23 @@ impl Fetch {
             return true;
         }
         // On a full access point all requests take seconds, and would take longer from a laptop.
-        let is_spared = tier == Tier::Paused
-            || (tier == Tier::Wireless && !is_crawling(&peers.snapshot(now, &request.node)));
-        let patience = if is_spared {
+        let patience = if matches!(tier, Tier::Wireless | Tier::Paused) {
             BUSY_BEFORE_SPARED
         } else {
             BUSY_BEFORE_FAR
         };
         is_stalled(now, request, peers) || now >= request.issued + patience
+    }
+
+    /// Whether a near source that now has `tier` has fallen behind another one with the whole NAR.
+    pub(super) fn is_overtaken(&self, node: &NodeId, tier: Tier) -> bool {
+        let was_wired = matches!(self.sources.tier(node), Some(Tier::Lan | Tier::Crowded));
+        was_wired
+            && tier > Tier::Wireless
+            && self
+                .sources
+                .iter()
+                .any(|(other, source)| other != node && source.complete && source.tier < tier)
     }
 
     /// Announces an intent for what was asked of a source before it turned out to be far.
@@ -133,18 +142,12 @@ fn is_stalled(now: Duration, request: &Request, peers: &PeerTable) -> bool {
     link.silence(now, request.issued) >= STALLED_AFTER
 }
 
-fn is_crawling(source: &PeerSnapshot) -> bool {
-    (1..CRAWLING_RATE).contains(&source.goodput)
-}
-
 /// Whether a near source has a queue of over half a second, and a far one may be four times as fast.
 fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
     let has_queue = near.goodput > 0 && near.outstanding > near.goodput / 2;
     has_queue && (far_goodput == 0 || far_goodput / 4 > near.goodput)
 }
 
-/// Bytes a second, at which the requests that a source holds take five seconds.
-const CRAWLING_RATE: u64 = 200 << 10;
 /// How long a nearer source may be busy before the other is asked.
 const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
 /// Longer than a turn at a provider.

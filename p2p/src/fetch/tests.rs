@@ -214,6 +214,15 @@ fn a_paused_or_wireless_source_is_asked_when_the_other_has_stalled_and_not_when_
 }
 
 #[test]
+fn a_source_that_falls_behind_another_loses_its_requests() {
+    let (mut fetch, mut peers) = fetch(1, u64::MAX);
+    fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
+    assert_eq!(fetch.handle(at(1), source(2, Tier::Lan), &mut peers), []);
+    let actions = fetch.handle(at(2), source(1, Tier::Site), &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(2));
+}
+
+#[test]
 fn a_far_source_helps_a_near_one_that_is_slow() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
     peers.requested(at(0), node(1), 100_000);

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
@@ -17,6 +18,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::bases::{Candidate, candidates, choose};
 use crate::cluster::requests::finder::Finder;
 use crate::download::chunk_map::ChunkMap;
+use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
 use crate::local::Local;
 use crate::source::deltas::DeltaDecoder;
@@ -66,12 +68,35 @@ pub(crate) trait Holders: Send + Sync + 'static {
 pub(crate) struct ClusterHolders {
     pub(crate) local: Arc<Local>,
     pub(crate) context: ClusterContext,
+    pub(crate) exchange: Exchange,
     pub(crate) finder: Arc<Finder>,
     pub(crate) provenance: Arc<Provenance>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
 
 impl ClusterHolders {
+    /// Puts a slow wired holder behind the wireless ones. These share the air, so the speed of any
+    /// wireless member stands for theirs.
+    fn rank_by_speed(&self, holders: &mut [(NodeId, Tier)]) {
+        if holders.iter().all(|(_, tier)| *tier != Tier::Wireless) {
+            return;
+        }
+        let speed = |node: &NodeId| self.exchange.link_to(node).unwrap_or_default().0;
+        let wireless = || {
+            let members = self.context.source_tiers(&self.context.connected());
+            members
+                .iter()
+                .filter(|(_, tier)| *tier == Tier::Wireless)
+                .map(|(node, _)| speed(node))
+                .collect()
+        };
+        for (node, tier) in holders {
+            if *tier == Tier::Lan && speed(node).is_outrun(wireless, Instant::now()) {
+                *tier = Tier::Site;
+            }
+        }
+    }
+
     /// A path that has the NAR. Blocks.
     fn path_of(&self, nar: &AnnouncedNar) -> Option<StorePath> {
         match self.finder.nar_found_by_query(nar.cache, nar.nar) {
@@ -115,6 +140,7 @@ impl Holders for ClusterHolders {
             self.context.network.need(others);
         }
         let mut sources = self.context.source_tiers(&self.finder.holders(&nar.nar));
+        self.rank_by_speed(&mut sources);
         if self
             .bucket
             .as_ref()

@@ -186,7 +186,9 @@ impl ChunkSession {
             .peers
             .iter()
             .filter(|(_, peer)| peer.is_holder || peer.have != Some(Have::Nothing))
-            .filter(|(node, peer)| !is_queued || (peer.is_answered && is_idle(*node)))
+            .filter(|(node, peer)| {
+                !is_queued || (peer.is_answered && is_idle(*node) && !self.is_held_back(peer))
+            })
             .map(|(node, peer)| (*node, peer.manifest_rank()));
         let request = Request::Manifest(self.nar.object());
         if let Some(node) = requests.choose(ranked)
@@ -345,7 +347,7 @@ impl ChunkSession {
             .peers
             .iter()
             .filter(|(_, peer)| peer.has_news())
-            .filter(|(_, peer)| !self.peers.values().any(|other| other.holds_back(peer.tier)))
+            .filter(|(_, peer)| !self.is_held_back(peer))
             .map(|(node, peer)| (peer.tier, *node))
             .collect();
         due.sort_unstable();
@@ -358,6 +360,10 @@ impl ChunkSession {
                 }
             }
         }
+    }
+
+    fn is_held_back(&self, peer: &Peer) -> bool {
+        self.peers.values().any(|other| other.holds_back(peer.tier))
     }
 
     /// A stream breaks when its link changes its route, and a new one waits for the next route.

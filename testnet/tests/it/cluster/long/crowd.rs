@@ -73,6 +73,29 @@ fn a_laptop_on_wifi_serves_only_while_no_wired_member_does() {
     cluster[2].read_whole(&paths[1]);
 }
 
+#[test]
+fn a_slow_wired_holder_loses_to_a_fast_wireless_one() {
+    let mut cluster = Cluster::with_config(3, ONE_COPY);
+    cluster.make_wireless(1);
+    let mut cluster = cluster.join_all();
+    let paths: Vec<String> = (0..80)
+        .map(|number| random_path(&format!("tiny-{number}"), 12_000))
+        .collect();
+    let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
+    cluster[0].push(&paths).succeeds();
+    cluster[1].push(&paths).succeeds();
+    // The laptop's log has the others before this one.
+    cluster[1]
+        .push(&[random_path("tiny-last", 1000)])
+        .succeeds();
+    cluster.wait_listed(81);
+    cluster.network().limit(0, Some(30_000));
+
+    realise(&cluster, 2, &paths);
+    let (sent, _) = moved(&cluster, 1);
+    assert!(sent > 480_000, "the laptop sent {sent} of 960 kB");
+}
+
 /// A client that disconnects does not affect the others.
 #[test]
 fn clients_of_a_node_share_one_download() {
