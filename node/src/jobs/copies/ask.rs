@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_p2p::copies::{Answer, CacheMembers, Goal, Search};
 use attic_p2p::ids::{CacheId, NodeId};
@@ -21,12 +21,13 @@ use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::promiser::Promiser;
 use crate::sys::task::blocking;
 
-/// Asks for the paths of one cache. A member that takes none of a large request is not asked again.
+/// Asks for the paths of one cache. A member that takes none of a large request is not asked again
+/// for a moment: a new one declines until it has the logs.
 pub(crate) struct Asker {
     promiser: Arc<Promiser>,
     cache: CacheId,
     goal: Goal,
-    refusing: Mutex<BTreeMap<NodeId, Answer>>,
+    refusing: Mutex<BTreeMap<NodeId, (Answer, Instant)>>,
 }
 
 impl Asker {
@@ -52,7 +53,9 @@ impl Asker {
 
     async fn ask(&self, members: &CacheMembers, node: NodeId, builds: Vec<Build>) -> Vec<Answer> {
         let count = builds.len();
-        if let Some(answer) = self.refusing.lock().get(&node) {
+        if let Some((answer, at)) = self.refusing.lock().get(&node)
+            && at.elapsed() < REFUSAL_LASTS
+        {
             return vec![*answer; count];
         }
         let context = &self.promiser.context;
@@ -88,7 +91,9 @@ impl Asker {
             .iter()
             .all(|answer| matches!(answer, Answer::NoRoom | Answer::Declined));
         if !is_handover && count >= LARGE_REQUEST && takes_none {
-            self.refusing.lock().insert(node, answers[0]);
+            self.refusing
+                .lock()
+                .insert(node, (answers[0], Instant::now()));
         }
         answers
     }
@@ -214,5 +219,6 @@ pub(super) async fn run_searches<Item: Clone, Answers: Future<Output = Vec<Answe
 }
 
 const LARGE_REQUEST: usize = 64;
+const REFUSAL_LASTS: Duration = Duration::from_secs(2);
 /// An older member that has not confirmed a copy by then is taken to have no room.
 const OLDER_FETCH_MAX: Duration = Duration::from_secs(20);

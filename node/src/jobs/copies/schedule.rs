@@ -3,9 +3,11 @@
 //! Each looks at all paths, so the pauses grow with the time that it takes. While nobody takes what
 //! is left, repairs become rare.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use attic_p2p::copies::Depth;
+use attic_p2p::ids::NodeId;
 use attic_store::Backoff;
 use tokio::time::Instant;
 
@@ -25,6 +27,9 @@ pub(super) struct Schedule {
     losses_at: Instant,
     /// Repairs in a row that have achieved nothing. The start counts as one.
     failures: u32,
+    members: BTreeSet<NodeId>,
+    /// Until then a new member may be waiting for its first copies, and rests are short.
+    hurried_until: Instant,
 }
 
 impl Schedule {
@@ -38,6 +43,8 @@ impl Schedule {
             progress_at: settled_at,
             losses_at: settled_at,
             failures: 1,
+            members: BTreeSet::new(),
+            hurried_until: Instant::now(),
         }
     }
 
@@ -80,9 +87,29 @@ impl Schedule {
         self.bring_forward();
     }
 
+    /// Takes the members that may keep copies. A new one ends the rest.
+    pub(super) fn set_members(&mut self, members: BTreeSet<NodeId>) {
+        if !members.is_subset(&self.members) {
+            self.rested_at = Instant::now();
+            self.hurried_until = Instant::now() + HURRIED_FOR;
+            self.bring_forward();
+        }
+        self.members = members;
+    }
+
+    fn rest(&mut self, share: CpuShare, took: Duration) {
+        let now = Instant::now();
+        let rest = if now < self.hurried_until {
+            took
+        } else {
+            share.rest(took)
+        };
+        self.rested_at = self.rested_at.max(now + rest);
+    }
+
     pub(super) fn after_count(&mut self, took: Duration) {
         let now = Instant::now();
-        self.rested_at = self.rested_at.max(now + CpuShare::Unhurried.rest(took));
+        self.rest(CpuShare::Unhurried, took);
         self.progress_at = now + SETTLE.max(took * 200);
         self.count_at = now + COUNT_EVERY.max(took * 1000);
     }
@@ -112,15 +139,14 @@ impl Schedule {
         } else {
             self.repair_at = Instant::now() + RETRY.pause(self.failures);
             self.failures = self.failures.saturating_add(1);
-            self.rested_at = self
-                .rested_at
-                .max(Instant::now() + CpuShare::Awaited.rest(outcome.took));
+            self.rest(CpuShare::Awaited, outcome.took);
         }
     }
 }
 
 /// Time for copies to arrive, or for a new member to fetch the logs.
 const SETTLE: Duration = Duration::from_secs(1);
+const HURRIED_FOR: Duration = Duration::from_secs(60);
 /// Pauses between repairs that achieve nothing.
 const RETRY: Backoff = Backoff {
     first: Duration::from_secs(4),
@@ -146,6 +172,25 @@ mod tests {
         schedule.after_change();
         advance(SETTLE).await;
         assert!(schedule.is_repair_due());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_new_member_ends_the_rest_after_a_long_count() {
+        let members = |count| (0..count).map(|id| NodeId::from_bytes([id; 32])).collect();
+        let took = Duration::from_secs(3);
+        let mut schedule = Schedule::new();
+        schedule.set_members(members(1));
+        advance(HURRIED_FOR).await;
+        schedule.after_count(took);
+        schedule.set_members(members(1));
+        schedule.after_change();
+        assert_eq!(schedule.until_count(), CpuShare::Unhurried.rest(took));
+
+        schedule.set_members(members(2));
+        assert_eq!(schedule.until_count(), SETTLE);
+        schedule.after_count(took);
+        schedule.count_before_repair();
+        assert_eq!(schedule.until_count(), took);
     }
 
     #[tokio::test(start_paused = true)]

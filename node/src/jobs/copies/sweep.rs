@@ -4,10 +4,13 @@
 //! A sweep waits for no other member. The paths that lack copies go to a [`Repair`], which runs
 //! beside it and beside the queue. So a long repair delays neither a removal nor a push's copy.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::copies::Depth;
+use attic_p2p::directory::Directory;
+use attic_p2p::ids::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -128,6 +131,8 @@ impl Sweeper {
 
     async fn sweep_copies(&mut self) {
         let promises = &self.planner.promises;
+        let members = promises.context.view.with_directory(lasting_members);
+        self.schedule.set_members(members);
         let is_repairing = self.running_repair.is_some();
         if is_repairing {
             self.schedule.count_for_progress();
@@ -179,6 +184,19 @@ fn sweep(planner: &Planner, depth: Depth) -> Result<(), ShareError> {
         planner.announcer.announce_holdings()?;
     }
     planned
+}
+
+/// The members that have said that they are no CI job.
+fn lasting_members(directory: &Directory) -> BTreeSet<NodeId> {
+    directory
+        .current_members()
+        .map(|member| member.node)
+        .filter(|node| {
+            directory
+                .presence(*node)
+                .is_some_and(|presence| !presence.is_temporary)
+        })
+        .collect()
 }
 
 impl StoreState {
