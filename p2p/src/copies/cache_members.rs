@@ -27,7 +27,7 @@ pub struct Viewpoint {
     pub tiers: BTreeMap<NodeId, Tier>,
     /// How many copies it wants of a path.
     pub replicas: usize,
-    /// Which copies it takes.
+    /// Its setting `copies`: whether it keeps all paths, those that it is asked for, or only its own pushes.
     pub policy: CopyPolicy,
     /// Whether it can read the bucket.
     pub has_bucket: bool,

@@ -90,7 +90,7 @@ fn follow_directory(path: &PathState, stored: &StoredPath, difference: &Differen
         Difference::Signatures(ref info) => vec![Action::TakeSignatures(info.clone())],
         // The key or the certificate for its record may still arrive.
         Difference::Unverified => vec![],
-        // The record has it planned again.
+        // The path is planned again when its record arrives.
         Difference::AwaitsRecord => vec![],
         Difference::Rejoined { is_signed, .. } if path.may_write && is_signed => {
             vec![Action::Announce]
@@ -133,7 +133,7 @@ fn without_record(path: &PathState, is_needed: bool) -> Vec<Action> {
 }
 
 /// The members settle on another build of the path, the rival. A bound copy makes way only when
-/// that costs the path no copy. A rival is kept if anybody has it, on or off.
+/// that costs the path no copy. A rival *is kept* if the bucket or any member has it, even one that is offline.
 fn beside_rival(path: &PathState, replacement: &Replacement, is_bound: bool) -> Action {
     let Replacement {
         dot, record, rival, ..

@@ -71,7 +71,7 @@ impl Request {
 }
 
 impl CacheMembers {
-    /// Weighs the request of `asker`. A `handover` comes with its [`Directory::frontiers`], and
+    /// Weighs the request of `asker`. `handover` says how far a successor must have the logs with the path's records.
     /// `stored` is this node's build of the path.
     pub fn request(
         &self,
@@ -101,7 +101,8 @@ impl CacheMembers {
         }
     }
 
-    /// A member that only reads cannot make others store more than they want.
+    /// Whether `asker` may ask for this copy. A writer always may. A reader may only if the build lacks copies on other
+    /// members, or this node keeps all paths.
     fn may_ask(&self, directory: &Directory, copies: &Copies, asker: NodeId) -> bool {
         let (Some(scopes), Some(config)) = (directory.scopes(asker), directory.cache(self.cache))
         else {

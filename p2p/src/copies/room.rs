@@ -18,12 +18,12 @@ pub struct Room {
 }
 
 impl Room {
-    /// Whether a new promise of `len` bytes fits without evicting another.
+    /// Whether the protected bytes stay within 60 % of the cap with a new promise of `len` bytes.
     pub fn takes(&self, len: u64) -> bool {
         self.protected.saturating_add(len) <= CapShare::Promises.of(self.cap)
     }
 
-    /// Whether a copy that could be evicted again fits without evicting anything.
+    /// Whether the whole store stays within that share with a copy that could be evicted again.
     pub fn takes_spare(&self, len: u64) -> bool {
         self.used.saturating_add(len) <= CapShare::Promises.of(self.cap)
     }
@@ -33,7 +33,7 @@ impl Room {
         self.free.saturating_sub(len) >= (self.disk / 5).min(FREE_MAX)
     }
 
-    /// The bytes to hand over before this member takes a push of `incoming` bytes.
+    /// The bytes to hand over before a push of `incoming` bytes: none up to 70 % of the cap, else down to 60 %.
     pub fn excess(&self, incoming: u64) -> u64 {
         let protected = self.protected.saturating_add(incoming);
         if protected <= CapShare::Handover.of(self.cap) {

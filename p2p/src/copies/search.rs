@@ -30,7 +30,7 @@ impl CacheMembers {
             candidates.retain(|node| !relied_on.contains(node));
         } else {
             candidates.retain(|node| *node != self.me);
-            // A log may be behind, so those who can be asked must confirm.
+            // A logged promise may be withdrawn by now, so the members that can be asked must confirm theirs.
             relied_on.retain(|node| *node != self.me && !candidates.contains(node));
         }
         // Outside a handover, a member that keeps all sees to its own copy.
@@ -67,7 +67,7 @@ impl CacheMembers {
     ) -> Vec<NodeId> {
         let mut holders = directory.holders(copies.nar);
         if goal == Goal::Repair && directory.is_shared_nar(self.cache, copies.nar) {
-            // They may hold it for another path, and would take this one away from its closure.
+            // Several paths have this NAR. Preferring the holder of another would part this path from its closure.
             holders.retain(|node| *node == self.me || self.is_older(*node));
         }
         let willing = self.members.keys().copied().filter(|node| {
@@ -86,7 +86,7 @@ impl CacheMembers {
                 self.is_paused(*node),
                 !holders.contains(node),
                 prefers_near.then(|| self.tier(*node)),
-                // All can see the promises of the others.
+                // Older members come last: they log no promises, so others cannot see their copies.
                 self.is_older(*node),
             )
         });
@@ -105,8 +105,8 @@ impl CacheMembers {
         })
     }
 
-    /// The pusher's neighbours see the same distances, so they ask the same members. Later repairs
-    /// may begin at any site, and need the rank that all share.
+    /// Whether the push is recent and from a neighbour, so that near members are asked first. The pusher's neighbours
+    /// agree on who is near. Later repairs may begin at any site, and need the rank that all share.
     fn is_new_and_near(&self, push: Push) -> bool {
         self.now.0.abs_diff(push.at.0) < NEW_FOR_SECONDS
             && self.is_connected(push.by)

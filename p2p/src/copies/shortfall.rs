@@ -10,7 +10,7 @@ use crate::record::{CopyPolicy, NarTag};
 /// Why a build needs another copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortfall {
-    /// The build.
+    /// The NAR of the build.
     pub nar: NarTag,
     /// It has fewer copies than it should.
     pub lacks_copies: bool,

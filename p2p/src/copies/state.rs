@@ -71,9 +71,9 @@ pub struct StoredPath {
     pub is_whole: bool,
     /// Whether the node's promise is in its log, or on its way there.
     pub is_promised: bool,
-    /// See [`CacheMembers::is_unwanted`].
+    /// Whether this node has `copies = "own"`, and has only signed the path for another member.
     pub is_unwanted: bool,
-    /// See [`CacheMembers::has_successors`].
+    /// Whether other members could keep all its copies, and one that could take over is connected.
     pub has_successors: bool,
     /// `None` if it agrees with the directory, as nearly all paths do.
     pub difference: Option<Difference>,
@@ -155,7 +155,7 @@ pub enum Knowledge {
 /// The build on which the members settle, as a holder of another sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rival {
-    /// Whether anybody has it, on or off.
+    /// Whether the bucket or any member has it, even one that is offline.
     pub is_kept: bool,
     /// Whether it can be fetched now.
     pub is_in_reach: bool,
@@ -276,7 +276,7 @@ impl CacheMembers {
                 .is_none()
     }
 
-    /// The usual case, which is not worth checking a signature.
+    /// Whether `info` is just what the path's record says. That is the usual case, and saves checking a signature.
     fn equals_record(
         &self,
         directory: &Directory,

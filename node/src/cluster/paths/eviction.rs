@@ -19,7 +19,7 @@ enum CopyState {
     Unknown,
     /// The path's record and promise are not in the log yet.
     Unannounced,
-    /// This node has promised it, or nobody has. With the clearance that the bucket's copy gives.
+    /// This node has promised it, or nobody has. Only a copy in the bucket can then clear it for eviction.
     Needed(Clearance),
     /// Only others have promised it, or it has no live record, or this node [`is_alone`].
     Spare,
@@ -65,7 +65,7 @@ fn copy_state(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyStat
     if is_alone(&promises.context) {
         CopyState::Spare
     } else if announcer.is_noted(id, &hash) {
-        // The outbox first: a path leaves it once the directory has its promise.
+        // A noted path is still in the outbox. That is asked first: a path leaves it once its promise is logged.
         CopyState::Unannounced
     } else if promises.must_keep(id, row) {
         CopyState::Needed(promises.bucket_copies.clearance((id, hash)))

@@ -74,7 +74,7 @@ pub(crate) struct Promises {
 /// The changes that the log does not have yet.
 #[derive(Default)]
 struct InFlight {
-    /// Promises, each with the number of its records.
+    /// Each promise, with the number of calls that still wait for the log to take it.
     promised: BTreeMap<(CacheId, BuildTag), usize>,
     /// Promises that are being handed over.
     handovers: BTreeMap<PathKey, Handover>,
@@ -97,7 +97,7 @@ impl CopyCounter<'_> {
         self.copies_within(directory, build, RECONFIRM_AFTER)
     }
 
-    /// `age_max` is for the answers of older members.
+    /// Older members log no promises and are asked instead. A connected one's answer counts for `age_max`.
     fn copies_within(&self, directory: &Directory, build: Build, age_max: Duration) -> Copies {
         let path = (self.cache, build.hash);
         let older = self.older.confirmed(path, &self.connected, age_max);
@@ -207,7 +207,7 @@ impl Promises {
         cache: &SharedCache,
         builds: &[Build],
     ) -> Result<(Vec<Build>, Settled), StoreError> {
-        // The bytes are of no use after a restart that loses their records.
+        // The logs go to disk first: after a crash, a path without its record could be deleted.
         if builds.is_empty() || log_failure(self.context.view.sync_logs()).is_none() {
             return Ok((Vec::new(), Box::pin(async { Ok(()) })));
         }
@@ -259,7 +259,7 @@ impl Promises {
         if self.has_given(cache.id, &replaced) {
             drop(self.promise(cache, &[build])?);
         }
-        // The hint for the replaced NAR has to go too.
+        // The sweep takes back this node's announcement that it holds the replaced NAR.
         self.queue.request_sweep(Depth::Store);
         self.withdraw_deleted(cache, &[replaced])
     }
@@ -328,7 +328,7 @@ impl Promises {
             }
         }
         if tags.len() < rows.len() {
-            // A promise may be on its way into the log.
+            // A promise may be on its way into the log. The sweep withdraws it.
             self.queue.request_sweep(Depth::Store);
         }
         drop(self.withdraw(cache, tags));

@@ -51,7 +51,7 @@ impl MemberRecords {
         let Some(certificate) = self.members.certificate() else {
             return;
         };
-        // Until then the node's own log may be incomplete.
+        // Until the log is writable, peers may have segments of it that this node lacks.
         if self.has_left.load(Ordering::Relaxed) || !self.view.is_writable() {
             return;
         }
@@ -89,7 +89,7 @@ impl MemberRecords {
         self.writer.append(records).detach();
     }
 
-    /// The node publishes no membership records afterwards.
+    /// Writes that this node has left. `introduce` does nothing afterwards.
     pub(crate) fn announce_departure(&self) -> Commit {
         self.has_left.store(true, Ordering::Relaxed);
         self.writer.append(vec![Record::Left(Left { at: now() })])

@@ -1,8 +1,8 @@
-//! The task that drives the replica: network events in, its actions out.
+//! The task that drives the *replica*, the state machine that holds all logs: network events in, its actions out.
 //!
 //! The replica is a value behind a lock that queries take as well. Handling an event reads and
 //! writes files, so it runs on a blocking thread; one event at a time, in the order they came.
-//! The logs are synced on another thread, while events go on.
+//! The logs are synced (flushed to disk) on another thread, while events go on.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -87,7 +87,7 @@ pub(crate) struct Runtime {
     next_id: u64,
     /// The replica's requests. Each ends with its response.
     requests: JoinSet<Event>,
-    /// The sync of the logs that is under way, if any.
+    /// The flush of the logs to disk that is under way, if any.
     syncing: JoinSet<()>,
     wake: Option<Instant>,
     was_starting: bool,
@@ -355,7 +355,7 @@ impl Runtime {
             Action::Publish(bytes) => {
                 match self.context.network.publish(&self.topic, bytes).await {
                     Ok(()) => self.count(|counters| counters.gossip_sent += 1),
-                    // Anti-entropy delivers it to peers that connect later.
+                    // Peers that connect later fetch the segment when they compare logs.
                     Err(PublishError::NoPeers | PublishError::Duplicate) => {}
                     Err(error) => tracing::debug!(%error, "gossip not sent"),
                 }
@@ -400,7 +400,7 @@ impl Runtime {
             }
             Action::Receipt { id, is_logged } => {
                 if let Some(receipt) = self.receipts.remove(&id) {
-                    // Work in the background does not wait.
+                    // A background job may have dropped its receiver.
                     let _ = receipt.send(is_logged);
                 }
             }

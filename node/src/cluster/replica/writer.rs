@@ -67,7 +67,7 @@ impl LogWriter {
         }
     }
 
-    /// Announces that the bucket has these records. A keeper repeats what the directory lacks.
+    /// Announces that the bucket has the paths of these records. If that is lost, the keeper announces it again.
     pub(crate) fn append_durable(&self, dots: &[Dot]) {
         for dots in dots.chunks(DURABLE_MAX) {
             self.append(vec![Record::Durable(dots.to_vec())]).detach();
@@ -174,7 +174,7 @@ impl Commit {
         Handle::current().block_on(self.logged())
     }
 
-    /// For work in the background, which finds out from the directory what is left to do.
+    /// Does not wait. Background work finds out from the directory what is left to do.
     pub(crate) fn detach(self) {}
 }
 

@@ -40,7 +40,7 @@ impl Asker {
         }
     }
 
-    /// Runs the search for each build to its end. At most [`HASHES_MAX`](crate::cluster::network::query::HASHES_MAX).
+    /// Runs the search for each build to its end. `builds` must fit one request (`HASHES_MAX`).
     pub(crate) async fn search(&self, builds: &[Build]) -> Vec<Search> {
         let promises = &self.promiser.promises;
         let (members, searches) =

@@ -31,13 +31,13 @@ pub(crate) struct AttachmentCopier {
     pub(crate) attachments: Arc<Attachments>,
     tasks: ClusterTasks,
     fetches: Semaphore,
-    /// The paths whose plan has their attachments fetched.
+    /// The paths for which `start_fetch` has a task.
     planned: Mutex<BTreeSet<PathKey>>,
-    /// They wait here, so that a member's request does not wait behind them all.
+    /// Those tasks queue here first, so that a member's request does not wait behind them all at `fetches`.
     planned_fetches: Semaphore,
     /// The attachments that are being fetched on request.
     working: Mutex<BTreeSet<(PathKey, String)>>,
-    /// Declined for a while, so that the next member is asked.
+    /// Attachments whose fetch has failed. They are declined for a while, so that the next member is asked.
     failed: Mutex<Recent<(PathKey, String), ()>>,
 }
 
@@ -173,7 +173,7 @@ impl AttachmentCopier {
     fn store(&self, cache: &SharedCache, record: Attachment, bytes: &[u8]) -> bool {
         let store = &self.context.local.store;
         let stored = cache.lifecycle.while_alive(|| {
-            // The tie comes first, so that the bytes never look like an upload.
+            // The key is attached to its path first, or the bytes would look like a client's upload.
             store.attach(&cache.name, &[(record.path, record.key.clone())])?;
             store.put_blob(&cache.name, &record.key, bytes)
         });

@@ -142,7 +142,7 @@ impl PathFollower {
                         .entry(hash)
                         .or_insert(if has_started { &SELDOM } else { &SOON });
                 }
-                // The planner carries out all but the first, and leaves those that fail.
+                // The planner does these itself and returns only those that failed. Like `Wait`, they are retried.
                 Action::Wait
                 | Action::Announce
                 | Action::TakeSignatures(_)
@@ -188,7 +188,7 @@ impl PathFollower {
         unfinished
     }
 
-    /// All are planned again, since even an evicted path leaves its attachments behind.
+    /// Hands unwanted builds over and evicts them. All are planned again, since their attachments stay behind.
     async fn hand_over(&self, id: CacheId, builds: Vec<Build>) -> Retries {
         let mut retries: Retries = builds.iter().map(|build| (build.hash, &SOON)).collect();
         let mut taken = Vec::new();
@@ -222,7 +222,7 @@ const SOON: Backoff = Backoff {
     first: Duration::from_millis(250),
     max: Duration::from_secs(30),
 };
-/// A successor soon forgets that it has checked its copy.
+/// For a path that a successor is fetching or checking. Its check counts for only 15 s, so it is asked often.
 const WHILE_MOVING: Backoff = Backoff {
     max: Duration::from_secs(2),
     ..SOON

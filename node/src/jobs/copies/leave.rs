@@ -46,9 +46,9 @@ struct Duty {
 
 type Duties = BTreeMap<CacheId, Vec<Duty>>;
 
-/// Finds a successor for each path, for as long as that gets on.
+/// Finds a successor for each path. Gives up when `Patience` ends, and counts the paths that are left.
 ///
-/// The caller holds [`Promises::leaving`], so members that leave together do not count on each other.
+/// The caller holds `Promises::leaving`, so this node promises nothing to a member that is leaving too.
 pub(crate) async fn hand_over_all(
     promiser: &Arc<Promiser>,
     announcer: &Arc<PathAnnouncer>,
@@ -63,7 +63,7 @@ pub(crate) async fn hand_over_all(
         .await?;
     let view = &promises.context.view;
     if view.other_keepers_with_bucket().is_empty() {
-        // The bucket leaves with this node.
+        // No other member writes the bucket, so the paths that only the bucket has need a successor too.
         for (id, more) in promises.blocking(only_in_bucket).await {
             duties.entry(id).or_default().extend(more);
         }
@@ -113,8 +113,7 @@ pub(crate) async fn hand_over_all(
     Ok(outcome)
 }
 
-/// Hands the attachments of these paths over, for as long as that gets on. Returns the keys of
-/// those that are left.
+/// Hands the attachments of these paths over until `Patience` ends. Returns the keys of those that are left.
 pub(crate) async fn hand_over_attachments(
     copier: &Arc<AttachmentCopier>,
     mut paths: Vec<PathKey>,
@@ -234,7 +233,7 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
     Ok((duties, unrecorded))
 }
 
-/// Ends a handover in which no path is taken, and bytes leave below the lowest rate of a link.
+/// Ends a handover after 30 s (`RATE_SPAN`) with no path taken, under 60 kB (`QUOTA`) sent, and no congestion.
 struct Patience<'a> {
     exchange: &'a Exchange,
     begun: Instant,

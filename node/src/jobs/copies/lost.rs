@@ -67,7 +67,7 @@ fn path_if_lost(
     {
         return None;
     }
-    // A node that is alone evicts like one without a cluster, unless it has counted on a bucket.
+    // The only member may evict its own pushes. That is no loss, unless it has relied on a bucket for them.
     if is_alone(context)
         && view.announced_here(cache.id, &hash).is_some()
         && !view.was_made_durable(cache.id, hash)

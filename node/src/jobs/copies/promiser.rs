@@ -43,7 +43,7 @@ pub(crate) struct Promiser {
 struct PromiserState {
     /// The paths that are being fetched or checked.
     working: BTreeSet<(CacheId, Build)>,
-    /// Refused for a while, so that the next member is asked.
+    /// Builds whose fetch has failed. They are refused for a while, so that the next member is asked.
     failed: Recent<(CacheId, Build), Answer>,
     checked: Recent<NarHash, ()>,
 }
@@ -57,7 +57,7 @@ enum Task {
     Fetch(Work, Arc<PathRecord>),
 }
 
-/// Room for one path, and its place among those being worked on.
+/// One build that is being fetched or checked. Holds `len` reserved bytes and an entry in `working` until dropped.
 struct Work {
     promiser: Arc<Promiser>,
     id: CacheId,
@@ -195,7 +195,7 @@ impl Promiser {
         for (place, answer) in places.into_iter().zip(self.answer(from, request).await) {
             answers[place] = answer;
         }
-        // An older member does not see to the other copies.
+        // An older member asks for no further copies, so this node's sweep has to.
         self.promises.queue.request_sweep(Depth::Copies);
         answers
     }
@@ -256,8 +256,8 @@ impl Promiser {
         Ok((tasks, logged))
     }
 
-    /// An older member can ask through a relay, but sends no path that way. Any other asker may be
-    /// a holder that the directory does not show yet.
+    /// Whether the asker, a holder or the bucket can send the build. A connected asker may be a holder that the
+    /// directory does not show yet. An older member can ask through a relay, but sends no path that way.
     fn can_fetch(&self, members: &CacheMembers, asker: NodeId, build: Build) -> bool {
         members.is_connected(asker)
             || members.is_in_reach(&self.context.view.directory(), build.hash, build.nar)

@@ -80,7 +80,7 @@ impl Repair {
         Asker::new(Arc::clone(&self.promiser), id, Goal::Repair)
     }
 
-    /// Returns whether a member is fetching any of the paths. Their other actions are in the queue.
+    /// Plans the paths and asks for their copies; the queue has their other actions. Returns whether any is fetched.
     async fn ask(
         &self,
         id: CacheId,

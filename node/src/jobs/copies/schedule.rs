@@ -1,7 +1,7 @@
 //! When to sweep the store, to count the paths that lack copies, and to repair them.
 //!
-//! Each looks at all paths, so the pauses grow with the time that it takes. While nobody takes what
-//! is left, repairs become rare.
+//! Each looks at all paths, so it is followed by a *rest* that grows with the time that it took. While no member takes
+//! the missing copies, repairs become rare.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl Schedule {
         }
     }
 
-    /// A sweep of the records may find removals, so it gets half of the time.
+    /// Whether a sweep may begin. One that reads the records may find removals, so it rests only as long as it works.
     pub(super) fn has_rested_for(&self, depth: Depth) -> bool {
         let (ended_at, took) = self.store_swept;
         let rest = if depth == Depth::Records {
@@ -152,7 +152,7 @@ const RETRY: Backoff = Backoff {
     first: Duration::from_secs(4),
     max: Duration::from_secs(5 * 60),
 };
-/// While nothing changes, which is how promises lapse. Longer for a large directory.
+/// The pause between counts while nothing changes: promises lapse without an event. Longer for a large directory.
 const COUNT_EVERY: Duration = Duration::from_secs(20);
 
 #[cfg(test)]

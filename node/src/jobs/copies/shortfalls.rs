@@ -54,7 +54,7 @@ pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
         }
     }
     for copies in caches {
-        // The sample leaves out what the bucket or an upstream has, and estimates a long rest.
+        // `among` leaves out what the bucket or an upstream has. Of a long list, it only estimates the rest.
         let sample = copies.among(&pushes.remove(&copies.cache.id).unwrap_or_default());
         let sole = SolePushes {
             named: sample.paths.iter().map(|(hash, _)| *hash).collect(),

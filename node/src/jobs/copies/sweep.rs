@@ -103,6 +103,7 @@ impl Sweeper {
         }
     }
 
+    /// Sweeps if that is requested. `Store` compares the stored builds, and `Records` their signatures too.
     async fn sweep_store(&mut self) -> Result<(), ShareError> {
         let planner = &self.planner;
         let queue = &planner.promises.queue;

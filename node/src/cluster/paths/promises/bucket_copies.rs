@@ -42,7 +42,7 @@ impl BucketCopies {
         }
     }
 
-    /// Whether the copy in the bucket lets this node evict a path. Blocks on the disk.
+    /// Whether the bucket's copy lets this node evict a path. `Unconfirmed` calls for `confirm`. Blocks on the disk.
     pub(crate) fn clearance(&self, path: PathKey) -> Clearance {
         let clearance = match self.outcome(&path) {
             Some(true) => Clearance::Granted,
@@ -187,8 +187,8 @@ impl BucketCopies {
     }
 }
 
-/// The paths whose served build is whole in this node's bucket. See
-/// [`SharedBucket::confirm`](crate::bucket::SharedBucket::confirm) for `seen`.
+/// The paths whose served build is whole in this node's bucket. `seen` collects the packs that were found there, so
+/// that no pack is asked for twice.
 pub(crate) async fn find_in_bucket(
     context: &ClusterContext,
     paths: Vec<PathKey>,

@@ -81,7 +81,7 @@ impl OlderCopies {
         });
     }
 
-    /// A member ends its promise when the path is removed, and may not have seen it come back.
+    /// Drops all answers for a path. A removal ends a member's promise, even if the path comes back later.
     pub(crate) fn forget(&self, key: PathKey) {
         self.0.lock().remove(&key);
     }

@@ -42,7 +42,7 @@ pub(crate) struct Lacking {
     pub(crate) paths: u64,
     /// When their number last fell, or left zero.
     pub(crate) since: u64,
-    /// The paths that this node lacks although it keeps all.
+    /// The paths that this node has not promised although it has `copies = "all"`.
     pub(crate) missed: u64,
     pub(crate) stuck: Stuck,
 }
@@ -85,7 +85,7 @@ impl Shortage {
         *self.lost.lock() = lost;
     }
 
-    /// Without a count, the whole log is later.
+    /// Before the first count `log_end` is 0, so `status` looks at every push in the log.
     pub(crate) fn sole(&self, cache: CacheId) -> SolePushes {
         self.sole.lock().get(&cache).cloned().unwrap_or_default()
     }

@@ -99,7 +99,7 @@ impl Space {
             return Ok(());
         }
         let deadline = Instant::now() + WAIT_MAX;
-        // The protected bytes before a round that has left nothing under way.
+        // The protected bytes before a round that left no copy moving. If they stay the same, waiting is useless.
         let mut stalled_at = None;
         loop {
             let protected = self.room(len)?.protected;
@@ -148,7 +148,7 @@ impl Space {
         self.state.lock().protected = None;
     }
 
-    /// The room, exact enough to decide about `len` more bytes.
+    /// Measures the room. All used bytes count as protected if `len` more fit even then, which saves the scan.
     fn room(&self, len: u64) -> Result<Room, StoreError> {
         let usage = self.store.usage();
         let used = usage.pack_bytes + usage.derived_bytes;
