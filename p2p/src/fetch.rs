@@ -101,7 +101,9 @@ pub struct Fetch {
     rendezvous: Rendezvous,
     intents: Intents,
     random: SplitMix64,
+    /// The chunk that the client needs next.
     reader: u32,
+    /// The bytes that may still be *hedged*: requested from a second source.
     hedge_left: u64,
     stats: FetchStats,
     checked_at: Option<Duration>,
@@ -109,7 +111,7 @@ pub struct Fetch {
     urgency: Urgency,
     /// The download's entries in the queues of the peer table.
     queued_at: Vec<(Urgency, NodeId)>,
-    /// When a source was last busy with others, or kept for more urgent downloads.
+    /// The last good reason to wait: a source was busy or kept for more urgent downloads, or a neighbour had an intent.
     deferred_at: Duration,
     starved_since: Option<Duration>,
     sourceless_since: Option<Duration>,

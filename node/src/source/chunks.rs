@@ -43,8 +43,7 @@ mod transfer;
 pub(crate) struct ChunkFetcher(Arc<ChunkContext>);
 
 impl ChunkFetcher {
-    /// The receiver gets each transfer's start and its new sections, for the peers that wait for
-    /// them.
+    /// The receiver gets each transfer's start, new sections and intents, to pass on to the peers that wait for them.
     pub(crate) fn new(
         exchange: Exchange,
         bucket: Option<Arc<SharedBucket>>,

@@ -17,11 +17,11 @@ pub enum Tier {
     Crowded,
     /// On the same local network by Wi-Fi, where its bytes take air time from all others.
     Wireless,
-    /// At the same site.
+    /// Connected directly, but not near. Also a wired neighbour that is too slow.
     Site,
-    /// Anywhere else.
+    /// Connected through a relay.
     Wan,
-    /// The origin, which is not a peer and is costly to read from.
+    /// The bucket, which is not a peer and is costly to read from.
     Origin,
     /// A member that wants to be spared, wherever it is.
     Paused,
@@ -136,7 +136,7 @@ pub enum Event {
         /// The chunk's index, or the chunk count when the reader is done.
         chunk: u32,
     },
-    /// Somebody else waits for the download now.
+    /// The download's urgency has changed: a client waits for it, it is fetched ahead, or it is a copy.
     Urgency(Urgency),
     /// Time passed.
     Tick,

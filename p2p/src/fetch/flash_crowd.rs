@@ -1,5 +1,6 @@
 //! Divides the work when many nodes fetch the same NAR from few complete sources. Rendezvous hashing
 //! ranks them for each section (run of chunks): rank 0 fetches it, and the next takes over if it stalls.
+//! A *complete* source has the whole NAR. Neighbours *share a line* if the nearest complete source is far.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use crate::fetch::sources::Source;
 use crate::peer_stats::PeerTable;
 
 impl Fetch {
-    /// Sets the rule for complete sources. Called before every choice.
+    /// Sets `rank_max`: this node asks complete sources only for sections in which it has at most that rank. The limit
+    /// rises while no scarce section reaches the crowd, and `None` lifts it. Called before every choice.
     pub(super) fn update_rendezvous(&mut self, now: Duration, peers: &PeerTable) {
         self.rendezvous.rank_max = None;
         self.rendezvous.has_own = false;

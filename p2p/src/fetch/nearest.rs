@@ -9,7 +9,7 @@ use crate::ids::NodeId;
 use crate::peer_stats::{PeerSnapshot, PeerTable, Urgency};
 
 impl Fetch {
-    /// The sources whose sections `node` is not asked for.
+    /// The nearer sources that go before `node`: it is not asked for a section that one of them has.
     pub(super) fn preferred_to(
         &self,
         now: Duration,
@@ -36,7 +36,7 @@ impl Fetch {
             .collect()
     }
 
-    /// Zero for a source that has to be tried. Wireless sources share the air, so one of them speaks for the others.
+    /// A source's rate, or zero if it is untried. Wireless sources share the air, so one speaks for the others.
     fn expected_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> u64 {
         let measured = peers.snapshot(now, node).goodput;
         if measured > 0 || self.sources.tier(node) != Some(Tier::Wireless) {
@@ -50,8 +50,8 @@ impl Fetch {
             .unwrap_or(0)
     }
 
-    /// Whether a late request may go to a source of `tier`. For a farther member it must have stalled.
-    /// The same holds in a crowd, where every answer is queued and would come twice.
+    /// Whether a late request may go to a source of `tier`. For a farther member it must have stalled or waited long.
+    /// The same holds beside a crowded holder, where every answer is queued and would come twice.
     pub(super) fn may_move(
         &self,
         now: Duration,
@@ -150,5 +150,5 @@ fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
 
 /// How long a nearer source may be busy before the other is asked.
 const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
-/// Longer than a turn at a provider.
+/// The same before a wireless or paused source is asked. Longer than a busy member serves one requester in a row.
 const BUSY_BEFORE_SPARED: Duration = Duration::from_secs(20);

@@ -1,19 +1,19 @@
 //! This node's rank for each section (run of chunks) in the *crowd* of nodes that fetch the same NAR.
-//! The first in rank fetches a *scarce* section, which only complete sources have.
+//! The first in rank fetches a *scarce* section, which only *complete* sources have: those with the whole NAR.
 
 use std::time::Duration;
 
 /// The result of rendezvous hashing over the sources that are still fetching.
 #[derive(Debug)]
 pub(super) struct Rendezvous {
-    /// When a scarce section last came into circulation, or the crowd changed.
+    /// When a member of the crowd last got a scarce section, or a source was added or changed.
     pub(super) moved: Duration,
-    /// Version of the sources the ranks are of.
+    /// The sources' count of changes at the time that `ranks` was computed.
     pub(super) version: u64,
     /// How many fetching nodes come before this one for each section.
     pub(super) ranks: Vec<u16>,
     /// Limits requests at complete sources to scarce sections of at most this rank. `None` if there
-    /// is no crowd, or everything is in circulation.
+    /// is no crowd, no section is scarce, or this node has received nothing for too long.
     pub(super) rank_max: Option<u16>,
     /// Whether this node comes first for some scarce section, so that the crowd waits for it.
     pub(super) has_own: bool,

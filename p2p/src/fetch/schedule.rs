@@ -1,4 +1,5 @@
 //! Chooses the next section (run of chunks) to request, and its source. The origin is the bucket.
+//! A *complete* source has the whole NAR. A *demoted* one has stalled lately, and is the last choice.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ struct Candidate {
     node: NodeId,
     score: u64,
     block: u64,
-    /// The nearer sources that it leaves their sections to.
+    /// Nearer sources. This one is not asked for a section that one of them has.
     preferred: Vec<NodeId>,
 }
 
@@ -47,7 +48,7 @@ impl Fetch {
         missing.filter(|section| self.within_reach(*section))
     }
 
-    /// Sends one request for open or, as a hedge, asked chunks of one section.
+    /// Sends one request for chunks of one section: *open* ones (not requested yet), or requested ones as a `hedge`.
     pub(super) fn request(
         &mut self,
         now: Duration,
@@ -211,7 +212,7 @@ impl Fetch {
         draw().filter(|other| other.score > one.score).or(Some(one))
     }
 
-    /// Whether a source holds a section and is the kind of source to ask for it.
+    /// Whether to ask this source for a section. Not if a nearer one has it, or another node is to fetch it first.
     fn may_request(&self, now: Duration, open: &Candidate, section: u32) -> bool {
         let Some(source) = self.sources.get(&open.node) else {
             return false;

@@ -1,4 +1,5 @@
 //! The sources of a NAR, and the sections (runs of chunks) that each has.
+//! The *crowd* is the sources that are still fetching it. They divide the sections by a hash that all can compute.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,14 +28,14 @@ pub(super) struct Source {
     pub(super) active_at: Duration,
     /// No requests are sent before this time.
     pub(super) retry_at: Duration,
-    /// Used only for sections that no other source has.
+    /// Has stalled lately, and is used only for sections that no other source has.
     pub(super) demoted: bool,
     /// When the source became much slower than comparable sources.
     pub(super) slow_since: Option<Duration>,
     /// Its first refusal since it last sent a chunk.
     busy_since: Option<Duration>,
     errors: u32,
-    /// Its weight in rendezvous, before the section is mixed in.
+    /// A hash of the NAR and the node. Mixed with a section's number, it ranks the node in the crowd.
     key: u64,
 }
 
@@ -260,7 +261,7 @@ impl Sources {
         usable(&self.map).filter(move |source| !source.complete && source.tier <= tier)
     }
 
-    /// A crowd reaches as far as the nearest complete source, unless it is one of neighbours that share a line.
+    /// The farthest tier in the crowd: that of the nearest complete source, or `Lan` if neighbours share a line to it.
     fn crowd_tier(&self) -> Tier {
         let nearest = self.nearest_complete().unwrap_or(Tier::Origin);
         if nearest.is_far()

@@ -1,4 +1,6 @@
 //! Takes requests away from stalled sources, and hedges late ones: repeats them at a second source.
+//! `Tier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown. For 30 s, a
+//! *demoted* source is asked only for sections that no other has.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use crate::ids::NodeId;
 use crate::peer_stats::PeerTable;
 
 impl Fetch {
-    /// Checks all requests in flight.
+    /// Cancels the requests of stalled and suspect sources and those past their deadline, then hedges late ones.
     pub(super) fn check_stalls(&mut self, now: Duration, peers: &mut PeerTable) {
         self.sources
             .refresh(|node| peers.snapshot(now, node).demoted);
@@ -67,9 +69,8 @@ impl Fetch {
         stalled
     }
 
-    /// Sources that are silent while there are better ones. Their chunks are fetched elsewhere, without
-    /// waiting until they count as stalled: several that fall silent at once owe more than may be
-    /// asked for twice.
+    /// Sources that are briefly silent while another delivers. They lose their requests before they count as stalled,
+    /// since the budget for hedges would not cover several that fall silent at once.
     fn suspects(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
         let is_delivering = |(node, source): (&NodeId, &Source)| {
             is_responsive(source, now) && peers.snapshot(now, node).goodput > 0
@@ -80,7 +81,7 @@ impl Fetch {
         let silent = |(node, source): &(&NodeId, &Source)| {
             let usual = self.requests.usual(source.tier) * LATE_THOUGH_BUSY;
             let chunk = chunk_time(peers.snapshot(now, node).goodput);
-            // The origin is asked only for sections that no peer can send instead.
+            // The bucket is asked only for sections that no peer can send instead.
             source.tier != Tier::Origin
                 && source.is_silent(now, SUSPECTED_AFTER.max(usual).max(chunk))
         };
@@ -91,8 +92,8 @@ impl Fetch {
             .collect()
     }
 
-    /// Whether another source would deliver sooner. A peer is never asked twice, since its stream
-    /// loses nothing. The origin is, as each request has a connection of its own.
+    /// Whether to cancel the requests at `node`. A peer's stream loses nothing, so another source must be quicker. The
+    /// bucket is always worth a new request, as each has a connection of its own.
     fn is_worth_leaving(&self, now: Duration, node: NodeId, peers: &PeerTable) -> bool {
         if self.sources.tier(&node) == Some(Tier::Origin) {
             return true;
@@ -102,6 +103,8 @@ impl Fetch {
             .live
             .values()
             .filter(|request| request.node == node);
+        // `may_move` allows a source that is no farther at once. For a farther member, or beside a crowded holder, the
+        // link must be silent for 1 s or the request 2 s old (20 s to go to a wireless or paused source).
         requests.any(|request| {
             self.sources.iter().any(|(other, source)| {
                 *other != node
@@ -112,8 +115,8 @@ impl Fetch {
         })
     }
 
-    /// Whether `other` would have delivered a request during the silence of its link, or many times
-    /// over since it was sent. Behind one shared line neither happens: all sources queue alike.
+    /// Whether `other` would have delivered the request while the request's own link was silent, or many times over
+    /// since it was sent. Behind one shared line neither happens: all sources queue alike.
     fn is_outrun(
         &self,
         now: Duration,
@@ -197,7 +200,8 @@ impl Fetch {
 
     /// The best other source that is not quiet itself, rather one that has shown that it answers.
     fn second_source(&self, now: Duration, late: &Request, peers: &PeerTable) -> Option<NodeId> {
-        // A crowd waits for the complete sources, so their links have no room for a second copy.
+        // `rank_max` is set while several nodes divide this NAR's sections. They all wait for the sources that have the
+        // whole NAR (`complete`), so those have no room for a second copy.
         let is_crowd = self.rendezvous.rank_max.is_some();
         let fit = |(node, source): &(&NodeId, &Source)| {
             **node != late.node
@@ -230,15 +234,15 @@ fn chunk_time(goodput: u64) -> Duration {
 
 /// TCP shares a line unevenly, but not by this much.
 const OUTRUN_FACTOR: u32 = 8;
-/// Less than this part of the median goodput is slow,
+/// A source is slow below the median goodput divided by this.
 const SLOW_FRACTION: u64 = 10;
-/// and for so long it counts as stalled.
+/// A source that is slow for so long counts as stalled.
 const SLOW_FOR: Duration = Duration::from_secs(2);
 /// A request at a source that does send is late only after this many times the usual time.
 const LATE_THOUGH_BUSY: u32 = 4;
-/// A source that is silent for so long while there are better ones loses its requests,
+/// A source that is silent for so long while another delivers is a suspect.
 const SUSPECTED_AFTER: Duration = Duration::from_millis(250);
-/// and not asked for so long; the second time in a row it is demoted.
+/// A suspect is not asked for so long. The second time in a row, it is demoted.
 const SUSPECTED_FOR: Duration = Duration::from_secs(1);
 /// Two chunks of the greatest length: silence shorter than this takes is no stall.
 const LARGE_CHUNK_LEN: u64 = 1 << 20;

@@ -18,7 +18,7 @@ impl Fetch {
             return None;
         }
         if self.needed().next().is_none() {
-            // The reader rests.
+            // All sections within the read-ahead are here, so the download waits for its client.
             self.starved_since = None;
             self.sourceless_since = None;
             self.progressed = now;
@@ -43,7 +43,8 @@ impl Fetch {
         self.no_progress(now, peers)
     }
 
-    /// A download waits for its turn as long as the link of a source delivers, to whichever download.
+    /// Fails after 30 s (`RATE_SPAN`) without a chunk or a reason to wait (`deferred_at`), unless a source's link still
+    /// delivers, to whichever download. A client's download always fails after 240 s without a chunk.
     fn no_progress(&self, now: Duration, peers: &PeerTable) -> Option<FetchError> {
         if self.urgency == Urgency::Client && now >= self.progressed + WAIT_MAX {
             return Some(FetchError::NoProgress);
@@ -60,7 +61,7 @@ impl Fetch {
     }
 }
 
-/// More sources are looked for at most this often,
+/// The shortest time between two searches for more sources.
 const SEARCH_EVERY: Duration = Duration::from_secs(1);
-/// and when all that are known let us wait for so long.
+/// A search also begins when the known sources have taken no request for so long.
 const SEARCH_AFTER: Duration = Duration::from_millis(500);

@@ -66,7 +66,7 @@ fn accept_blocking(
         let block = if frame.is_delta {
             let Some(decoded) = base.and_then(|base| base.decode(chunk, entry, &frame.bytes))
             else {
-                // Has the request repeated without a penalty.
+                // The delta did not give the chunk. `Busy` has the request repeated without a penalty for the peer.
                 let retry = Duration::ZERO;
                 events.push(Event::Busy {
                     node,

@@ -17,8 +17,11 @@ use crate::source::chunks::holders::Holders;
 pub(super) struct ChunkContext {
     pub(super) exchange: Exchange,
     pub(super) bucket: Option<Arc<BucketChunks>>,
+    /// Tells which peers have a NAR.
     pub(super) holders: Arc<dyn Holders>,
+    /// The holders from which many neighbours have lately fetched the same NAR.
     pub(super) crowds: Crowds,
+    /// Tells the provider, which serves other members, which sections a transfer has or is fetching.
     pub(super) progress: mpsc::Sender<provider::Event>,
     /// Wakes a transfer that has no request open, when a peer may have room for one.
     pub(super) room: Notify,

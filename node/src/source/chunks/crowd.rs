@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::exchange::announced::AnnouncedNar;
 use crate::sys::recent::{Recent, recent};
 
-/// The holders that have lately named a crowd, for any NAR.
+/// The holders that have lately reported a crowd of requesters, for any NAR.
 pub(super) struct Crowds(Mutex<Recent<NodeId, ()>>);
 
 impl Crowds {
@@ -26,7 +26,7 @@ impl Crowds {
         self.0.lock().keep(holder, (), 1, Instant::now());
     }
 
-    /// Moves the crowded ones among the wired holders of a small NAR to their tier.
+    /// Gives these holders the tier `Crowded`, if they are near and wired and the NAR is small.
     pub(super) fn mark(&self, nar: &AnnouncedNar, holders: &mut [(NodeId, Tier)]) {
         let (_, len) = nar.file;
         if !SMALL_LEN.contains(&len) {

@@ -47,7 +47,7 @@ pub(crate) trait Holders: Send + Sync + 'static {
         false
     }
 
-    /// Stores those of the chunks that this machine has outside the node. Blocks.
+    /// Copies into the store those of `chunks` that it finds in this machine's Nix store. Blocks.
     fn seed(&self, _nar: &AnnouncedNar, _lease: &Lease, _chunks: &[ChunkId]) {}
 
     /// An older version of the NAR that this node and one of `peers` have.
@@ -75,8 +75,8 @@ pub(crate) struct ClusterHolders {
 }
 
 impl ClusterHolders {
-    /// Puts a slow wired holder behind the wireless ones. These share the air, so the speed of any
-    /// wireless member stands for theirs.
+    /// Puts a wired holder below 16 Mbit/s behind the wireless ones, if those are four times as fast or untried. They
+    /// share the air, so the speed of any wireless member stands for theirs.
     fn rank_by_speed(&self, holders: &mut [(NodeId, Tier)]) {
         if holders.iter().all(|(_, tier)| *tier != Tier::Wireless) {
             return;

@@ -15,9 +15,10 @@ use crate::source::chunks::manifest::Parts;
 /// Open and refused requests for one manifest.
 pub(super) struct ManifestRequests {
     links: Links,
-    /// The start, or when a peer last got further than before.
+    /// When a peer last sent more of the manifest than it had before; at first, the start.
     progressed_at: Instant,
-    /// The same, or when a peer last had no free slot.
+    /// The last reason to keep waiting, from which `have_failed` counts. There are three: progress as above, a "busy"
+    /// from a peer that has sent no part yet, and a call of `defer`.
     deferred_at: Instant,
     open: BTreeMap<NodeId, OpenRequest>,
     /// The time from which each peer that has refused may be asked again.
@@ -55,13 +56,16 @@ impl ManifestRequests {
         })
     }
 
-    /// Whether nothing has come for a while, and no peer is still to answer over a living link.
+    /// Whether to give up. That is so 5 s (`NO_SOURCE_AFTER`) after `deferred_at`, unless a peer still owes an answer
+    /// over a link that delivers. It is always so 240 s (`WAIT_MAX`) after `progressed_at`.
     pub(super) fn have_failed(&self) -> bool {
         let is_awaited = |(node, open): (&NodeId, &OpenRequest)| {
             let since = match self.refused.get(node) {
                 None => self.deferred_at,
+                // This retry came long after the last reason to wait. If it counted, a peer could keep the download
+                // waiting by refusing again and again.
                 Some(retry_at) if *retry_at > self.deferred_at + STALLED_AFTER => return false,
-                // It was busy, and owed nothing until it was asked again.
+                // The peer owed nothing between its refusal and the new request.
                 Some(_) => self.deferred_at.max(open.active_at),
             };
             !self.links.to(*node).is_stalled(since, NO_SOURCE_AFTER)
@@ -128,7 +132,7 @@ impl ManifestRequests {
         }
     }
 
-    /// Keeps waiting for a holder whose stream broke, unless nothing has come for long.
+    /// Keeps waiting for a holder whose stream broke, unless there was no progress for 30 s (`RATE_SPAN`).
     pub(super) fn defer(&mut self) {
         if self.progressed_at.elapsed() < RATE_SPAN {
             self.deferred_at = Instant::now();

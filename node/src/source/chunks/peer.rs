@@ -161,7 +161,7 @@ impl Peer {
     }
 }
 
-/// For a peer that is asked on the off chance. Part of this passes anyway, while the manifest comes.
+/// The wait for a peer that is not known to hold or download the NAR. It overlaps with the wait for the manifest.
 const GUESS_PATIENCE: Duration = Duration::from_millis(300);
-/// Less than a download lasts without a source.
+/// Below the 5 s after which a download without a source fails.
 const HOLD_BACK_MAX: Duration = Duration::from_secs(3);

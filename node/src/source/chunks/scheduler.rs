@@ -1,4 +1,5 @@
 //! Drives the [`Fetch`] that decides which chunk to request from whom, and sends its requests.
+//! A *reader* is a client that receives the NAR. A *pass-through* is a download that is not stored.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -34,7 +35,7 @@ pub(super) struct Scheduler {
     pub(super) arrivals: VecDeque<UncheckedFrame>,
     /// Completed sections not yet reported.
     pub(super) gained: Vec<u32>,
-    /// The latest intent, unless it was reported.
+    /// The sections on their way from a far source, until the transfer has reported them to the neighbours.
     pub(super) intent: Option<Vec<u32>>,
     /// Whether the scheduler needs more sources.
     pub(super) searching: bool,

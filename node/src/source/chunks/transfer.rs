@@ -85,7 +85,7 @@ struct ChunkSession {
     peers: BTreeMap<NodeId, Peer>,
     /// Peers that download the same NAR, or did.
     downloaders: BTreeSet<NodeId>,
-    /// When the stream of each holder broke that has not answered since.
+    /// The holders whose stream broke and that have not answered since, each with the time of the break.
     stream_broke_at: BTreeMap<NodeId, Instant>,
     has_searched: bool,
     /// The tier of the nearest holder that may deliver.
@@ -252,7 +252,7 @@ impl ChunkSession {
         Ok(blocking(find).await?)
     }
 
-    /// A near holder on a fast link sends chunks sooner than they are found in an older version.
+    /// Whether to look for chunks in an older version in the Nix store. A near holder on a fast link is quicker.
     fn should_search_nix_store(&self) -> bool {
         if !self.reuses || self.has_searched_nix_store || self.download.is_pass_through() {
             return false;
@@ -265,7 +265,7 @@ impl ChunkSession {
         })
     }
 
-    /// Looks for a base, the first time that a peer's link is slow.
+    /// Looks for a base (an older version for deltas), the first time that a peer's link is slow.
     async fn find_base(&mut self, scheduler: &mut Scheduler) {
         if self.has_sought_base
             || scheduler.outcome.is_some()
@@ -362,11 +362,12 @@ impl ChunkSession {
         }
     }
 
+    /// Whether `peer` is far, and a nearer peer has yet to say what it has. That wait lasts 3 s at most.
     fn is_held_back(&self, peer: &Peer) -> bool {
         self.peers.values().any(|other| other.holds_back(peer.tier))
     }
 
-    /// A stream breaks when its link changes its route, and a new one waits for the next route.
+    /// Whether a holder's stream has just broken while its link lives. That happens when the link changes its route.
     fn is_resuming(&self) -> bool {
         self.stream_broke_at.iter().any(|(node, at)| {
             at.elapsed() < RESUME_MAX && self.context.exchange.link_to(node).is_some()
@@ -460,7 +461,7 @@ impl ChunkSession {
             self.stream_broke_at.remove(&node);
         }
         let event = match (response.body, &mut peer.have) {
-            // The scheduler would take it for progress.
+            // The scheduler would take a repeated answer for progress.
             (ResponseBody::Have(have), Some(known)) if have == *known => return,
             (ResponseBody::Have(have), _) => return peer.set_have(have),
             (ResponseBody::Intent(sections), _) => return peer.set_intent(sections),

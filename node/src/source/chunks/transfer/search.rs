@@ -12,7 +12,7 @@ use crate::source::chunks::peer::Peer;
 use crate::source::chunks::transfer::ChunkSession;
 
 impl ChunkSession {
-    /// Sends a `Have` query to each possible source.
+    /// Asks each possible source which sections it has (a `Have` query): holders, and peers that may be downloading.
     pub(super) fn find_peers(&mut self) {
         let mut holders = self.context.holders.of(&self.nar);
         self.context.crowds.mark(&self.nar, &mut holders);
@@ -75,7 +75,8 @@ impl ChunkSession {
         }
     }
 
-    /// `others` fetch the NAR from `node` too. They are a crowd if they outnumber its wired holders.
+    /// `node` reports that `others` fetch the NAR from it too. If the wired ones outnumber the wired holders, `node` is
+    /// noted as crowded: for a few seconds, small NARs come from neighbours first.
     pub(super) fn note_others(&mut self, node: NodeId, others: Vec<NodeId>) {
         let is_wired = |node: &NodeId| self.context.holders.tier(node) == Some(Tier::Lan);
         let holders: Vec<&NodeId> = self
@@ -113,8 +114,7 @@ impl ChunkSession {
     }
 }
 
-/// The tier of a source beside the `nearest` holder. Without a wired one, neighbours on Wi-Fi are as
-/// near as any.
+/// The tier to use for a source. Unless the `nearest` holder is near and wired, Wi-Fi counts as wired.
 fn beside(tier: Tier, nearest: Option<Tier>) -> Tier {
     if tier == Tier::Wireless && !matches!(nearest, Some(Tier::Lan | Tier::Crowded)) {
         Tier::Lan

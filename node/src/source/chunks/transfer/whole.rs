@@ -21,7 +21,7 @@ use crate::source::chunks::manifest_requests::ManifestRequests;
 use crate::source::chunks::transfer::ChunkSession;
 
 impl ChunkSession {
-    /// Asks no far or slow holder: there deltas, local chunks and neighbours save more.
+    /// Asks a near, fast holder for manifest and chunks at once. With others, deltas and neighbours save more.
     pub(super) fn request_whole(&self, requests: &mut ManifestRequests) -> Option<CallId> {
         let (_, len) = self.nar.file;
         if len >= SMALL_LEN.start || self.nar.nar_size > NAR_LEN_MAX {
@@ -29,7 +29,7 @@ impl ChunkSession {
         }
         let exchange = &self.context.exchange;
         let holders = self.context.holders.of(&self.nar);
-        // Only the scheduler leaves a slow holder for another, and a tiny NAR is not worth that.
+        // Only the scheduler can switch from a slow holder to another. So it gets all but tiny NARs if it has a choice.
         let peers = holders.iter().filter(|(_, tier)| *tier < Tier::Origin);
         if peers.count() > 1 && !self.download.is_tiny() {
             return None;
@@ -37,7 +37,7 @@ impl ChunkSession {
         let (node, tier) = holders
             .into_iter()
             .min_by_key(|(node, tier)| (*tier, weight(exchange.me().as_bytes(), node)))?;
-        // A near member's round trip shows only how busy it is.
+        // `is_slow` gets no round trip, since that of a near member shows only how busy it is.
         let (speed, _) = exchange.link_to(&node)?;
         if tier > Tier::Wireless || speed.is_slow(None, Instant::now()) {
             return None;
