@@ -86,7 +86,7 @@ mod trust;
 mod uses;
 mod views;
 
-/// Number of parts that are compared one by one.
+/// The directory is compared with a peer's in this many parts (shards), split by the first byte of each hash.
 pub const SHARDS: usize = 256;
 /// The version of the fold rules. Digests are comparable only with equal versions and log tips.
 /// Increase it whenever the same logs fold to different rows.
@@ -116,10 +116,10 @@ pub struct Directory {
     promises: BTreeMap<CacheId, Holders>,
     removals: Table<Removal>,
     tombstones: Table<Tombstone>,
-    /// The builds of the quarantines among them. Older versions lack these, so the digest does too.
+    /// The builds that each quarantine's tombstone names. Older versions lack these, so the digest leaves them out.
     quarantined_builds: BTreeMap<Tombstone, Vec<NarTag>>,
     notes: Table<NoteRow>,
-    /// The keys that notes name as ended, by cache and author.
+    /// The names of retired signing keys, by cache and author. They come from notes, the records that re-sign paths.
     ended_keys: BTreeMap<(u16, u32), BTreeSet<String>>,
     attachments: Table<AttachmentRow>,
     /// The `key`, `hash` and `author` of each attachment.
@@ -253,9 +253,9 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Rebuilds the directory with the current keys, keeping uncarried statements. Returns false
-    /// and changes nothing if the rebuild does not reach the current tips, which must never move
-    /// back.
+    /// Rebuilds the directory from the stored logs with the current keys. Keeps the fork proofs, revocations and lists
+    /// of ended jobs that no log has. Returns false and changes nothing if the rebuild does not reach the current tips,
+    /// which must never move back.
     ///
     /// **Errors**: the log cannot be read. The directory is unchanged.
     pub(crate) fn refold<L: Log>(&mut self, log: &mut L) -> Result<bool, LogError> {
@@ -337,7 +337,7 @@ impl Directory {
         self.authors.get(&self.nodes.number(&node)?)
     }
 
-    /// The last valid segment of `node`, if it is forgotten or a revocation sets a limit.
+    /// The last segment of `node` that counts, if a revocation sets one. 0 for a CI job whose log was dropped.
     fn cut(&self, node: NodeId) -> Option<u64> {
         if self.is_forgotten(node) {
             return Some(0);

@@ -2,6 +2,7 @@
 //!
 //! Uses no clock, randomness or network: [`Replica::handle`] takes an [`Event`] and returns
 //! [`Action`]s. It writes to its [`Log`] directly, because every folded segment must be stored.
+//! To *fold* a segment is to apply its records to the directory. A *refold* rebuilds the directory from all logs.
 //!
 //! Gossip only speeds things up. The replica compares log tips with a peer and fetches the
 //! difference ([`crate::reconcile`]) on connect, three times a minute with a random peer, when a
@@ -60,6 +61,8 @@ mod write;
 ///
 /// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in
 /// `Phase::Running`, one at a time. `actions` is empty between events.
+/// A segment goes to `waiting` if earlier ones of its own log are missing (`Refused::Gap`), or if it depends on a part
+/// of another log that is missing (`Refused::Waiting`).
 ///
 /// | file | changes |
 /// |---|---|
@@ -310,8 +313,8 @@ impl<L: Log> Replica<L> {
         self.phase = Phase::Running;
     }
 
-    /// Declares that this node has never caught up with its cluster. It then goes only by peers that
-    /// have. It does not write before one has answered, since it may have been a member before.
+    /// Declares that this node has never caught up with its cluster. Only comparisons with peers that have caught up
+    /// then count. It does not write before one has answered, since it may have been a member before.
     pub fn start_as_newcomer(&mut self) {
         self.is_newcomer = true;
     }
@@ -351,7 +354,7 @@ impl<L: Log> Replica<L> {
         std::mem::take(&mut self.actions)
     }
 
-    /// The state.
+    /// The directory, as folded from the logs so far.
     pub fn directory(&self) -> &Directory {
         &self.directory
     }
@@ -486,7 +489,8 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Restarts the wait for this node's log when a segment has arrived that it may need.
+    /// Restarts the wait of `Phase::Starting` after a segment of `author`. That counts if it is of this node's own log,
+    /// or if that log is *blocked*: its next segment is here, but waits for another log.
     fn prolong_start(&mut self, now: Millis, author: NodeId) {
         if (author == self.me || self.is_blocked(self.me))
             && let Phase::Starting { since, .. } = &mut self.phase
@@ -539,8 +543,8 @@ impl<L: Log> Replica<L> {
     }
 
     /// Whether this node's log has room for the record. The last eighth is reserved for removals
-    /// and cluster administration. The record's length plays no role, or a path's head could be
-    /// accepted without its parts.
+    /// and cluster administration. The record's length plays no role, or only some records of a long path that is split
+    /// into several could be accepted.
     fn has_room_for(&self, record: &Record) -> bool {
         match record {
             Record::Sealed(sealed) if self.is_nearly_full() => {
@@ -570,7 +574,7 @@ impl<L: Log> Replica<L> {
         !self.outbox.has_room() || len + waits >= self.log_len_max / 8 * 7
     }
 
-    /// Republishes proofs and revocations that no log carries.
+    /// Writes the fork proofs, revocations and lists of ended jobs that this node knows but no log has (*uncarried*).
     fn publish_uncarried(&mut self, now: Millis) {
         if self.outbox.bytes == 0 {
             for record in self.directory.uncarried() {
@@ -586,7 +590,7 @@ impl<L: Log> Replica<L> {
             self.sync.sync_soon(from);
         }
         let verdict = match outcome {
-            // The author's certificate is not known yet.
+            // The log's first segment is missing, and with it the certificate that shows its author to be a member.
             Err(Refused::Gap { next: 1 }) => Verdict::Ignore,
             Ok(()) | Err(Refused::Gap { .. } | Refused::Waiting(_)) => Verdict::Accept,
             Err(refused) if refused.is_misbehaviour() => Verdict::Reject,
@@ -696,7 +700,8 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Goes on with the segments that wait for logs which this one drops.
+    /// Reads a segment ahead of its turn, for records that drop the logs of ended CI jobs. Those logs will never
+    /// arrive, so the segments that wait for them are folded now.
     fn look_ahead(&mut self, bytes: Bytes) {
         let Ok(segment) = Segment::decode(bytes) else {
             return;
@@ -711,6 +716,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
+    /// Folds the waiting segments that are next in their logs, until none of them can be folded.
     fn retry_waiting(&mut self) {
         let mut progress = true;
         while progress {

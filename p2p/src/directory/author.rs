@@ -1,5 +1,6 @@
 //! How far one node's log has been folded (applied to the directory), and its checkpoint: the
 //! segments that restate its live records and replace all earlier ones.
+//! A *run* is the parts of one checkpoint. A log *jumps* if a checkpoint arrives without the segments before it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +42,8 @@ impl LogTip {
 pub(crate) struct Need {
     /// The log must be received up to here, because its records are named.
     pub(crate) received: u64,
-    /// The log must be folded up to here, because omitted records referred to records that it
-    /// dropped.
+    /// The log must be folded up to here, where its checkpoint has dropped some records. The dependent log has left out
+    /// its removals of them, so they would otherwise come back.
     pub(crate) folded: u64,
 }
 
@@ -157,7 +158,7 @@ pub(crate) struct Derived {
     /// Records that are kept in memory.
     pub(crate) statements: Quota,
     pub(crate) grants: Quota,
-    /// Paths whose last touch is kept.
+    /// Paths whose time of last read is kept.
     pub(crate) touched: Quota,
     /// Caches named in unsealed records and in no earlier sealed record.
     pub(crate) caches: BTreeSet<u16>,

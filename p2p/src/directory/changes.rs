@@ -24,9 +24,9 @@ pub enum Change {
     },
     /// The configuration of a cache.
     Cache(CacheId),
-    /// A grant to this node.
+    /// A key of a cache was granted to the named node.
     Grant(NodeId),
-    /// This node's rights, revocation or quarantine.
+    /// The named node's membership, rights or sign of life.
     Member(NodeId),
     /// The holders of this NAR.
     Holders(NarTag),
@@ -34,7 +34,7 @@ pub enum Change {
     Withdrawn(CacheId),
     /// Pins of a cache.
     Pins(CacheId),
-    /// This node declared records durable.
+    /// The named node declared records durable.
     Durable(NodeId),
     /// Too many changes to list. Query everything again.
     Everything,

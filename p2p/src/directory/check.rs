@@ -24,7 +24,7 @@ impl Directory {
             return Err(Refused::Revoked);
         }
         self.check_place(segment, log)?;
-        // An accepted earlier segment had the certificate.
+        // Only the first segment that is taken of a log must hold its author's certificate.
         if self.next_wanted(head.node) == 1 && !self.introduces(segment) {
             return Err(Refused::NotMember);
         }
@@ -119,7 +119,7 @@ impl Directory {
             .collect()
     }
 
-    /// Whether a quarantine or a revocation excludes the segment.
+    /// Whether the segment is void: its author has forked, was revoked before it, or is a forgotten CI job.
     pub(super) fn never_counts(&self, node: NodeId, seq: u64) -> bool {
         self.forks.contains(&node) || self.cut(node).is_some_and(|cut| cut < seq)
     }

@@ -31,7 +31,7 @@ pub struct Live {
     shortened: BTreeMap<Location, Vec<u8>>,
     /// Bytes of the whole log, including obsolete records.
     pub(crate) log_bytes: usize,
-    /// Logs that must be folded first, because omitted records referred to them.
+    /// How far other logs must be folded first. They have dropped the records whose removals are left out here.
     pub(super) after: BTreeMap<NodeId, u64>,
     /// The certificates by which the records count, the newest first.
     pub(super) certificates: Vec<Signed<Certificate>>,
@@ -66,7 +66,7 @@ impl Live {
         }
     }
 
-    /// Adds the entry `number` of a segment, of whose record `encoded` is left.
+    /// Adds the entry `number` of a segment. `encoded` is its record without the items that no longer count.
     pub(super) fn add(
         &mut self,
         segment: &Segment,
@@ -151,5 +151,5 @@ impl Live {
     }
 }
 
-/// 36 to 42 bytes each.
+/// Dependencies in one record, of 36 to 42 bytes each.
 const AFTER_PER_RECORD: usize = 256;

@@ -1,4 +1,4 @@
-//! Comparing the states of two nodes.
+//! Hashes the directory, whole or by *shard* (a 256th of its paths), so that two nodes can compare theirs.
 //!
 //! Node and cache numbers, and thus row order, differ between nodes. Each row is therefore hashed
 //! with its full ids, and the hashes are summed. This detects corruption and bugs, but not crafted

@@ -45,7 +45,7 @@ impl Directory {
                     && self.gone_since(job.node, now).is_some();
                 let is_complete =
                     self.left_at(job.node).is_some() || all_heard_at > Some(job.not_after);
-                // A keeper's journal counts by its certificate.
+                // A keeper's log stays, since its certificate is needed to accept its journal in the bucket.
                 let may_be_keeper = job.role == Role::Keeper || self.rights(job.node).is_some();
                 has_ended && is_complete && !may_be_keeper
             })
@@ -59,7 +59,7 @@ impl Directory {
         Ok(jobs.into_iter().map(|job| job.node).collect())
     }
 
-    /// A recent job counts too, since the next one will run the same program.
+    /// A member whose program cannot drop logs. A recent job counts too, since the next will run the same program.
     fn older_node(&self, now: UnixTime) -> Option<NodeId> {
         let older = self.members().find(|member| {
             let may_return = if self.is_temporary(member.node) {
@@ -89,7 +89,7 @@ impl Directory {
         if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
             return Ok(false);
         }
-        // Other checkpoints may name the job's for good, and older programs would wait for it.
+        // The job has a checkpoint. Others may depend on it for good, and older programs would wait for it.
         if self.first_needed(job) > 1 {
             return Ok(false);
         }
@@ -269,7 +269,7 @@ impl<L: Log> Review<'_, L> {
             self.repeats.paths.insert((path.cache, hash));
             return Ok(false);
         };
-        // The bucket keeps packs for records, and not for paths.
+        // The bucket keeps packs for records, not paths. So a durable record goes only once its repeat is durable.
         Ok(directory.is_durable(own) || !directory.is_durable(directory.dot(self.job, position)))
     }
 

@@ -157,7 +157,7 @@ impl Directory {
         self.replay_replacing(node, log, 0)
     }
 
-    /// Like `replay`, but gives up as many waiting `checkpoints`.
+    /// Like `replay`, but lets later checkpoints replace waiting ones, up to `checkpoints` times.
     fn replay_replacing(
         &mut self,
         node: NodeId,

@@ -1,4 +1,5 @@
 //! Finds the records of a node's own log that still have an effect. A checkpoint keeps only these.
+//! To *restate* a record is to copy it into the checkpoint. A *hold* says that its author stores a NAR.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -124,7 +124,7 @@ impl Directory {
     }
 }
 
-/// Signatures of a note that are looked at beyond the number of valid keys. The rest have ended.
+/// A note may also have signatures of retired keys. So this many more are checked than the cache has keys.
 const SPARE: usize = 64;
 /// Limits of the ended keys that one author can name for a cache.
 const ENDED_KEYS_MAX: usize = 1024;

@@ -1,4 +1,5 @@
-//! Where the [parts](crate::record::PathPart) of long paths are in a log.
+//! Finds the pieces of a path that is too long for one record. Its *parts* come first in the log. Its *head*, a path
+//! record without signatures, follows them.
 
 use std::collections::BTreeMap;
 

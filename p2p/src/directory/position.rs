@@ -6,7 +6,7 @@ use crate::ids::Dot;
 // Padding would add four bytes to the row of every path.
 #[repr(C, packed(2))]
 pub(crate) struct Position {
-    /// 0 for a checkpoint's own records.
+    /// The number of its segment. 0 for a record that a checkpoint adds, such as the certificate at its start.
     pub(crate) seq: u32,
     pub(crate) index: u16,
 }

@@ -1,4 +1,5 @@
 //! What the logs tell of private caches: their paths, and who has their keys.
+//! A *grant* gives one member a key, an *epoch* numbers a cache's keys, and *scopes* are a member's rights by name.
 
 use std::collections::BTreeSet;
 

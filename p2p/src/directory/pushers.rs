@@ -1,7 +1,7 @@
 //! Tells from the live records of a path which members have pushed it.
 //!
 //! A record names the pushers that its author knew, and so they outlast their own logs. Only the
-//! author's signature is checked, so what it says of others is hearsay.
+//! author's signature is checked, so what it says of others is hearsay, with the author as a *witness*.
 
 use attic_store::pusher::{Pusher, Pushers};
 use attic_store::{NarHash, StorePathHash};
@@ -49,7 +49,7 @@ impl Directory {
         Ok(greatest)
     }
 
-    /// Names all pushers of a build in a record that is to stand for its others.
+    /// Writes all pushers of a build into `record`, which is to replace the build's other records.
     pub(super) fn name_pushers<L: Log>(
         &self,
         log: &L,

@@ -283,8 +283,8 @@ impl Directory {
         found.map(|(grant, _)| grant).collect()
     }
 
-    /// The owner's escrow records for a cache, each with the last epoch it makes readable, highest
-    /// first.
+    /// The *escrows* of a cache: its owner's grants to the cluster key. Each comes with the last epoch (generation of
+    /// the read key) that it makes readable, highest first.
     pub fn escrows(&self, cache: CacheId) -> Vec<(Dot, u32)> {
         let found = self.signed_grants((cache, self.genesis.cluster_key, Right::Own));
         found
@@ -329,8 +329,7 @@ impl Directory {
 
     /// The liveness of a path record.
     pub fn liveness<L: Log>(&self, log: &L, dot: Dot) -> Result<Liveness, LogError> {
-        // A record past the cut never counts, whether it was received earlier or is only in a
-        // journal.
+        // A record never counts if it lies past the *cut*, where a revocation ends its log.
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
             return Ok(Liveness::Dead);
         }

@@ -4,12 +4,12 @@
 //! so a concurrent push survives it, and a checkpoint drops it with them. The tombstone names the
 //! path and a time, and stays for [`Directory::REMOVALS_LAST`].
 //!
-//! Every stored path and every record has the time of its push. All that is not a push carries that
-//! time through [`Directory::removed_since`]: a record that is written again, a stored path of a
-//! member that comes back, and a peer's answer.
+//! Every stored path and every record has the time of its push. [`Directory::removed_since`] compares that time with
+//! the tombstone for all but a new push: a *renewal* (a record that is written again), a stored path of a member that
+//! comes back, and a peer's answer. Records of older versions have the origin `Unstated`.
 //!
 //! A quarantine also ends the pushes that it does not name. Only a record whose author had seen it
-//! brings the path back.
+//! brings the path back. Any other record *yields* to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -100,7 +100,7 @@ impl Directory {
         Ok(nars)
     }
 
-    /// The [`PathRecord::seen_quarantine`] of a push now.
+    /// The time of the latest quarantine, or 0. A push states it, to show that its author has seen that quarantine.
     pub fn seen_quarantine(&self, cache: CacheId, hash: StorePathHash) -> UnixTime {
         self.quarantined_at(cache, hash).unwrap_or(UnixTime(0))
     }
@@ -126,7 +126,7 @@ impl Directory {
         let last_push = pushed_at.max(self.last_push(log, cache, hash)?);
         let is_removed = self.removed_since(cache, hash, last_push).is_some();
         if let Some((dot, record)) = winner {
-            // If nobody keeps the later build, its keepers may have given it up for this one.
+            // If nobody promises the winning build, its holders may have given it up for this one, which must stay.
             let rival = BuildTag::of(&hash, NarTag::of(&record.info.nar_hash));
             let is_needless = is_removed || self.promisers(cache, rival).next().is_some();
             if is_needless

@@ -43,7 +43,7 @@ impl Directory {
             };
             let derived = &author.derived;
             derived.referrers.retain_unreferenced(paths, look_up)?;
-            // The references of a long path are in its parts.
+            // A path that is too long for one record is split, and the index of referrers lacks its references.
             let long_paths = &derived.parts.by_head;
             for (head, _) in long_paths.iter().filter(|(_, parts)| parts.0 == cache) {
                 let info = look_up(&(number, *head))?;

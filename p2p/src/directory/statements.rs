@@ -1,4 +1,4 @@
-//! Signed statements and the logs that carry them. The first publisher has no special status.
+//! Signed *statements*, such as certificates and revocations. Any log that has one is a *carrier*, and all are equal.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,7 +9,7 @@ use crate::membership::time::UnixTime;
 use crate::record::RevokedToken;
 
 impl Directory {
-    /// The members that revoked `mark`, with the revocation times.
+    /// The members that revoked `mark`, with the times. A mark identifies a token or subject without revealing it.
     pub fn token_revokers(&self, mark: &[u8; 16]) -> Vec<(NodeId, UnixTime)> {
         let found = self.revoked_tokens.range((*mark, 0)..=(*mark, u32::MAX));
         found

@@ -133,7 +133,8 @@ impl Directory {
         touch.paths.iter().copied().filter(is_last).collect()
     }
 
-    /// Keeps the paths that nobody has read later, and for which `heir` lacks this touch.
+    /// Keeps the paths of a CI job's touch that the administrator `heir` has to repeat before the job's log is dropped:
+    /// nobody has read them later, and `heir` lacks this touch.
     pub(super) fn retain_last_touches(&self, heir: u32, touch: &mut Touch) {
         let Some((cache, _)) = self.live_cache(touch.cache) else {
             touch.paths.clear();

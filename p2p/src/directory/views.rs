@@ -21,12 +21,12 @@ pub enum Involvement {
     Sole,
 }
 
-/// The liveness of a record.
+/// Whether a path record still counts, and so needs its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
     /// Live, and declared durable by a keeper.
     Durable,
-    /// Live.
+    /// Live, and not declared durable yet.
     Live,
     /// Removed or replaced so recently that a read may still be in flight.
     Lingering,

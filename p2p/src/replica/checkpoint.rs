@@ -1,4 +1,5 @@
 //! Compacts this node's log when most of it is obsolete: a *checkpoint* restates the live records.
+//! A *scan* reads the whole log to find them.
 
 use std::ops::Range;
 
@@ -74,8 +75,8 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Every CI job downloads all logs. So once jobs are forgotten, a log is scanned after each
-    /// eighth, and shortened if that saves a quarter.
+    /// Every CI job downloads all logs. So in a cluster that has dropped the log of a job, this log is scanned whenever
+    /// it has grown by an eighth, and shortened if that saves a quarter.
     fn is_due_for_ci_jobs(&self) -> bool {
         if self.bytes_since_scan == 0 || self.directory.forgotten().next().is_none() {
             return false;

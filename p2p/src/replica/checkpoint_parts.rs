@@ -8,7 +8,7 @@ use crate::membership::certificate::Certificate;
 use crate::segment::{PARTS_MAX, Segment};
 use crate::signed::Signed;
 
-/// A checkpoint that is being written. The outbox waits for its end.
+/// A checkpoint that is being written. New records wait until its last part is written.
 pub(super) struct Checkpoint {
     /// The unwritten entries ahead of the live records: the certificate, which peers need to accept
     /// the checkpoint, and its dependencies.
@@ -18,7 +18,7 @@ pub(super) struct Checkpoint {
     parts: Vec<usize>,
     parts_read: usize,
     records_read: usize,
-    /// Of all bodies.
+    /// The bytes of the entries of all parts.
     pub(super) len_bytes: u64,
 }
 

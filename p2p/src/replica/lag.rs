@@ -1,4 +1,4 @@
-//! Estimated replication lag between this node and its peers.
+//! Estimates how many segments this node and each peer lack of the other's. A *session* is one comparison of logs.
 
 use std::collections::BTreeMap;
 
@@ -92,7 +92,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Records a peer's log tips, which must be complete for `buckets`.
+    /// Records a peer's tips. They must be complete for `buckets`, a bit set of the 64 groups of logs (not S3).
     pub(super) fn note_tips(&mut self, peer: NodeId, theirs: &[TipHint], buckets: u64) {
         let theirs: BTreeMap<NodeId, u64> = theirs.iter().map(|tip| (tip.node, tip.seq)).collect();
         let (mine, _) = tips_in(&self.directory.tips(), buckets);

@@ -1,4 +1,4 @@
-//! How much to ask a peer for at a time.
+//! Chooses how many log segments to ask a peer for in one request: the *window*.
 //!
 //! A response counts only when it is complete, and other answers wait behind it. So each should take
 //! about two seconds. A request can limit only the number of segments, not their bytes.
@@ -29,7 +29,7 @@ impl Default for PeerSpeed {
 }
 
 impl PeerSpeed {
-    /// Notes a response of `len` bytes, which may have no segments.
+    /// Notes a response of `len` bytes. If it is long enough to tell the rate, fits the window to `TARGET`.
     pub(super) fn answered(&mut self, took: Duration, segments: u64, len: usize) {
         self.round_trip = self.round_trip.min(took);
         let transfer = took - self.round_trip;
@@ -45,18 +45,19 @@ impl PeerSpeed {
             RANGES_MAX as u64
         };
         let fitting = segments * TARGET.as_millis() as u64 / millis;
-        // A short response is late because the peer is busy, and more requests would add to that.
+        // The window covers `TELLING_LEN` at least: a shorter response is late only because the peer is busy.
         let short = segments * TELLING_LEN as u64 / len as u64;
         self.window = fitting.max(short).clamp(1, max.min(2 * self.window));
         self.rate = Some(rate);
     }
 
-    /// The response may have been too long.
+    /// Resets the window to a small one after a failed request, whose response may have been too long.
     pub(super) fn failed(&mut self) {
         self.window = (self.window / 2).clamp(WINDOW_FIRST / 2, WINDOW_FIRST);
     }
 
-    /// The `buckets` whose tips to ask for in one request.
+    /// Logs are compared in 64 groups, called buckets (not S3), and `buckets` has a bit for each. Returns the groups
+    /// whose tips (last segments) to ask for in one request: all, unless the window is below its first size.
     pub(super) fn some_of(&self, buckets: u64) -> u64 {
         (0..BUCKETS)
             .map(|number| buckets & 1 << number)
@@ -65,7 +66,7 @@ impl PeerSpeed {
             .sum()
     }
 
-    /// A peer that was never measured is worth a try.
+    /// The rate for choosing a peer. One that was never measured counts as the fastest, so that it is tried.
     pub(super) fn hoped_rate(&self) -> u64 {
         self.rate.unwrap_or(u64::MAX)
     }

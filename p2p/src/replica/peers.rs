@@ -1,4 +1,4 @@
-//! Connected peers: when to sync with each, its session, and how far it lags.
+//! Connected peers: when to *sync* with each (compare logs and fetch what is missing), and how far it lags.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,13 +81,13 @@ impl Session {
 pub(super) enum Step {
     Hello,
     Tips {
-        /// The buckets that were asked for.
+        /// The groups of logs whose tips were asked for, one bit for each of 64. These are not S3 buckets.
         buckets: u64,
-        /// The buckets to ask for afterwards.
+        /// The groups to ask for afterwards.
         later: u64,
     },
     Pull {
-        /// The range of the first want.
+        /// The segments that were asked for of the first log in `wants`.
         first: Range,
     },
     /// One segment of the first want, to find its [`LiveStart`].
@@ -96,7 +96,7 @@ pub(super) enum Step {
     },
     /// A log that others wait for, and that the peer did not offer: it may have dropped it.
     Awaited,
-    /// Digests of these shards, at this summary of log ends.
+    /// Hashes of the directory's parts (shards) from `first` on. They count only while all tips hash to `summary`.
     Shards {
         summary: u64,
         first: u8,
@@ -117,8 +117,8 @@ pub(super) struct Want {
 
 /// Bounds on the first segment that a peer still has of a compacted log.
 ///
-/// No response names it, and a range that reaches far beyond it would yield more than a window.
-/// So it is found by bisection.
+/// No response names that segment, and a range that reaches far beyond it would yield too long a response. So it is
+/// found by bisection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LiveStart {
     pub(super) after: u64,

@@ -1,5 +1,6 @@
 //! Fetches missing log segments from a peer. A *want* is a log that is longer there, and the *window*
 //! is the number of segments in one request. A session ends unless it sends another request.
+//! If a checkpoint has replaced the start of a log, *probes* bisect for the peer's first segment, the *live start*.
 
 use std::collections::BTreeSet;
 
@@ -144,7 +145,7 @@ impl<L: Log> Replica<L> {
         ranges
     }
 
-    /// `first` is the range that was asked for the first want.
+    /// Folds the segments of a response, and asks for more. `first` is the range that was asked for the first want.
     pub(super) fn receive_pulled(
         &mut self,
         now: Millis,
@@ -210,10 +211,10 @@ impl<L: Log> Replica<L> {
     }
 }
 
-/// Not verified: it only guides the next request.
+/// The first segment of a response. It is not verified, since it only guides the next request.
 fn first_of(segments: &[Bytes]) -> Option<Segment> {
     Segment::decode(segments.first()?.clone()).ok()
 }
 
-/// Segments that are asked for in place of a dropped log. The jobs that follow are mostly needed next.
+/// For the dropped log of a CI job, a peer sends up to this many segments that drop it and the logs of later jobs.
 const AWAITED_WINDOW: u64 = 16;

@@ -5,10 +5,10 @@
 //!
 //! - **The log** is verified daily and on suspicion: signatures, and the chain up to the folded
 //!   tip. A bad segment is fetched from any peer and must match the id that its successor names.
-//! - **The folded state** is compared with a peer at equal tips, as [`SHARDS`] digests, hourly and
-//!   after a start. On a mismatch either side may be wrong, so the log is verified, repaired and
-//!   refolded. If the digest changes, this node was wrong. Otherwise the peer is, and will detect
-//!   that the same way.
+//! - **The folded state** is compared with a peer at equal tips, hourly and after a start, by a digest for each of
+//!   its [`SHARDS`] parts. On a mismatch either side may be wrong, so the log is verified and repaired, and the
+//!   state is rebuilt from it (a *refold*). If the digest changes, this node was wrong. Otherwise the peer is, and
+//!   will detect that the same way.
 //!
 //! Copying rows from a peer would be quicker, but rows are unsigned, so the peer could add a path
 //! or restore a removed path.

@@ -1,4 +1,6 @@
 //! What a replica has found damaged, and when it checks again.
+//! Peers compare their directories by a digest of each *shard* (a 256th). After a mismatch, a node *refolds*: it
+//! rebuilds its directory from the logs. If that does not change the digest, the peer is wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

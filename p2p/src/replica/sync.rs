@@ -3,7 +3,7 @@
 //! A *session* with a peer has one request in flight, which its [`Step`] names:
 //!
 //! 1. `Hello` sends the *summary*, a hash of the *tips* (last segments) of all logs. If the peer's
-//!    differs, it answers with a hash for each of 64 *buckets* of logs. A `u64` is a set of buckets.
+//!    differs, it answers with a hash for each of 64 *buckets* (groups of logs, not S3). A `u64` is a set of them.
 //! 2. `Tips` asks for the tips in the buckets that differ. A log that is longer there becomes a *want*.
 //! 3. `Pull`, `Probe` and `Awaited` fetch the wants. `Shards` and `Repair` deal with corruption.
 //!
@@ -110,7 +110,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// A request for the dropped log of a CI job gets the segments that drop it and later ones.
+    /// A request for the dropped log of a CI job gets the segments whose records drop that log and those of later jobs.
     fn in_place_of_dropped(&self, ranges: Vec<Range>) -> Vec<Range> {
         match ranges[..] {
             [Range { node, to, .. }] if self.directory.is_forgotten(node) => self

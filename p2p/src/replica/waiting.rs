@@ -1,4 +1,4 @@
-//! Segments that came before their predecessors.
+//! Segments that came too early: before their predecessors, or before a part of another log that they depend on.
 
 use std::collections::BTreeMap;
 

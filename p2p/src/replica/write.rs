@@ -61,7 +61,7 @@ impl<L: Log> Replica<L> {
             return Ok(None);
         };
         self.directory.check(&segment, &self.log)?;
-        // After a loss of power, this node's log must not wait for segments that the disk has lost.
+        // The other logs then go to disk first. After a power loss, this log must not wait for segments that are lost.
         let relies_on_others =
             segment.head().kind.begins_checkpoint() || !needs(&segment).is_empty();
         Ok(Some(Staged {

@@ -1,4 +1,4 @@
-//! Drops the logs that a [`Record::Forget`] names.
+//! Drops the logs of the ended CI jobs that a [`Record::Forget`] names. Those jobs are then *forgotten*.
 //!
 //! A removal waits for the log whose record it names, and may stand before the record that drops
 //! this log. So that record works in two steps. Once a node has seen it anywhere, nothing waits for
@@ -49,8 +49,8 @@ impl Directory {
         }
     }
 
-    /// Stops waiting for the logs that `segment` drops. It need not be verified. `None` if it names
-    /// no new one.
+    /// Stops waiting for the logs that a `Forget` record in `segment` names. `None` if it names no new one. The record
+    /// has its own signature, so the segment need not be verified.
     pub(crate) fn look_ahead(
         &mut self,
         segment: &Segment,

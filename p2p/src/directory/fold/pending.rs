@@ -1,4 +1,4 @@
-//! Checkpoints that wait for the logs they name.
+//! *Pending* checkpoints are complete, but wait for other logs. To *enact* one is to replace its log's records by it.
 //!
 //! Two checkpoints may depend on each other after their predecessors were deleted everywhere. They
 //! must then take effect together, as the largest set of checkpoints that depend only on folded
@@ -14,7 +14,8 @@ use crate::ids::NodeId;
 use crate::log::{Log, LogError};
 
 impl Directory {
-    /// Folds unblocked segments until no progress is made. Returns the effects since the last call.
+    /// Drops the logs that no longer count, and folds all that no longer waits. Returns the effects
+    /// since the last call.
     pub(super) fn settle(&mut self, log: &mut dyn Log) -> Result<Folded, LogError> {
         let mut moved = true;
         while moved {
@@ -34,7 +35,8 @@ impl Directory {
         })
     }
 
-    /// The segment that a partly folded log was missing may have arrived. Returns whether any log moved.
+    /// Retries stored segments that could not be folded. In each log, later checkpoints may replace up to `checkpoints`
+    /// pending ones. Returns whether any log moved.
     fn replay_unfolded(&mut self, log: &dyn Log, checkpoints: u32) -> Result<bool, LogError> {
         let mut moved = false;
         for node in self.unfolded.clone() {

@@ -91,7 +91,7 @@ impl<L: Log> Replica<L> {
         self.begin_verification(now);
     }
 
-    /// Refolds once the log is known to be intact.
+    /// Once the logs are verified, rebuilds the directory from them. If the digest stays the same, the peer is wrong.
     pub(super) fn investigate_mismatch(&mut self, now: Millis) {
         let repair = &self.repair;
         if repair.verification.is_some() || repair.more_damaged || !repair.damaged.is_empty() {
