@@ -1,6 +1,6 @@
 //! Tiny new paths that live in memory. If Nix can substitute one, it provably uses this node.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use attic_store::nar::NarWriter;
 use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
