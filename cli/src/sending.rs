@@ -463,11 +463,7 @@ impl<'a> BatchPusher<'a> {
             plan.unknown.retain(|path| !own.contains(path));
         }
         plan.hold_back_unknown();
-        if let Some(reservations) = &self.reservations
-            && self.private_inputs == PrivatePaths::HoldBack
-            && !plan.is_private()
-        {
-            // Another build may need one that its `exec` has yet to push.
+        if let Some(reservations) = self.private_reservations(&plan) {
             plan.hold_back_private(|LocalPath { info, .. }| {
                 reservations.covers(&info.path, info.deriver.as_ref())
             });
@@ -515,8 +511,17 @@ impl<'a> BatchPusher<'a> {
         })
     }
 
+    /// Another build may need or copy one that its `exec` has yet to push to a private cache.
+    fn private_reservations(&self, plan: &Plan) -> Option<&ExecReservations> {
+        if self.private_inputs != PrivatePaths::HoldBack || plan.is_private() {
+            return None;
+        }
+        self.reservations.as_ref()
+    }
+
     async fn hold_back_by_inputs(&self, plan: &mut Plan, batch: &Batch) -> Result<Inputs> {
-        let tainted = plan.judge_inputs(&self.store, batch).await?;
+        let reserved = self.private_reservations(plan);
+        let tainted = plan.judge_inputs(&self.store, batch, reserved).await?;
         plan.hold_back_built_with(&tainted.by_quarantined, HoldCause::Quarantined);
         if self.private_inputs == PrivatePaths::HoldBack {
             plan.hold_back_built_with(&tainted.by_private, HoldCause::Private);

@@ -8,6 +8,7 @@ use std::mem;
 use attic_node_core::api::path_filter::UpstreamKeys;
 use attic_node_core::api::{PlanPath, PushPlan, PushSession};
 use attic_node_core::nix_store::inputs::{Input, Inputs, ValidPath};
+use attic_node_core::sys::push_queue::reservations::ExecReservations;
 use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
 use tokio::task::spawn_blocking;
 
@@ -36,11 +37,13 @@ struct Verdicts {
 }
 
 impl Plan {
-    /// Judges the inputs of the paths to send. `batch` has the queue's entries.
+    /// Judges the inputs of the paths to send. `batch` has the queue's entries. An unpublished input
+    /// that is `reserved` counts as private.
     pub(crate) async fn judge_inputs(
         &self,
         store: &LocalStore,
         batch: &Batch,
+        reserved: Option<&ExecReservations>,
     ) -> Result<Tainted, PushError> {
         let published: BTreeSet<_> = self.reply.published.iter().collect();
         let builds = self
@@ -68,7 +71,7 @@ impl Plan {
                 .partition(|(_, input)| input.valid.is_some());
             for round in [known, unknown].iter().filter(|round| !round.is_empty()) {
                 let reply = self.plan_only(round).await?;
-                self.sort_out(round, &reply, batch, &mut verdicts);
+                self.sort_out(round, &reply, batch, reserved, &mut verdicts);
                 verdicts.private.extend(self.private_among(round).await?);
             }
         }
@@ -94,6 +97,7 @@ impl Plan {
         inputs: &[(usize, &Input)],
         reply: &PushSession,
         batch: &Batch,
+        reserved: Option<&ExecReservations>,
         verdicts: &mut Verdicts,
     ) {
         let upstream =
@@ -103,7 +107,13 @@ impl Plan {
         for hash in &reply.published {
             unpublished.remove(hash);
         }
-        for (place, Input { path, valid, .. }) in inputs {
+        for (place, input) in inputs {
+            let Input { path, valid, .. } = input;
+            if unpublished.contains(path.hash())
+                && reserved.is_some_and(|reserved| is_reserved(input, reserved))
+            {
+                verdicts.private.push(*place);
+            }
             let is_new_build = |valid: &ValidPath| {
                 let quarantine = Quarantine::of(reply, path.hash());
                 is_built_since(&valid.info, valid.registration, batch.get(path), quarantine)
@@ -131,6 +141,14 @@ impl Plan {
             .filter(|(_, input)| found.private.contains(&input.path));
         Ok(private.map(|(place, _)| *place).collect())
     }
+}
+
+fn is_reserved(input: &Input, reservations: &ExecReservations) -> bool {
+    let deriver = input
+        .valid
+        .as_ref()
+        .and_then(|valid| valid.info.deriver.as_ref());
+    reservations.covers(&input.path, deriver.or(input.derivation.as_ref()))
 }
 
 /// Unknown contents get a hash that no build has, so that no clean build vouches for them.

@@ -53,7 +53,7 @@ pub struct Input {
     /// `None` if the contents that were used are unknown, since Nix has deleted or replaced them.
     pub valid: Option<Arc<ValidPath>>,
     /// The derivation by which a build has named it.
-    derivation: Option<StorePath>,
+    pub derivation: Option<StorePath>,
     /// When the contents were made, or the first known build from them. `None` if that was elsewhere.
     built_at: Option<u64>,
     /// The places of the paths that were built with it, or refer to it.

@@ -153,3 +153,29 @@ fn a_reserved_build_is_not_pushed_and_status_counts_it() {
     assert!(!builder.is_public(&path));
     assert_eq!(builder.node.status().dropped_builds.reserved, 1);
 }
+
+#[test]
+fn a_copy_of_a_reserved_build_stays_back_although_no_private_cache_has_that_yet() {
+    let builder = Builder::new();
+    let private = builder.build(&library());
+    let deriver = builder
+        .run(&format!("nix-store --query --deriver {private}"))
+        .succeeds()
+        .stdout;
+    let body = serde_json::json!({ "exec": 1, "derivations": [base_name(deriver.trim())], "is_over": true });
+    let reply = builder
+        .node
+        .api("queue/reservations", Some(&body.to_string()));
+    assert_eq!(reply.status, 204);
+    let app = builder.build(&linked("app", &library()));
+    builder
+        .flush()
+        .fails()
+        .prints("-library, which comes from a private cache");
+
+    builder
+        .run(&format!("nix-store --delete {private}"))
+        .succeeds();
+    builder.flush().fails();
+    assert!(!builder.is_public(&app));
+}
