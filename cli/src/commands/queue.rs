@@ -181,7 +181,9 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     }
     copies::wait(ui, &context.client()?, cache, None, deadline).await?;
     conclude(ui, args, &pushed)?;
-    ui.note("All that was pushed here is with the team.");
+    ui.note(format_args!(
+        "All that was pushed here to \"{cache}\" is with the team."
+    ));
     Ok(())
 }
 
