@@ -55,7 +55,7 @@ impl Handover {
     }
 
     /// Whether this node must keep the path. `is_own` is whether it pushed the path. `does_keep`
-    /// checks that another node's promise still counts: it is a member and announces the path.
+    /// checks that another node's promise still counts.
     pub fn must_keep(&self, is_own: bool, does_keep: impl FnOnce(NodeId) -> bool) -> bool {
         (is_own || self.is_promised) && !self.successor().is_some_and(does_keep)
     }

@@ -137,6 +137,7 @@ impl Directory {
             }
             return Ok(Standing::Replaced(dot, Box::new(record)));
         }
+        // A live record is left that nobody has removed, but it does not pass the checks for serving.
         if self.dots(cache, hash).len() > self.stale_renewals(log, cache, hash)?.len() {
             return Ok(Standing::Unverified);
         }
@@ -145,6 +146,7 @@ impl Directory {
         }
         Ok(match self.reason_of_records(cache, hash) {
             Some(DelReason::Expired) => Standing::Expired,
+            // Without a tombstone, there is no time by which this push could be the later one.
             Some(_) if self.tombstone(cache, hash).is_none() => Standing::Removed,
             _ if self.quarantined_at(cache, hash).is_some() => Standing::Removed,
             Some(_) | None => Standing::Unrecorded,
@@ -186,6 +188,7 @@ impl Directory {
         {
             return false;
         }
+        // The path was never removed, or has only expired.
         if self.removal_reason(record.cache, hash) <= Some(DelReason::Expired) {
             return true;
         }
@@ -315,6 +318,7 @@ impl Directory {
         for row in self.rows_of(number, hash) {
             for removal in self.removals_of(row.author, row.position, &config.genesis.name) {
                 let remover = self.nodes.name(removal.by);
+                // A member without a presence record runs an older version.
                 if self.presence(remover).is_none() || self.tombstone(cache, hash).is_none() {
                     at = at.max(Some(UnixTime(self.hlc(remover) / 1000)));
                 }

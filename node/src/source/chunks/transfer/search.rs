@@ -31,6 +31,7 @@ impl ChunkSession {
                 peer.is_holder = true;
             }
         }
+        // These members may be downloading the NAR too.
         for node in self.context.holders.readers(&self.nar, &holders) {
             self.query_neighbour(node);
         }
@@ -102,6 +103,7 @@ impl ChunkSession {
             peer.set_tier(tier);
             return;
         }
+        // The bucket has chunks of private caches, which only a NAR that `reuses` chunks may take.
         let is_barred = tier == Tier::Origin && !self.reuses;
         if node == self.context.exchange.me() || is_barred || self.peers.len() >= PEERS_MAX {
             return;
@@ -124,7 +126,7 @@ fn beside(tier: Tier, nearest: Option<Tier>) -> Tier {
 }
 
 /// Whether a NAR is worth the messages to another node that fetches it. `nearest` is the tier of
-/// its nearest holder.
+/// its nearest holder. Beside a wired one, that takes 32 KiB, or 4 MiB if the other node is not wired.
 fn is_worth_trading(nar: &AnnouncedNar, other: Tier, nearest: Option<Tier>) -> bool {
     let (_, len) = nar.file;
     match nearest {
