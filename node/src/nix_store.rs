@@ -164,7 +164,7 @@ impl NixStore {
         let Some(id) = cache.settings.shared_as else {
             return false;
         };
-        self.privacy.has_private_caches()
+        knowledge.has_private_caches()
             && self
                 .private_inputs
                 .has_any(&self.catalog, knowledge, id, build)

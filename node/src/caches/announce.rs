@@ -5,11 +5,18 @@ use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
 use attic_store::pusher::Pushers;
-use attic_store::{PathInfo, StorePathHash};
+use attic_store::{PathInfo, PublicKey, StorePathHash};
 use parking_lot::RwLock;
 
 use crate::caches::Cache;
 use crate::caches::audience::PrivateCache;
+
+/// A private cache as the cluster's logs describe it.
+pub(crate) struct LoggedCache {
+    pub(crate) cache: PrivateCache,
+    pub(crate) is_tenants: bool,
+    pub(crate) keys: Vec<PublicKey>,
+}
 
 /// Announces published paths to a cluster. All methods may block on the disk.
 pub(crate) trait Announce: Send + Sync {
@@ -34,9 +41,8 @@ pub(crate) trait Announce: Send + Sync {
     /// Whether the logs still tell that the path is or was in the cache.
     fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
-    /// The private caches whose records this node can read, destroyed ones included. Each comes
-    /// with whether it is a tenant's.
-    fn private_caches(&self) -> Vec<(PrivateCache, bool)>;
+    /// The private caches whose records this node can read, destroyed ones included.
+    fn private_caches(&self) -> Vec<LoggedCache>;
 
     /// Whether this node may have the right to a private cache whose key has not come yet.
     fn awaits_read_key(&self) -> bool;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use attic_p2p::ids::CacheId;
 use attic_store::{PathInfo, PublicKey, StoreDir, StorePathHash, TrustedKeys};
 
-use crate::caches::announce::Announce;
+use crate::caches::announce::{Announce, LoggedCache};
 use crate::caches::audience::{Audience, Missing, PathFacts, PrivateCache, audience};
 use crate::caches::private_history::short_hash;
 use crate::caches::publish::Publisher;
@@ -80,10 +80,14 @@ impl Privacy {
         let history = self.publisher.caches.private_history.len();
         let caches = self.publisher.caches.snapshot();
         let cluster = self.publisher.cluster.get();
+        // Before the logs are read: a key that comes in between must not end the doubt unseen.
+        let awaits_key = cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.awaits_read_key());
         let logged = cluster
             .as_ref()
             .map_or_else(Vec::new, |cluster| cluster.private_caches());
-        let keys = self.publisher.caches.private_keys();
+        let keys = self.publisher.caches.private_keys(&logged);
         let mut unused = self.tenants(&caches, &logged);
         if !unused.is_empty() {
             let trusted = trusted();
@@ -94,13 +98,13 @@ impl Privacy {
         let needs_logs = |cache: PrivateCache| cache.id.is_some() && !unused.contains(&cache);
         let mut private = caches.values().filter_map(|cache| cache.as_private());
         let missing = match &cluster {
-            Some(cluster) if cluster.awaits_read_key() => Some(Missing::Key),
+            Some(_) if awaits_key => Some(Missing::Key),
             None if private.any(needs_logs) => Some(Missing::Logs),
             Some(_) | None => None,
         };
         Knowledge {
             privacy: self,
-            logged: logged.into_iter().map(|(cache, _)| cache).collect(),
+            logged: logged.into_iter().map(|entry| entry.cache).collect(),
             version: PrivacyVersion {
                 caches: generation,
                 history,
@@ -116,9 +120,13 @@ impl Privacy {
     }
 
     /// The private caches that are a tenant's, or were when they ended.
-    fn tenants(&self, caches: &Snapshot, logged: &[(PrivateCache, bool)]) -> Vec<PrivateCache> {
+    fn tenants(&self, caches: &Snapshot, logged: &[LoggedCache]) -> Vec<PrivateCache> {
         let mut marks = self.publisher.caches.private_history.tenant_marks();
-        marks.extend(logged.iter().cloned());
+        marks.extend(
+            logged
+                .iter()
+                .map(|entry| (entry.cache.clone(), entry.is_tenants)),
+        );
         for cache in caches.values() {
             marks.extend(cache.as_private().map(|private| (private, false)));
         }
@@ -152,6 +160,11 @@ impl Privacy {
 }
 
 impl Knowledge<'_> {
+    /// Whether there is or was a private cache, if only in the logs so far.
+    pub(crate) fn has_private_caches(&self) -> bool {
+        !self.logged.is_empty() || self.privacy.has_private_caches()
+    }
+
     /// Who may see a path whose signatures are known.
     pub(crate) fn of_path(&self, info: &PathInfo) -> Audience {
         audience(self.facts(info))

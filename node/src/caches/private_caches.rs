@@ -2,6 +2,7 @@
 
 use attic_store::{PublicKey, Store, StorePathHash};
 
+use crate::caches::announce::LoggedCache;
 use crate::caches::audience::PrivateCache;
 use crate::caches::private_history::Contents;
 use crate::caches::{Cache, CacheError, Caches};
@@ -79,9 +80,18 @@ impl Caches {
 
     /// The keys that private caches have or had. One that somebody has given to a public cache since
     /// signs public paths, and is left out.
-    pub(super) fn private_keys(&self) -> Vec<(PrivateCache, PublicKey)> {
+    pub(super) fn private_keys(&self, logged: &[LoggedCache]) -> Vec<(PrivateCache, PublicKey)> {
         let caches = self.snapshot();
         let mut keys = self.private_history.keys();
+        // The history follows the logs a moment later.
+        for entry in logged {
+            keys.extend(
+                entry
+                    .keys
+                    .iter()
+                    .map(|key| (entry.cache.clone(), key.clone())),
+            );
+        }
         for cache in caches.values().filter(|cache| cache.settings.public) {
             keys.retain(|(_, key)| !cache.own_keys.keys().contains(key));
         }

@@ -20,8 +20,8 @@ use crate::service::cluster::Cluster;
 
 /// Whether a push to `cache` may have private paths. Only the admin may know that there are none.
 pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -> bool {
-    let privacy = &services.local.privacy;
-    let may_have_private = privacy.has_private_caches() || privacy.now().missing.is_some();
+    let knowledge = services.local.privacy.now();
+    let may_have_private = knowledge.has_private_caches() || knowledge.missing.is_some();
     cache.settings.public && (may_have_private || *caller != Caller::Admin)
 }
 
@@ -54,9 +54,8 @@ pub(crate) async fn find_private(
 /// The paths of which members may know more than this node. A CI job has no history of its own, so
 /// it asks even if it has all keys. Blocks.
 fn to_ask_about(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
-    let privacy = &cluster.context.local.privacy;
-    let knowledge = privacy.now();
-    let lacks_history = cluster.members.files.is_temporary() && privacy.has_private_caches();
+    let knowledge = cluster.context.local.privacy.now();
+    let lacks_history = cluster.members.files.is_temporary() && knowledge.has_private_caches();
     if knowledge.missing != Some(Missing::Key) && !lacks_history {
         return Vec::new();
     }

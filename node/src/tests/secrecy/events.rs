@@ -505,4 +505,16 @@ async fn a_member_that_joins_after_a_cache_is_destroyed_keeps_its_paths_private(
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_private_signature_counts_as_soon_as_the_caches_records_are_unsealed() {
+    let mut office = Office::new(&mut Seed::new(5)).await;
+    office = office.after(Event::CacheDestroyed).await;
+    let keyring = Arc::clone(&office.server.cluster().owners.writer.keys.keyring.read());
+    // Without a grant, no step follows that would write the history.
+    let reader = &office.outsider.0;
+    reader.cluster().view.replica().set_keys(keyring).unwrap();
+    let report = ask_private(reader, &office.signed).await;
+    assert_eq!(report.private, hashes(&office.signed));
+}
+
 const VAULT_KEY: &str = "geheimschluessel-1";

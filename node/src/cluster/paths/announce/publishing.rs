@@ -7,7 +7,7 @@ use attic_p2p::record::NarTag;
 use attic_store::pusher::Pushers;
 use attic_store::{PathInfo, StorePathHash};
 
-use crate::caches::announce::{Announce, Cause};
+use crate::caches::announce::{Announce, Cause, LoggedCache};
 use crate::caches::audience::PrivateCache;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -56,12 +56,15 @@ impl Announce for PathAnnouncer {
         self.view.directory().has_or_had(id, *hash)
     }
 
-    fn private_caches(&self) -> Vec<(PrivateCache, bool)> {
+    fn private_caches(&self) -> Vec<LoggedCache> {
         let directory = self.view.directory();
-        let is_tenants = |id| directory.tenant_mark(id).is_some_and(|mark| mark.is_set);
         directory
             .private_caches()
-            .map(|(id, config)| (PrivateCache::logged(id, config), is_tenants(id)))
+            .map(|(id, config)| LoggedCache {
+                cache: PrivateCache::logged(id, config),
+                is_tenants: directory.tenant_mark(id).is_some_and(|mark| mark.is_set),
+                keys: config.public_keys.clone(),
+            })
             .collect()
     }
 
