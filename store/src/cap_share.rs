@@ -1,4 +1,4 @@
-//! What happens at which share of the size cap.
+//! The thresholds of the size cap, as shares of it.
 
 /// A share of the size cap, in percent. Eviction itself begins just below the cap: see `Pressure`.
 #[derive(Clone, Copy, Debug)]

@@ -1,4 +1,4 @@
-//! What may differ in the directory after it has folded (applied) new log segments.
+//! The parts of the directory that may differ after it has folded (applied) new log segments.
 
 use attic_store::StorePathHash;
 

@@ -13,7 +13,7 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
 use crate::local::Local;
 
-/// What this node's copy of a path means to the cluster.
+/// The role that this node's copy of a path has in the cluster.
 enum CopyState {
     /// The cluster is starting, or the cache is not reconciled since this node rejoined.
     Unknown,

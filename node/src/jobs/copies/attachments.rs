@@ -33,7 +33,7 @@ pub(crate) struct AttachmentCopier {
     fetches: Semaphore,
     /// The paths for which `start_fetch` has a task.
     planned: Mutex<BTreeSet<PathKey>>,
-    /// Those tasks queue here first, so that a member's request does not wait behind them all at `fetches`.
+    /// Planned fetches queue here first, so that a member's request does not wait behind them at `fetches`.
     planned_fetches: Semaphore,
     /// The attachments that are being fetched on request.
     working: Mutex<BTreeSet<(PathKey, String)>>,

@@ -1,4 +1,4 @@
-//! What the transfer of one NAR knows of one peer, or of the bucket.
+//! The state of one peer, or of the bucket, in the transfer of one NAR.
 //!
 //! The transfer asks each peer which sections (runs of chunks) it has, and passes the answer to the
 //! scheduler, which requests chunks at once. So a far peer's answer waits a little for nearer ones.
@@ -36,7 +36,7 @@ pub(super) struct Peer {
     asked_at: Instant,
 }
 
-/// What the scheduler knows of a peer's `tier` and `have`.
+/// Whether the scheduler has a peer's latest `tier` and `have`.
 #[derive(PartialEq)]
 enum SchedulerView {
     Stale,

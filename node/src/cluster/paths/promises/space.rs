@@ -30,7 +30,7 @@ struct SpaceState {
     last_round: Round,
 }
 
-/// What one round of handing over has achieved.
+/// The result of one round of handing over.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Round {
     pub(crate) freed_bytes: u64,
