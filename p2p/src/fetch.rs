@@ -161,6 +161,11 @@ impl Fetch {
         }
     }
 
+    /// Whether a chunk has arrived, or was passed to [`Fetch::hold`].
+    pub fn has_chunk(&self, chunk: u32) -> bool {
+        self.chunks.is_held(chunk)
+    }
+
     /// Handles an event and returns the actions to run, in order; none once the download is over.
     pub fn handle(&mut self, now: Duration, event: Event, peers: &mut PeerTable) -> Vec<Action> {
         if self.over {

@@ -84,6 +84,12 @@ impl Scheduler {
         }
     }
 
+    pub(super) fn missing_chunks(&self) -> Vec<u32> {
+        (0..self.map.layout.chunks())
+            .filter(|chunk| !self.fetch.has_chunk(*chunk))
+            .collect()
+    }
+
     /// Marks chunks that are already in the store as held.
     pub(super) fn hold(&mut self, chunks: Vec<u32>) {
         let before = self.fetch.held().clone();

@@ -121,11 +121,11 @@ impl ChunkSession {
         let mut scheduler = Scheduler::new(
             Arc::clone(&self.download),
             self.nar.object(),
-            Arc::clone(&map),
+            map,
             Arc::clone(&self.context),
             self.listener.clone(),
         );
-        scheduler.hold(self.find_local_chunks(map).await?);
+        self.reuse_local_chunks(&mut scheduler).await?;
         self.fetch(&mut scheduler).await
     }
 
@@ -221,12 +221,14 @@ impl ChunkSession {
         }
     }
 
-    /// Finds and leases the reusable chunks in the store. If the NAR is damaged, each chunk is
+    /// Takes the missing chunks that the store has. If the NAR is damaged, each chunk is
     /// verified, since more than one may be corrupt.
-    async fn find_local_chunks(&mut self, map: Arc<ChunkMap>) -> Result<Vec<u32>, DownloadError> {
+    async fn reuse_local_chunks(&mut self, scheduler: &mut Scheduler) -> Result<(), DownloadError> {
         if !self.reuses {
-            return Ok(Vec::new());
+            return Ok(());
         }
+        let map = Arc::clone(&scheduler.map);
+        let wanted = scheduler.missing_chunks();
         let download = Arc::clone(&self.download);
         let nar = self.nar.clone();
         let holders = Arc::clone(&self.context.holders);
@@ -234,13 +236,16 @@ impl ChunkSession {
         self.has_searched_nix_store |= searches_nix_store;
         let find = move || -> Result<Vec<u32>, StoreError> {
             let store = download.store();
-            let ids = map.ids();
+            let ids: Vec<_> = wanted.iter().map(|chunk| map.entry(*chunk).id).collect();
             if searches_nix_store {
                 holders.seed(&nar, &download.lease, &ids);
             }
             let is_damaged = store.is_damaged(&nar.nar);
             let mut local = Vec::new();
-            for (chunk, is_missing) in (0..).zip(store.missing(&download.lease, &ids)?) {
+            for (chunk, is_missing) in wanted
+                .into_iter()
+                .zip(store.missing(&download.lease, &ids)?)
+            {
                 let entry = map.entry(chunk);
                 let is_intact = |frame: Bytes| matches_entry(&frame, entry);
                 if !is_missing && (!is_damaged || store.frame(&entry.id)?.is_some_and(is_intact)) {
@@ -249,7 +254,8 @@ impl ChunkSession {
             }
             Ok(local)
         };
-        Ok(blocking(find).await?)
+        scheduler.hold(blocking(find).await?);
+        Ok(())
     }
 
     /// Whether to look for chunks in an older version in the Nix store. A near holder on a fast link is quicker.
@@ -258,11 +264,16 @@ impl ChunkSession {
             return false;
         }
         !self.peers.iter().any(|(node, peer)| {
-            peer.is_holder
-                && peer.tier <= Tier::Wireless
-                && peer.may_deliver()
-                && !self.context.exchange.is_slow(node)
+            peer.is_holder && peer.may_deliver() && self.is_near_and_fast(node, peer.tier)
         })
+    }
+
+    fn is_near_and_fast(&self, node: &NodeId, tier: Tier) -> bool {
+        let Some((speed, _)) = self.context.exchange.link_to(node) else {
+            return false;
+        };
+        // The round trip of a near member shows only how busy it is.
+        tier <= Tier::Wireless && !speed.is_slow(None, Instant::now().into_std())
     }
 
     /// Looks for a base (an older version for deltas), the first time that a peer's link is slow.
@@ -330,8 +341,7 @@ impl ChunkSession {
                     }
                     // A near link shows that it is slow only once it is used.
                     if self.should_search_nix_store() {
-                        let map = Arc::clone(&scheduler.map);
-                        scheduler.hold(self.find_local_chunks(map).await?);
+                        self.reuse_local_chunks(scheduler).await?;
                     }
                     self.find_base(scheduler).await;
                     search_at = Instant::now() + SEARCH_EVERY;

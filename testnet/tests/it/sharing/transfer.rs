@@ -211,5 +211,7 @@ fn the_nix_store_is_searched_only_once_the_link_turns_out_to_be_slow() {
         sharing.nodes[1].read_whole(&path);
         let received = sharing.nodes[1].cluster_metric("bulk_received_bytes");
         assert_eq!(received < len as f64, is_slow, "{received} bytes");
+        // The chunks that have shown the link to be slow were not saved.
+        assert!(sharing.status(1).reused_bytes < 15 << 20);
     }
 }

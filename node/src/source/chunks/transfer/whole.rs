@@ -4,7 +4,7 @@
 //! is late, the transfer goes on in the usual way.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_p2p::fetch::{Event, RequestId, STALLED_AFTER, Tier};
 use attic_p2p::ids::NodeId;
@@ -37,9 +37,7 @@ impl ChunkSession {
         let (node, tier) = holders
             .into_iter()
             .min_by_key(|(node, tier)| (*tier, weight(exchange.me().as_bytes(), node)))?;
-        // `is_slow` gets no round trip, since that of a near member shows only how busy it is.
-        let (speed, _) = exchange.link_to(&node)?;
-        if tier > Tier::Wireless || speed.is_slow(None, Instant::now()) {
+        if !self.is_near_and_fast(&node, tier) {
             return None;
         }
         let call = exchange.send(node, Request::Whole(self.nar.object()), &self.listener)?;
