@@ -169,6 +169,6 @@ pub(crate) struct QueueFlushArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum FlushWait {
-    /// Also wait until another member or the bucket has all that was pushed to the node
+    /// Also wait until another member or the bucket has all that was pushed here to the cache
     Copied,
 }

@@ -172,7 +172,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let late = |_| {
         let limit = span(limit.as_secs());
         CliError::Incomplete(format!(
-            "not all pushed within {limit}; the rest stays queued"
+            "not all pushed within {limit}; the rest stays queued, and `attic-node queue list` says why"
         ))
     };
     let pushed = timeout(limit, pushed).await.map_err(late)??;

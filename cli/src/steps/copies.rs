@@ -17,7 +17,7 @@ pub(crate) async fn check(client: &Client, cache: &CacheName) -> Result<()> {
     ask(client, cache, Some(&[])).await.map(drop)
 }
 
-/// Without `paths`, waits for all that was pushed to the node.
+/// Without `paths`, waits for all that was pushed to this cache of the node.
 pub(crate) async fn wait(
     ui: &Ui,
     client: &Client,
