@@ -149,7 +149,7 @@ impl Privacy {
     }
 
     /// Whether this node has ever had a private cache. Until then, no answer reads the disk.
-    pub(crate) fn has_private_caches(&self) -> bool {
+    pub(crate) fn has_private_history(&self) -> bool {
         let caches = &self.publisher.caches;
         caches.private_history.len() > 0
             || caches
@@ -162,7 +162,7 @@ impl Privacy {
 impl Knowledge<'_> {
     /// Whether there is or was a private cache, if only in the logs so far.
     pub(crate) fn has_private_caches(&self) -> bool {
-        !self.logged.is_empty() || self.privacy.has_private_caches()
+        !self.logged.is_empty() || self.privacy.has_private_history()
     }
 
     /// Who may see a path whose signatures are known.

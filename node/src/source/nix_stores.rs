@@ -275,7 +275,7 @@ impl NixStores {
         &self,
         check: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        if self.local.privacy.has_private_caches() {
+        if self.local.privacy.has_private_history() {
             blocking(check).await
         } else {
             check()

@@ -20,9 +20,14 @@ use crate::service::cluster::Cluster;
 
 /// Whether a push to `cache` may have private paths. Only the admin may know that there are none.
 pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -> bool {
+    if !cache.settings.public {
+        return false;
+    }
+    if *caller != Caller::Admin {
+        return true;
+    }
     let knowledge = services.local.privacy.now();
-    let may_have_private = knowledge.has_private_caches() || knowledge.missing.is_some();
-    cache.settings.public && (may_have_private || *caller != Caller::Admin)
+    knowledge.has_private_caches() || knowledge.missing.is_some()
 }
 
 /// Which paths are private, and which may be. Asks members where this node cannot tell.
