@@ -89,7 +89,7 @@ pub(crate) fn candidates(
     let Some(cache) = local.caches.find_shared(&id) else {
         return Vec::new();
     };
-    members.retain(|member| context.view.may_read(*member, id));
+    context.view.retain_readers(&mut members, id);
     let mut candidates = Vec::new();
     for row in local.store.family(&cache.name, path).unwrap_or_default() {
         candidates.push(Candidate {

@@ -98,7 +98,7 @@ impl ClaimExchange {
         let mut nodes = self.context.connected();
         let view = self.context.view.clone();
         blocking(move || {
-            nodes.retain(|node| view.may_read(*node, cache));
+            view.retain_readers(&mut nodes, cache);
             nodes
         })
         .await

@@ -129,7 +129,7 @@ impl AttachmentCopier {
         let (id, hash) = path;
         let dots = self.context.view.dots(id, &hash);
         let mut nodes = self.context.connected();
-        nodes.retain(|node| self.context.view.may_read(*node, id));
+        self.context.view.retain_readers(&mut nodes, id);
         nodes.sort_by_key(|node| dots.iter().all(|dot| dot.node != *node));
         nodes
     }
