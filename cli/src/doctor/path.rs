@@ -677,7 +677,7 @@ pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)>
         ),
         StoreOffer::Damaged => (
             "its files are damaged".to_owned(),
-            "run `sudo nix-store --repair-path`",
+            "run `sudo nix-store --repair-path PATH`",
         ),
     })
 }
@@ -695,7 +695,10 @@ fn withheld_here(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
 fn withheld(machine: &str, lead: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
     let (why, remedy) = why_withheld(offer)?;
     let title = format!("{machine} has {what}, but does not offer it");
-    let remedy = format!("{lead}, push it with `attic-node push CACHE PATH`, or {remedy}.");
+    let remedy = match offer {
+        StoreOffer::Damaged => format!("{lead}, {remedy}."),
+        _ => format!("{lead}, push it with `attic-node push CACHE PATH`, or {remedy}."),
+    };
     Some(Error.of(title, why, remedy))
 }
 
