@@ -54,6 +54,10 @@ impl LatestAnswers {
     fn rate(&self) -> f64 {
         self.bytes.max(1) as f64 / self.waited.as_secs_f64()
     }
+
+    fn is_below(&self, rate: f64) -> bool {
+        self.waited >= LATEST_TIME_MIN && self.rate() < rate
+    }
 }
 
 impl LinkSpeed {
@@ -103,15 +107,19 @@ impl LinkSpeed {
         }
     }
 
+    /// Whether the latest answers came slowly. Unlike [`LinkSpeed::is_slow`], this shows within a
+    /// megabyte, but may be the fault of a busy machine.
+    pub fn is_lagging(&self, now: Instant) -> bool {
+        self.has_answered_within(SLOW_FOR, now) && self.latest.is_below(FAST_RATE as f64)
+    }
+
     /// Whether this link keeps downloads waiting, and one of the `rivals` is four times as fast, or
     /// none was tried. If this node's own line is the slow part, the rivals turn out to be slow too.
     pub fn is_outrun(&self, rivals: impl FnOnce() -> Vec<LinkSpeed>, now: Instant) -> bool {
-        let rate = self.latest.rate();
-        let is_known =
-            self.has_answered_within(OUTRUN_FOR, now) && self.latest.waited >= LATEST_TIME_MIN;
-        if !is_known || rate >= AMPLE_RATE {
+        if !self.has_answered_within(OUTRUN_FOR, now) || !self.latest.is_below(AMPLE_RATE) {
             return false;
         }
+        let rate = self.latest.rate();
         let mut tried = rivals();
         tried.retain(|rival| rival.latest.bytes > 0 && rival.has_answered_within(SLOW_FOR, now));
         tried.is_empty() || tried.iter().any(|rival| rival.latest.rate() > 4.0 * rate)
@@ -168,6 +176,21 @@ mod tests {
         assert!(!speed.is_slow(NEAR, now + SLOW_FOR));
         receive(&mut speed, &mut now, 300, false);
         assert!(!speed.is_slow(FAR, now + SLOW_FOR));
+    }
+
+    #[test]
+    fn a_link_lags_as_soon_as_it_turns_slow_and_only_until_it_is_fast_again() {
+        let mut now = Instant::now();
+        let mut speed = LinkSpeed::default();
+        assert!(!speed.is_lagging(now));
+        receive(&mut speed, &mut now, 1000, false);
+        assert!(!speed.is_lagging(now));
+        receive(&mut speed, &mut now, 20, false);
+        assert!(speed.is_lagging(now));
+        assert!(!speed.is_slow(NEAR, now));
+        assert!(!speed.is_lagging(now + SLOW_FOR));
+        receive(&mut speed, &mut now, 300, false);
+        assert!(!speed.is_lagging(now));
     }
 
     /// After 400 answers of 2 kB, each asked for when the one before had come.

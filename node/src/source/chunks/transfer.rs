@@ -263,9 +263,22 @@ impl ChunkSession {
         if !self.reuses || self.has_searched_nix_store || self.download.is_pass_through() {
             return false;
         }
-        !self.peers.iter().any(|(node, peer)| {
-            peer.is_holder && peer.may_deliver() && self.is_near_and_fast(node, peer.tier)
-        })
+        let holders = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.is_holder && peer.may_deliver());
+        let Some(nearest) = holders.clone().map(|(_, peer)| peer.tier).min() else {
+            return true;
+        };
+        // The other holders are not asked for chunks, so their links never show their speed.
+        holders
+            .filter(|(_, peer)| peer.tier == nearest)
+            .any(|(node, _)| !self.is_near_and_fast(node, nearest) || self.is_lagging(node))
+    }
+
+    fn is_lagging(&self, node: &NodeId) -> bool {
+        let link = self.context.exchange.link_to(node);
+        link.is_some_and(|(speed, _)| speed.is_lagging(Instant::now().into_std()))
     }
 
     fn is_near_and_fast(&self, node: &NodeId, tier: Tier) -> bool {
@@ -326,7 +339,13 @@ impl ChunkSession {
             let is_idle = scheduler.is_idle() && self.batch.is_empty();
             tokio::select! {
                 Some(response) = self.inbox.recv() => self.handle(response, Some(scheduler)),
-                Some(checked) = self.batch.join_next() => scheduler.checked(joined(checked)?),
+                Some(checked) = self.batch.join_next() => {
+                    scheduler.checked(joined(checked)?);
+                    // A near link shows that it is slow only once it is used.
+                    if scheduler.outcome.is_none() && self.should_search_nix_store() {
+                        self.reuse_local_chunks(scheduler).await?;
+                    }
+                }
                 () = self.download_changed.next() => {
                     self.add_downloaders(self.download.take_requesters());
                     scheduler.readers_moved();
@@ -338,10 +357,6 @@ impl ChunkSession {
                     self.download.set_queued(self.peers.values().any(Peer::is_delivering));
                     if self.is_resuming() || self.peers.values().any(Peer::is_awaited) {
                         scheduler.step(Event::Resuming);
-                    }
-                    // A near link shows that it is slow only once it is used.
-                    if self.should_search_nix_store() {
-                        self.reuse_local_chunks(scheduler).await?;
                     }
                     self.find_base(scheduler).await;
                     search_at = Instant::now() + SEARCH_EVERY;

@@ -196,22 +196,32 @@ fn a_push_and_a_slow_download_take_chunks_from_an_older_build() {
 
 #[test]
 fn the_nix_store_is_searched_only_once_the_link_turns_out_to_be_slow() {
-    for (limit, len, is_slow) in [
-        ("", 1 << 20, false),
-        ("upload-rate-max = \"1 MiB\"", 16 << 20, true),
-    ] {
-        let sharing = SharingCluster::new(&[&format!("{LONG_DEADLINE}{limit}"), LONG_DEADLINE]);
-        let mut contents = noise(len);
-        sharing.install(&[1], "tool-1.0", &contents);
-        sharing.await_status(1, |status| status.offer.paths == 1);
-        contents[0] ^= 1;
-        let path = NixClient::host().add_file("tool-1.1", &contents);
-        sharing.nodes[0].push(&[&path]).succeeds();
-        sharing.await_offer(1, 0, &path);
-        sharing.nodes[1].read_whole(&path);
-        let received = sharing.nodes[1].cluster_metric("bulk_received_bytes");
-        assert_eq!(received < len as f64, is_slow, "{received} bytes");
-        // The chunks that have shown the link to be slow were not saved.
-        assert!(sharing.status(1).reused_bytes < 15 << 20);
+    let mut sharing = SharingCluster::apart(&[LONG_DEADLINE; 3]);
+    sharing.nodes.make_wireless(1);
+    sharing.nodes = sharing.nodes.join_all();
+    let len = 8 << 20;
+    let contents = noise(2 * len);
+    let mut updates = Vec::new();
+    for (name, contents) in ["editor", "tool"].iter().zip(contents.chunks(len)) {
+        sharing.install(&[2], &format!("{name}-1.0"), contents);
+        updates.push(NixClient::host().add_file(&format!("{name}-1.1"), contents));
     }
+    sharing.await_status(2, |status| status.offer.paths == 2);
+    sharing.nodes[0].push(&updates).succeeds();
+    sharing.nodes.wait_listed(2);
+
+    sharing.nodes[2].read_whole(&updates[0]);
+    // A search before the first chunk would have found them all.
+    assert!(sharing.status(2).reused_bytes < len as u64);
+
+    // This holder is not asked for chunks, so its link stays unmeasured.
+    for path in [&updates[1], &random_path("last-in-the-log", 1000)] {
+        sharing.nodes[1].push(&[path]).succeeds();
+    }
+    sharing.nodes.wait_listed(3);
+    sharing.nodes.network().limit(2, Some(2_500_000));
+    let before = sharing.nodes[2].cluster_metric("bulk_received_bytes");
+    sharing.nodes[2].read_whole(&updates[1]);
+    let received = sharing.nodes[2].cluster_metric("bulk_received_bytes") - before;
+    assert!(received < 0.75 * len as f64, "{received} bytes");
 }
