@@ -5,6 +5,7 @@
 mod burst;
 pub(crate) mod job;
 mod process;
+pub(crate) mod pusher;
 pub(crate) mod run;
 pub(crate) mod runner;
 pub(crate) mod unhooked;

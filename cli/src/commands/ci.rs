@@ -12,10 +12,11 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::push::private::PrivatePaths;
-use crate::sending::{BatchPusher, observer};
+use crate::sending::observer;
 use crate::signals::Signals;
 use crate::ui::Ui;
 use crate::unattended::job::dir::JobDir;
+use crate::unattended::pusher::BatchPusher;
 use crate::unattended::unhooked::Unhooked;
 use crate::unattended::worker::push_forever;
 

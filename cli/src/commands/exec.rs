@@ -15,8 +15,9 @@ use crate::format::count;
 use crate::nix::LocalStore;
 use crate::nix::built::Mark;
 use crate::push::private::PrivatePaths;
-use crate::sending::{BatchPusher, note_nothing_built, observer};
+use crate::sending::{is_cache_private, note_nothing_built, observer};
 use crate::ui::{Ui, unix_now};
+use crate::unattended::pusher::BatchPusher;
 use crate::unattended::run::Run;
 use crate::unattended::worker::push_forever;
 
@@ -28,9 +29,9 @@ mod watcher;
 pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let ui = &context.ui;
     let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer(ui, false, true))?;
-    let checked = pusher.is_cache_private().await;
-    let is_private = checked.map_err(|error| error.of_push_to(&args.cache))?;
     let store = pusher.store.clone();
+    let checked = is_cache_private(&context.client()?, &args.cache, &store.store_dir).await;
+    let is_private = checked.map_err(|error| error.of_push_to(&args.cache))?;
     // The port of a data directory's node may differ from one start to the next.
     let node = match context.named_endpoint()? {
         Some(endpoint) => endpoint.to_string(),

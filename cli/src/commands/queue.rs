@@ -19,10 +19,11 @@ use crate::machine::service;
 use crate::machine::unit::push_filter;
 use crate::queue::backlog::QueueEntry;
 use crate::queue::{Queue, owner};
-use crate::sending::{BatchPusher, is_unavailable, observer};
+use crate::sending::observer;
 use crate::signals::{Signals, interruptible};
 use crate::steps::copies;
 use crate::ui::{Ui, unix_now};
+use crate::unattended::pusher::{BatchPusher, is_unavailable};
 use crate::unattended::worker::{Patience, Pushed, push_forever, push_queued};
 
 mod script;

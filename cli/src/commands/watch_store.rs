@@ -17,9 +17,10 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::queue::backlog::{Backlog, Batch, QueueEntry};
-use crate::sending::{BatchPusher, Outcome, observer};
+use crate::sending::observer;
 use crate::signals::Signals;
 use crate::ui::{Ui, unix_now};
+use crate::unattended::pusher::{BatchPusher, Outcome};
 use crate::unattended::watch::{Change, DirWatch, Events, Rescan, unlocked_path};
 
 mod heartbeat;

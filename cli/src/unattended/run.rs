@@ -31,9 +31,9 @@ use crate::nix::{Extent, LocalStore};
 use crate::path_filter::FilterArgs;
 use crate::queue::backlog::{Batch, QueueEntry};
 use crate::queue::{Queue, QueueError};
-use crate::sending::BatchPusher;
 use crate::signals::interruptible;
 use crate::ui::{Ui, unix_now};
+use crate::unattended::pusher::BatchPusher;
 use crate::unattended::worker::{Patience, push_queued};
 
 #[derive(Clone)]

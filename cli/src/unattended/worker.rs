@@ -12,9 +12,9 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::queue::backlog::{Backlog, Batch, QueueEntry};
 use crate::queue::{LockedQueue, Queue};
-use crate::sending::{BatchPusher, Outcome};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::burst::{Burst, incoming};
+use crate::unattended::pusher::{BatchPusher, Outcome};
 use crate::unattended::watch::{Change, DirWatch};
 
 /// Calls `before_push` while the paths of a batch still have their roots. Cancel safe: paths in flight

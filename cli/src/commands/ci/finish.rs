@@ -14,12 +14,13 @@ use crate::format::{chain, count};
 use crate::nix::LocalStore;
 use crate::nix::built::Built;
 use crate::push::private::PrivatePaths;
-use crate::sending::{BatchPusher, note_nothing_built, observer};
+use crate::sending::{note_nothing_built, observer};
 use crate::show::cluster::show_left;
 use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::unattended::job::Job;
 use crate::unattended::job::dir::JobDir;
+use crate::unattended::pusher::BatchPusher;
 use crate::unattended::runner::Identity;
 use crate::unattended::unhooked::Unhooked;
 

@@ -14,12 +14,13 @@ use crate::input::ticket;
 use crate::machine::caches::substituter;
 use crate::machine::conf::sudo_user;
 use crate::nix::LocalStore;
-use crate::sending::{BatchPusher, check_cache, observer};
+use crate::sending::{check_cache, observer};
 use crate::signals::interruptible;
 use crate::steps::joining::{self, Joined};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::Job;
 use crate::unattended::job::dir::JobDir;
+use crate::unattended::pusher::BatchPusher;
 use crate::unattended::run::Run;
 use crate::unattended::runner::Identity;
 

@@ -1,0 +1,147 @@
+//! Prints what a push is going to do, and what it has done.
+
+use attic_store::cache_name::CacheName;
+use attic_store::narinfo::PathInfo;
+use attic_store::store_path::StorePath;
+use serde_json::json;
+
+use super::selection::Unusable;
+use crate::args::PushArgs;
+use crate::client::Endpoint;
+use crate::exit::{CliError, Result};
+use crate::format::{bytes, count, suffix};
+use crate::push::Plan;
+use crate::push::plan::{Planned, SendVerdict, Tally};
+use crate::sending::explain_path;
+use crate::ui::Ui;
+use crate::ui::screen::width;
+
+pub(super) fn warn_of_reach(ui: &Ui, plan: &Plan, args: &PushArgs) {
+    if let Some(why) = plan.hindrance()
+        && plan.to_send().next().is_some()
+    {
+        ui.warn(format_args!("this push may not reach the team: {why}"));
+    }
+    if plan.keeps_logs_local() && !args.send.no_logs {
+        ui.warn("build logs and realisations stay on this node, which may only read the cache: to share them, push to a member that writes it");
+    }
+}
+
+pub(super) fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Result<()> {
+    let cache = &args.cache;
+    let cached = tally.cached;
+    let upstream = tally.upstream;
+    if args.json {
+        return ui.json(&json!({
+            "event": "plan", "cache": cache, "send": tally.send, "cached": cached,
+            "upstream": upstream, "too_large": tally.too_large,
+        }));
+    }
+    if tally.send > 0 && !args.dry_run {
+        let paths = count(tally.send, "path");
+        let node = endpoint.display_name();
+        let what = format!("⚙️ Pushing {paths} to \"{cache}\" on \"{node}\"");
+        let rest = format!("({cached} already cached, {upstream} in upstream)...");
+        let line = format!("{what} {rest}");
+        match ui.message_screen() {
+            Some(screen) if width(&line) > screen.columns => ui.notes([what, format!("   {rest}")]),
+            Some(_) | None => ui.note(line),
+        }
+    }
+    Ok(())
+}
+
+/// Prints the `--dry-run` report.
+pub(super) fn explain(
+    ui: &Ui,
+    args: &PushArgs,
+    plan: &[Planned],
+    excluded: &[(PathInfo, String)],
+    unusable: &Unusable,
+) -> Result<()> {
+    for (argument, reason) in &unusable.reasons {
+        if args.json {
+            ui.json(&json!({
+                "event": "path", "path": argument, "status": "fail", "reason": reason,
+            }))?;
+        } else {
+            ui.data(format_args!("fail {argument}: {reason}"))?;
+        }
+    }
+    for Planned { path, verdict } in plan {
+        let (status, reason) = describe(verdict, &args.cache);
+        explain_path(ui, args.json, &path.info, status, Some(&reason))?;
+    }
+    for (info, reason) in excluded {
+        explain_path(ui, args.json, info, "skip", Some(reason))?;
+    }
+    let tally = Tally::of(plan);
+    let paths = count(tally.send, "path");
+    let skipped = tally.cached + tally.upstream + excluded.len() as u64;
+    ui.note(format_args!(
+        "{paths} to push, {skipped} to skip; nothing was pushed"
+    ));
+    Ok(())
+}
+
+fn describe(verdict: &SendVerdict, cache: &CacheName) -> (&'static str, String) {
+    let exceeds = |len, limit| ("fail", format!("larger than the {} {limit}", bytes(len)));
+    match verdict {
+        SendVerdict::Send { unproven } => {
+            let doubt = |key| format!("; its signature by {key} does not verify");
+            let doubt = suffix(unproven.as_ref().map(doubt));
+            ("push", format!("not in cache {cache}{doubt}"))
+        }
+        SendVerdict::Cached => ("skip", format!("already in cache {cache}")),
+        SendVerdict::Upstream { key } => ("skip", format!("in upstream, signed by {key}")),
+        SendVerdict::TooLarge { nar_size_max } => exceeds(*nar_size_max, "that the node takes"),
+        SendVerdict::NoRoom { room, .. } => {
+            exceeds(*room, "that fit below the size cap of the node")
+        }
+        SendVerdict::HeldBack { needed, cause, .. } => {
+            ("fail", format!("{needed} {}", cause.words()))
+        }
+    }
+}
+
+pub(super) fn conclude(
+    ui: &Ui,
+    args: &PushArgs,
+    tally: Tally,
+    failed: &[(StorePath, String)],
+    unusable: &Unusable,
+    summary: Option<String>,
+) -> Result<()> {
+    let cached = tally.cached;
+    let upstream = tally.upstream;
+    let wanted = tally.send + tally.too_large + unusable.reasons.len() as u64;
+    let missed = (failed.len() + unusable.reasons.len()) as u64;
+    if args.json {
+        ui.json(&json!({
+            "event": "done", "pushed": wanted - missed, "failed": missed,
+            "cached": cached, "upstream": upstream,
+        }))?;
+    }
+    if missed == 0 {
+        if let Some(summary) = summary {
+            ui.note(format_args!("✅ All done! {summary}"));
+        } else if !args.json {
+            ui.note(format_args!(
+                "✅ All done! ({cached} already cached, {upstream} in upstream)"
+            ));
+        }
+        return Ok(());
+    }
+    ui.notes(summary.map(|summary| format!("Pushed {summary}")));
+    for (argument, reason) in &unusable.reasons {
+        ui.note(format_args!("not pushed: {argument}: {reason}"));
+    }
+    for (path, reason) in failed {
+        ui.note(format_args!("not pushed: {path}: {reason}"));
+    }
+    Err(CliError::NotPushed {
+        failed: missed,
+        wanted,
+        invalid: unusable.invalid,
+    })
+}

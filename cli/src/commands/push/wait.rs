@@ -1,0 +1,126 @@
+//! The waits of a push: for a signer before it, and for copies or the bucket after it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use attic_node_core::api::bucket::{DURABLE_PATHS_MAX, DurableRequest};
+use attic_store::{StoreDir, StorePath, StorePathHash};
+use tokio::time::sleep;
+
+use crate::args::{PushArgs, PushWait};
+use crate::client::Client;
+use crate::exit::{CliError, Result};
+use crate::push::Plan;
+use crate::sending::empty_plan;
+use crate::steps::copies;
+use crate::ui::Ui;
+
+/// Fails if the wait that `--wait` asks for could never end.
+pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
+    match args.wait {
+        Some(PushWait::Copied) => copies::check(client, &args.cache).await?,
+        Some(PushWait::Durable) => {
+            let nothing = DurableRequest {
+                cache: args.cache.clone(),
+                paths: Vec::new(),
+                timeout_seconds: 0,
+            };
+            client.await_durable(&nothing).await?;
+        }
+        None => {}
+    }
+    Ok(())
+}
+
+/// Waits as `--wait` asks. Returns the paths that are not durable in time.
+pub(super) async fn after_push(
+    ui: &Ui,
+    client: &Client,
+    args: &PushArgs,
+    paths: Vec<StorePath>,
+) -> Result<Vec<StorePath>> {
+    match args.wait {
+        Some(PushWait::Copied) => {
+            let hashes: Vec<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
+            let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
+            copies::wait(ui, client, &args.cache, Some(&hashes), deadline).await?;
+            Ok(Vec::new())
+        }
+        Some(PushWait::Durable) => wait_until_durable(ui, client, args, paths).await,
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Nothing could be published without a signer, so the upload does not begin.
+pub(super) async fn await_signer(
+    ui: &Ui,
+    plan: &Plan,
+    args: &PushArgs,
+    store_dir: &StoreDir,
+) -> Result<()> {
+    if !plan.lacks_signer() || !plan.needs_signer() {
+        return Ok(());
+    }
+    let patience = match args.wait {
+        Some(_) => Duration::from_secs(args.wait_timeout.seconds()),
+        None => SIGNER_PATIENCE,
+    };
+    let deadline = Instant::now() + patience;
+    let _waiting = ui.wait("Waiting for a signer");
+    while Instant::now() < deadline {
+        sleep(SIGNER_PATIENCE / 10).await;
+        let now = empty_plan(&plan.client, &plan.cache, store_dir).await?;
+        if !now.lacks_signer() {
+            return Ok(());
+        }
+    }
+    Err(CliError::Incomplete(
+        "nothing was pushed: this member has no signing key, and no signer is on; push again when \
+         one is, or wait for it with --wait=copied"
+            .to_owned(),
+    ))
+}
+
+/// Waits until the bucket has these paths. Returns the paths still missing at the timeout.
+async fn wait_until_durable(
+    ui: &Ui,
+    client: &Client,
+    args: &PushArgs,
+    paths: Vec<StorePath>,
+) -> Result<Vec<StorePath>> {
+    let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
+    let mut left: BTreeMap<StorePathHash, StorePath> =
+        paths.into_iter().map(|path| (*path.hash(), path)).collect();
+    let _waiting = (!args.json).then(|| ui.wait("Waiting for the bucket"));
+    let mut trouble = None;
+    while !left.is_empty() {
+        let rest = deadline.saturating_duration_since(Instant::now());
+        let seconds = rest.as_secs().min(WAIT_SECONDS);
+        let request = DurableRequest {
+            cache: args.cache.clone(),
+            paths: left.keys().take(DURABLE_PATHS_MAX).copied().collect(),
+            timeout_seconds: seconds,
+        };
+        let reply = client.await_durable(&request).await?;
+        for hash in &request.paths {
+            if !reply.left.contains(hash) {
+                left.remove(hash);
+            }
+        }
+        if let Some(why) = &reply.trouble
+            && reply.trouble != trouble
+        {
+            ui.note(format_args!("warning: not durable yet: {why}"));
+        }
+        trouble = reply.trouble;
+        if seconds == 0 {
+            break;
+        }
+    }
+    Ok(left.into_values().collect())
+}
+
+/// How long one request waits.
+const WAIT_SECONDS: u64 = 20;
+/// A node that has just started is still connecting.
+const SIGNER_PATIENCE: Duration = Duration::from_secs(3);
