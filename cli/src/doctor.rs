@@ -32,6 +32,7 @@ mod overrides;
 pub(crate) mod path;
 pub(crate) mod report;
 pub(crate) mod settings;
+mod shell;
 mod verdict;
 
 const BALANCER_PROBES: usize = 8;

@@ -1,6 +1,6 @@
 //! Queries the local Nix: resolves arguments to store paths and computes closures.
 //!
-//! Uses Nix's command line, the only interface stable since 2.8. Only `installable` fetches or builds;
+//! Uses Nix's command line, or else its database where starting Nix would take most of the time. Only `installable` fetches or builds;
 //! invalid paths are reported separately.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -160,11 +160,16 @@ impl InputStore for LocalStore {
         self.read_derivation(path).ok()
     }
 
+    fn is_directory(&self, path: &StorePath) -> bool {
+        let metadata = fs::symlink_metadata(self.location(path));
+        metadata.is_ok_and(|metadata| metadata.is_dir())
+    }
+
     fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, NixError> {
         // An invalid path would cost two more runs of Nix.
         let mut paths = paths.clone();
-        paths.retain(|path| fs::symlink_metadata(self.physical_dir.join(path.to_string())).is_ok());
-        let closure = self.query(&paths, Extent::Closure)?;
+        paths.retain(|path| fs::symlink_metadata(self.location(path)).is_ok());
+        let closure = self.read_closure(&paths)?;
         Ok(closure.paths.into_iter().map(ValidPath::from).collect())
     }
 }
@@ -210,7 +215,7 @@ impl LocalStore {
     }
 
     pub(crate) fn read_derivation(&self, derivation: &StorePath) -> Result<String, NixError> {
-        let file = self.physical_dir.join(derivation.to_string());
+        let file = self.location(derivation);
         let bytes = fs::read(&file).map_err(|error| NixError::Read(file, error))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
@@ -287,7 +292,7 @@ impl LocalStore {
         infos.sort_by(|a, b| a.path.cmp(&b.path));
         infos.dedup_by(|a, b| a.path == b.path);
         let local = |info: PathInfo| LocalPath {
-            location: self.physical_dir.join(info.path.to_string()),
+            location: self.location(&info.path),
             registration: registrations.get(&info.path).copied().unwrap_or_default(),
             is_named: named.contains(&info.path),
             info,
@@ -329,6 +334,11 @@ impl LocalStore {
             }
             answer => answer,
         }
+    }
+
+    /// The place of a path in the file system.
+    pub(crate) fn location(&self, path: &StorePath) -> PathBuf {
+        self.physical_dir.join(path.to_string())
     }
 
     /// The first component below the store directory, if `path` is there.

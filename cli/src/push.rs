@@ -9,8 +9,7 @@
 //! | part | does |
 //! |---|---|
 //! | `plan` | which paths, and why not the others (pure) |
-//! | `private` | which paths would become public, and which are held back for that |
-//! | `rebuilt` | which quarantined paths were built again (pure) |
+//! | `private` | which paths come from a private cache |
 //! | `batch` | which paths together, and in which order (pure) |
 //! | `measure` | compressed size of paths that may exceed the size cap |
 //! | `window` | NARs from disk into chunks in bounded memory |
@@ -31,6 +30,8 @@ use std::thread::available_parallelism;
 
 use attic_node_core::api::path_filter::{Exclusion, PathFilter};
 use attic_node_core::api::{PlanPath, PushPlan, PushSession};
+use attic_node_core::nix_store::holds::Privacy;
+use attic_node_core::nix_store::rebuilt::Quarantine;
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
 use attic_store::frame::FrameEncoder;
@@ -50,9 +51,7 @@ use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
 use crate::push::meter::Meter;
 use crate::push::objects::Source;
-use crate::push::plan::{HoldCause, Planned, SendVerdict, decide};
-use crate::push::private::PrivatePaths;
-use crate::push::rebuilt::Quarantine;
+use crate::push::plan::{Planned, SendVerdict, decide};
 use crate::push::session::{Session, Sessions, request_dry_run, request_session};
 use crate::push::state::PushState;
 use crate::push::upload::{InFlightLimit, Upload};
@@ -64,14 +63,12 @@ mod batch;
 mod debug_info;
 mod encode;
 mod event;
-pub(crate) mod inputs;
 mod measure;
 mod meter;
 mod objects;
 pub(crate) mod plan;
 pub(crate) mod private;
-pub(crate) mod rebuilt;
-mod session;
+pub(crate) mod session;
 mod state;
 mod upload;
 pub(crate) mod uses;
@@ -117,7 +114,6 @@ pub struct PlanOptions {
     pub(crate) dry_run: bool,
     /// Leave out the paths that were removed from the cache.
     pub(crate) skip_removed: bool,
-    pub(crate) private: PrivatePaths,
 }
 
 /// Why a push cannot begin. Nothing has been sent.
@@ -171,10 +167,6 @@ pub struct Plan {
     pub(crate) removed: Vec<LocalPath>,
     /// The paths that a [`PathFilter`] has left out, with reasons. They have no verdict either.
     pub(crate) excluded: Vec<(PathInfo, String)>,
-    /// The paths of private caches that this push makes public.
-    pub(crate) disclosed: BTreeSet<StorePath>,
-    /// The paths to send of which nobody can tell whether they are private.
-    pub(crate) unknown: BTreeSet<StorePath>,
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
     /// path, and no logs or debug information are sent.
     pub(crate) nars: Option<Arc<dyn NarSource>>,
@@ -226,7 +218,7 @@ impl Plan {
             });
             paths = reconsidered.await.expect("reading does not panic");
         }
-        let mut plan = Plan {
+        let plan = Plan {
             client,
             cache: cache.clone(),
             reply,
@@ -234,12 +226,9 @@ impl Plan {
             paths,
             removed,
             excluded: Vec::new(),
-            disclosed: BTreeSet::new(),
-            unknown: BTreeSet::new(),
             nars: None,
             lacking: BTreeSet::new(),
         };
-        plan.check_private(options.private).await?;
         let wanted: u64 = plan.to_send().map(|path| path.info.nar_size).sum();
         let Some(left) = plan.reply.quota_left.filter(|left| wanted > *left) else {
             return Ok(plan);
@@ -271,10 +260,7 @@ impl Plan {
             return Plan::make(client, cache, selected, options).await;
         }
         // For a real plan, the node would evict other paths to make room for the excluded ones.
-        let mut request = request(cache, whole.paths.iter());
-        request.recheck = options.recheck;
-        let reply = request_dry_run(client, request).await?;
-        let whole = decide(whole, &reply, options.ignore_upstream);
+        let (reply, whole) = survey(client, cache, whole, options).await?;
         let mut excluded = Vec::new();
         let mut keeps = |path: &LocalPath, reasons: &BTreeMap<StorePath, Exclusion>| {
             let Some(reason) = reasons.get(&path.info.path) else {
@@ -295,34 +281,17 @@ impl Plan {
         Ok(plan)
     }
 
-    async fn check_private(&mut self, policy: PrivatePaths) -> Result<(), ClientError> {
-        if !self.reply.check_private || policy == PrivatePaths::Ignore {
-            return Ok(());
+    /// The paths of private caches that this push makes public.
+    pub(crate) async fn disclosed(&self) -> Result<Vec<&StorePath>, ClientError> {
+        if !self.reply.check_private {
+            return Ok(Vec::new());
         }
-        let paths = self.to_send().map(|path| &path.info).collect();
-        let found = private::find(&self.client, &self.cache, paths).await?;
-        self.unknown = found.unknown;
-        if policy == PrivatePaths::Report {
-            self.disclosed = found.private;
-        } else {
-            private::hold_back(&mut self.paths, &found.private, HoldCause::Private);
-        }
-        Ok(())
-    }
-
-    /// Holds back the [unknown](Plan::unknown) paths and their referrers.
-    pub(crate) fn hold_back_unknown(&mut self) {
-        private::hold_back(&mut self.paths, &self.unknown, HoldCause::Unknown);
-    }
-
-    /// Holds back paths that no private cache has yet, and their referrers.
-    pub(crate) fn hold_back_private(&mut self, is_private: impl Fn(&LocalPath) -> bool) {
-        let held = self
-            .to_send()
-            .filter(|path| is_private(path))
-            .map(|path| path.info.path.clone())
-            .collect();
-        private::hold_back(&mut self.paths, &held, HoldCause::Private);
+        let infos = self.to_send().map(|path| path.info.clone()).collect();
+        let found = private::find(&self.client, &self.cache, infos).await?;
+        let paths = self.to_send().map(|path| &path.info.path);
+        Ok(paths
+            .filter(|path| matches!(found.get(path.hash()), Some(Privacy::Private { .. })))
+            .collect())
     }
 
     /// The paths to send that would lift a quarantine.
@@ -331,37 +300,6 @@ impl Plan {
         self.to_send()
             .filter(move |path| quarantined.contains(path.info.path.hash()))
             .map(|path| (path, Quarantine::of(&self.reply, path.info.path.hash())))
-    }
-
-    /// Holds back builds and their referrers. `inputs` has the input of each that has this `cause`.
-    pub(crate) fn hold_back_built_with(
-        &mut self,
-        inputs: &BTreeMap<StorePath, StorePath>,
-        cause: HoldCause,
-    ) {
-        private::hold_back_for(&mut self.paths, inputs, cause);
-    }
-
-    /// Holds back the [quarantined](Plan::quarantined) paths and their referrers, unless `is_new_build`.
-    pub(crate) fn hold_back_quarantined(
-        &mut self,
-        is_new_build: impl Fn(&LocalPath, Quarantine) -> bool,
-    ) {
-        let held = self
-            .quarantined()
-            .filter(|(path, quarantine)| !is_new_build(path, *quarantine))
-            .map(|(path, _)| path.info.path.clone())
-            .collect();
-        private::hold_back(&mut self.paths, &held, HoldCause::Quarantined);
-    }
-
-    /// Whether the node looks for private paths, and lets none be sent that its cluster lacks. For
-    /// a dry run.
-    pub(crate) fn discloses_nothing(&self) -> bool {
-        self.reply.check_private
-            && self
-                .to_send()
-                .all(|path| self.reply.in_cluster.contains(path.info.path.hash()))
     }
 
     /// The paths that the push will send.
@@ -487,9 +425,7 @@ impl Plan {
         for Planned { path, verdict } in self.paths {
             match verdict {
                 SendVerdict::Send { .. } => paths.push(Arc::new(path)),
-                SendVerdict::TooLarge { .. }
-                | SendVerdict::NoRoom { .. }
-                | SendVerdict::HeldBack { .. } => {
+                SendVerdict::TooLarge { .. } | SendVerdict::NoRoom { .. } => {
                     lacking.insert(path.info.path);
                 }
                 SendVerdict::Cached if self.reply.untold.contains(path.info.path.hash()) => {
@@ -543,6 +479,20 @@ impl Plan {
         }
         Ok(failed)
     }
+}
+
+/// The verdicts that a plan would have, without making room for the paths or keeping a session.
+pub(crate) async fn survey(
+    client: &Client,
+    cache: &CacheName,
+    closure: Closure,
+    options: PlanOptions,
+) -> Result<(PushSession, Vec<Planned>), ClientError> {
+    let mut request = request(cache, closure.paths.iter());
+    request.recheck = options.recheck;
+    let reply = request_dry_run(client, request).await?;
+    let planned = decide(closure, &reply, options.ignore_upstream);
+    Ok((reply, planned))
 }
 
 fn request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath>) -> PushPlan {

@@ -33,6 +33,7 @@ use attic_node_core::sys::push_queue::dropped::{DropCause, Dropped};
 use attic_node_core::sys::push_queue::{
     LOCK, PENDING, RECORD_FILES, Record, TAKEN, TARGET, visit_records,
 };
+use attic_store::StorePath;
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use thiserror::Error;
 
@@ -180,6 +181,11 @@ impl Queue {
     /// Counts paths for `status`. Whoever drops a path also names it, so a failure loses only the count.
     pub(crate) fn count_dropped(&self, cause: DropCause, paths: usize) {
         let _ = Dropped::add(&self.dir, cause, paths, unix_now());
+    }
+
+    /// The same for a build that is left to another command.
+    pub(crate) fn count_reserved(&self, build: &StorePath) {
+        let _ = Dropped::add_reserved(&self.dir, build);
     }
 
     pub(crate) fn set_target(&self, target: &QueueTarget) -> Result<(), QueueError> {

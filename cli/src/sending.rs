@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use attic_node_core::api::PLAN_PATHS_MAX;
+use attic_node_core::nix_store::holds::Quarantined;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath};
@@ -19,8 +20,7 @@ use crate::machine::service;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, Extent, LocalStore};
 use crate::push::plan::{Planned, SendVerdict};
-use crate::push::rebuilt::is_built_since;
-use crate::push::{Event, Observer, Options, Plan, PlanOptions};
+use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::ui::Ui;
 use crate::ui::progress::{Bars, JsonLines};
 
@@ -47,6 +47,13 @@ impl SendArgs {
             logs: (!self.no_logs).then(|| BuildLogs::at(&store.log_dir)),
             state_dir: Some(store.state_dir.clone()),
             build_seconds: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn plan_options(&self) -> PlanOptions {
+        PlanOptions {
+            ignore_upstream: self.ignore_upstream_cache_filter,
+            ..PlanOptions::default()
         }
     }
 
@@ -113,8 +120,7 @@ pub(crate) fn report_skipped(observer: &dyn Observer, plan: &[Planned]) {
             SendVerdict::Upstream { key } => observer.event(&Event::Upstream(&path.info, key)),
             SendVerdict::Send { .. }
             | SendVerdict::TooLarge { .. }
-            | SendVerdict::NoRoom { .. }
-            | SendVerdict::HeldBack { .. } => {}
+            | SendVerdict::NoRoom { .. } => {}
         }
     }
 }
@@ -136,10 +142,9 @@ pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(Stor
                     None => limit,
                 }
             }
-            SendVerdict::Send { .. }
-            | SendVerdict::Cached
-            | SendVerdict::Upstream { .. }
-            | SendVerdict::HeldBack { .. } => return None,
+            SendVerdict::Send { .. } | SendVerdict::Cached | SendVerdict::Upstream { .. } => {
+                return None;
+            }
         };
         let reason = format!("NAR of {}; {most}", bytes(path.info.nar_size));
         to.event(&Event::Failed(&path.info.path, &reason));
@@ -168,19 +173,20 @@ pub(crate) async fn report_private_push(context: &Context, plan: &Plan) {
 }
 
 /// Names the private paths that a push makes public.
-pub(crate) fn warn_of_disclosed(ui: &Ui, plan: &Plan) {
-    for path in &plan.disclosed {
+pub(crate) async fn warn_of_disclosed(ui: &Ui, plan: &Plan) -> Result<()> {
+    for path in plan.disclosed().await.map_err(PushError::Client)? {
         ui.warn(format_args!(
             "{path} comes from a private cache: in \"{}\" it is public",
             plan.cache
         ));
     }
+    Ok(())
 }
 
 /// Names the quarantined paths that a push brings back.
 pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &Plan) {
     for (path, quarantine) in plan.quarantined() {
-        if is_built_since(&path.info, path.registration, None, quarantine) {
+        if quarantine.concerns(Some(&path.clone().into()), None) == Quarantined::No {
             continue;
         }
         ui.warn(format_args!(

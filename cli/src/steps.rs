@@ -3,5 +3,6 @@
 pub(crate) mod build_once;
 pub(crate) mod copies;
 pub(crate) mod joining;
+pub(crate) mod private_builds;
 pub(crate) mod pushing;
 pub(crate) mod sharing;

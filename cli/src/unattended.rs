@@ -4,6 +4,7 @@
 
 mod burst;
 pub(crate) mod job;
+mod judge;
 mod process;
 pub(crate) mod pusher;
 pub(crate) mod run;

@@ -836,6 +836,9 @@ pub struct PushSession {
     /// Also skip a missing path signed under one of these names, whose keys are unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream_key_names: Vec<String>,
+    /// The keys whose signature makes a path public on this node (text form).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub public_upstream_keys: Vec<String>,
     /// Push paths regardless of their signatures.
     pub cache_everything: bool,
     /// Store directory the cache is for.
@@ -922,6 +925,12 @@ pub struct PrivateReport {
     pub private: Vec<StorePathHash>,
     /// Neither the node nor a member that is on can tell.
     pub unknown: Vec<StorePathHash>,
+    /// The private paths that a private cache has now.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub held: Vec<StorePathHash>,
+    /// The private paths that came without the signature of a private cache.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unsigned: Vec<StorePathHash>,
 }
 
 /// An open push session. It ends by `DELETE`, or when unused for `push.session-idle`.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use attic_store::{ChunkId, PathInfo, StoreDir, StorePath, StorePathHash, TrustedKeys};
+use attic_store::{ChunkId, NarHash, PathInfo, StoreDir, StorePath, StorePathHash, TrustedKeys};
 use parking_lot::{Mutex, RwLock};
 
 use crate::api::diagnosis::StoreOffer;
@@ -20,9 +20,10 @@ use crate::config::{Config, NixStoreConfig};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Check, Checked, Checks, Outcome};
 use crate::nix_store::entry::Details;
-use crate::nix_store::inputs::InputStore;
+use crate::nix_store::holds::Decision;
+use crate::nix_store::inputs::{Input, InputStore};
 use crate::nix_store::inventory::{Inventory, each_offered};
-use crate::nix_store::private_inputs::PrivateInputs;
+use crate::nix_store::private_inputs::{PrivateInputs, judge};
 use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
@@ -33,15 +34,17 @@ pub(crate) mod archive;
 mod catalog;
 pub(crate) mod checked;
 pub(crate) mod daemon;
-mod database;
+pub mod database;
 pub mod derivation;
 pub mod dump;
 mod entry;
 pub(crate) mod filter;
 mod gaps;
+pub mod holds;
 pub mod inputs;
 mod inventory;
 mod private_inputs;
+pub mod rebuilt;
 mod refresh;
 pub(crate) mod rules;
 mod scan;
@@ -72,7 +75,7 @@ impl NixStore {
             public_keys: config.public_keys.iter().cloned().collect(),
             catalog: Catalog::new(&config.root),
             checks: Checks::open(data.damaged_store_paths()),
-            private_inputs: PrivateInputs::new(config.public_keys.iter().cloned().collect()),
+            private_inputs: PrivateInputs::default(),
             inventory: RwLock::default(),
             scan: Mutex::default(),
             errors: Mutex::default(),
@@ -161,13 +164,21 @@ impl NixStore {
     }
 
     fn has_private_input(&self, knowledge: &Knowledge, cache: &Cache, build: &PathInfo) -> bool {
-        let Some(id) = cache.settings.shared_as else {
-            return false;
-        };
-        knowledge.has_private_caches()
-            && self
-                .private_inputs
-                .has_any(&self.catalog, knowledge, id, build)
+        self.private_inputs
+            .has_any(&self.catalog, knowledge, cache, build)
+    }
+
+    /// Decides on an output that Nix has yet to build. `None` if the store does not tell its inputs.
+    pub(crate) fn judge_unbuilt(
+        &self,
+        cache: &Cache,
+        output: &StorePath,
+        complete: impl Fn(&mut Input),
+    ) -> Option<Decision> {
+        let _search = self.catalog.search();
+        let mut info = PathInfo::new(output.clone(), NarHash::of(b""), 0);
+        info.deriver = Some(self.catalog.derivation_of(output)?);
+        judge(&self.catalog, &self.privacy.now(), cache, info, complete).ok()
     }
 
     /// Whether a path is offered to the readers of `cache`, and why not.

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use attic_node_core::nix_store::holds::Pusher;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -11,7 +12,6 @@ use crate::args::unattended::CiVerb;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::push::private::PrivatePaths;
 use crate::sending::observer;
 use crate::signals::Signals;
 use crate::ui::Ui;
@@ -45,15 +45,20 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     };
     let context = job.context(ui);
     let args = job.send_args();
-    let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, false))?;
-    pusher.reservations = Some(dir.reservations());
-    pusher.job_start = job.mark;
-    pusher.private_inputs = PrivatePaths::Report;
+    let mut pusher = BatchPusher::new(
+        &context,
+        &job.cache,
+        &args,
+        Pusher::Job,
+        observer(ui, false, false),
+    )?;
+    pusher.judge.reservations = Some(dir.reservations());
+    pusher.judge.job_start = job.mark;
     let run = job.run();
     pusher.excluded = Some(run.excluded.clone());
     let unhooked = job.mark.map(|start| Unhooked {
         run: run.clone(),
-        store: pusher.store.clone(),
+        store: pusher.judge.store.clone(),
         start,
     });
     let search = async || {

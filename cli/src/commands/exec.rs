@@ -4,6 +4,7 @@ use std::future::pending;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
+use attic_node_core::nix_store::holds::Pusher;
 use tokio::process::Command;
 
 use self::private::Reserver;
@@ -14,7 +15,6 @@ use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::nix::LocalStore;
 use crate::nix::built::Mark;
-use crate::push::private::PrivatePaths;
 use crate::sending::{is_cache_private, note_nothing_built, observer};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::BatchPusher;
@@ -28,8 +28,14 @@ mod watcher;
 
 pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let ui = &context.ui;
-    let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer(ui, false, true))?;
-    let store = pusher.store.clone();
+    let mut pusher = BatchPusher::new(
+        context,
+        &args.cache,
+        &args.send,
+        Pusher::Job,
+        observer(ui, false, true),
+    )?;
+    let store = pusher.judge.store.clone();
     let checked = is_cache_private(&context.client()?, &args.cache, &store.store_dir).await;
     let is_private = checked.map_err(|error| error.of_push_to(&args.cache))?;
     // The port of a data directory's node may differ from one start to the next.
@@ -57,10 +63,9 @@ async fn run_and_push(
     reserver: Option<Reserver>,
 ) -> Result<()> {
     let ui = &context.ui;
-    let store = pusher.store.clone();
+    let store = pusher.judge.store.clone();
     run.save_filter(&args.send.filter)?;
     pusher.excluded = Some(run.excluded.clone());
-    pusher.private_inputs = PrivatePaths::Report;
     run.inherit(ui, pusher).await?;
     let started = unix_now();
     // Without the database, only the warning about other builds is lost.

@@ -112,14 +112,12 @@ enum HookError {
 }
 
 fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
-    if args.gcroots.is_none() && env::var_os(RESERVED).is_some() {
-        return Ok(());
-    }
     let batch = built()?;
     let queue = Queue::new(context.queue_dir(&args.queue)?);
     let store = LocalStore::assumed();
     as_owner(&queue, || match args.gcroots {
         Some(_) => add_to_run(&queue, &batch, &args.reservations),
+        None if env::var_os(RESERVED).is_some() => reserve(&queue, &batch),
         None => add_to_queue(&queue, &batch, &store),
     })?;
     // Only root may write below `gcroots`. Nix spares the outputs until its hook has returned.
@@ -156,6 +154,19 @@ fn add_to_queue(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), 
         }
     }
     Ok(added?)
+}
+
+/// The command that has built them may end before a private cache has them. Other builds must not
+/// take them along then.
+fn reserve(queue: &Queue, batch: &Batch) -> Result<(), HookError> {
+    queue.create()?;
+    let paths: Vec<StorePath> = batch.keys().cloned().collect();
+    let reserved = ExecReservations::of_queue(queue.dir()).add_all(&paths);
+    reserved.map_err(CliError::file("reserve builds in", queue.dir()))?;
+    for path in &paths {
+        queue.count_reserved(path);
+    }
+    Ok(())
 }
 
 fn add_to_run(queue: &Queue, batch: &Batch, reservations: &[PathBuf]) -> Result<(), HookError> {

@@ -19,7 +19,6 @@ use crate::import::static_cache::StaticCache;
 use crate::import::{Entries, NarSource};
 use crate::nix::{Closure, LocalPath};
 use crate::push::plan::Tally;
-use crate::push::private::PrivatePaths;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions};
 use crate::sending::{observer, report_skipped, report_too_large, warn_of_disclosed};
 use crate::signals::interruptible;
@@ -58,7 +57,7 @@ async fn nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
     let destination = Destination {
         cache: to.name,
         exists: true,
-        private: PrivatePaths::Report,
+        may_disclose: true,
         store_dir: source.store_dir.clone(),
         nars: Arc::new(source.clone()),
     };
@@ -111,7 +110,8 @@ struct Destination {
     cache: CacheName,
     /// False if the cache was not created because of `--dry-run`.
     exists: bool,
-    private: PrivatePaths,
+    /// Whether the source may have private paths that the cache makes public.
+    may_disclose: bool,
     store_dir: StoreDir,
     nars: Arc<dyn NarSource>,
 }
@@ -161,10 +161,11 @@ impl<'a> Import<'a> {
             recheck: false,
             dry_run: self.how.dry_run,
             skip_removed: true,
-            private: to.private,
         };
         let mut plan = Plan::make(&self.client, &to.cache, closure, options).await?;
-        warn_of_disclosed(self.ui, &plan);
+        if to.may_disclose {
+            warn_of_disclosed(self.ui, &plan).await?;
+        }
         self.report.count_removed(&plan.removed)?;
         let tally = Tally::of(plan.paths());
         report_skipped(&*self.observer, plan.paths());

@@ -3,23 +3,24 @@
 use std::sync::Arc;
 
 use attic_node_core::nix_store::inputs::Inputs;
-use attic_store::store_path::StorePath;
+use attic_store::{CacheName, StorePath};
 
-use self::selection::{Selection, Unusable, select};
+use self::selection::{Selection, Unusable, arguments, may_build, select};
 use crate::args::{PushArgs, PushWait};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
+use crate::nix::effect::Settings;
 use crate::nix::{Closure, LocalStore};
 use crate::push::plan::{SendVerdict, Tally};
-use crate::push::private::PrivatePaths;
 use crate::push::uses::Builds;
 use crate::push::{Event, Observer, Plan, PlanOptions};
 use crate::sending::{
-    left_out, observer, report_private_push, report_skipped, report_too_large, warn_of_disclosed,
-    warn_of_quarantined,
+    is_cache_private, left_out, observer, report_private_push, report_skipped, report_too_large,
+    warn_of_disclosed, warn_of_quarantined,
 };
+use crate::steps::private_builds::{OtherPusher, warn_of_shared_builds};
 
 mod report;
 mod selection;
@@ -28,11 +29,15 @@ mod wait;
 pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
+    let arguments = arguments(&args).await?;
+    if may_build(&args, &arguments) {
+        warn_of_private_builds(context, &client, &args.cache).await;
+    }
     let Selection {
         store,
         closure,
         unusable,
-    } = select(&args).await?;
+    } = select(&args, arguments).await?;
     if closure.paths.is_empty() && unusable.reasons.is_empty() {
         ui.note("🤷 Nothing selected.");
         // With `--json`, emit the usual events even for an empty push.
@@ -61,6 +66,24 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     }
 }
 
+/// Only `exec` sees which derivations Nix builds for it. A failure here comes again with the plan.
+async fn warn_of_private_builds(context: &Context, client: &Client, cache: &CacheName) {
+    let store_dir = LocalStore::assumed().store_dir;
+    if !matches!(is_cache_private(client, cache, &store_dir).await, Ok(true)) {
+        return;
+    }
+    warn_of_shared_builds(context, cache).await;
+    if let Some(other) = OtherPusher::find(&Settings::of_user().unwrap_or_default(), cache) {
+        other.warn(
+            &context.ui,
+            "`push` cannot keep what it builds from the service",
+        );
+        context.ui.hint(format_args!(
+            "to prevent that, stop now, and build with `attic-node exec {cache} -- nix build` first"
+        ));
+    }
+}
+
 struct Push<'a> {
     context: &'a Context,
     args: &'a PushArgs,
@@ -77,11 +100,9 @@ impl Push<'_> {
         }
         let args = self.args;
         let options = PlanOptions {
-            ignore_upstream: args.send.ignore_upstream_cache_filter,
             recheck: args.recheck,
             dry_run: args.dry_run,
-            skip_removed: false,
-            private: PrivatePaths::Report,
+            ..args.send.plan_options()
         };
         let plan = args
             .send
@@ -89,7 +110,7 @@ impl Push<'_> {
             .await
             .map_err(|error| error.of_push_to(&args.cache))?;
         let ui = &self.context.ui;
-        warn_of_disclosed(ui, &plan);
+        warn_of_disclosed(ui, &plan).await?;
         warn_of_quarantined(ui, &plan);
         report::warn_of_reach(ui, &plan, args);
         Ok(Some(plan))

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::path_filter::QueueTarget;
+use attic_node_core::nix_store::holds::Pusher;
 use attic_node_core::sys::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
 use serde_json::json;
@@ -50,8 +51,8 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     if let Err(error) = queue.set_target(&target) {
         context.ui.warn(chain(&error));
     }
-    let mut pusher = BatchPusher::new(context, &args.cache, &send, observer)?;
-    pusher.reservations = Some(ExecReservations::of_queue(queue.dir()));
+    let mut pusher = BatchPusher::new(context, &args.cache, &send, Pusher::Queue, observer)?;
+    pusher.judge.reservations = Some(ExecReservations::of_queue(queue.dir()));
     signals
         .stop(push_all(context, args, &queue, &mut pusher))
         .await?;
@@ -140,8 +141,8 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let queue = open(context, &args.run.queue)?;
     let observer = observer(&context.ui, args.run.json, true);
     let send = send_args(&queue, &args.run.send);
-    let mut pusher = BatchPusher::new(context, &args.run.cache, &send, observer)?;
-    pusher.reservations = Some(ExecReservations::of_queue(queue.dir()));
+    let mut pusher = BatchPusher::new(context, &args.run.cache, &send, Pusher::Queue, observer)?;
+    pusher.judge.reservations = Some(ExecReservations::of_queue(queue.dir()));
     let ui = &context.ui;
     let cache = &args.run.cache;
     let patience = Patience {

@@ -6,6 +6,7 @@ use std::mem::take;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use attic_node_core::nix_store::holds::Pusher;
 use attic_store::store_path::StorePath;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -31,13 +32,19 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     let ui = &context.ui;
     let mut signals = Signals::new();
     let observer = observer(ui, args.json, false);
-    let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer)?;
-    if !pusher.store.is_local {
+    let mut pusher = BatchPusher::new(
+        context,
+        &args.cache,
+        &args.send,
+        Pusher::StoreWatcher,
+        observer,
+    )?;
+    if !pusher.judge.store.is_local {
         return Err(CliError::Usage(NOT_LOCAL.to_owned()));
     }
     let (stop, stopped) = watch::channel(false);
     // Start watching first, so paths added during startup are seen.
-    let mut new_paths = NewPaths::new(pusher.store.physical_dir.clone(), stopped)?;
+    let mut new_paths = NewPaths::new(pusher.judge.store.physical_dir.clone(), stopped)?;
     let heartbeat = |file| Heartbeat::new(file, args.cache.clone(), ui.clone());
     new_paths.heartbeat = args.metrics_file.clone().map(heartbeat);
     let second_signal = async {
@@ -80,7 +87,8 @@ async fn push_all(
     while let Some(batch) = new_paths.next_batch(pusher).await? {
         new_paths.in_flight.clone_from(&batch);
         let outcome = {
-            let push = pusher.push(&batch);
+            let held_back = new_paths.backlog.held_back();
+            let push = pusher.push(&batch, &held_back);
             tokio::pin!(push);
             loop {
                 tokio::select! {
@@ -108,11 +116,13 @@ async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPaths) -> Result
         if new_paths.in_flight.is_empty() {
             return Ok(());
         }
-        let outcome = pusher.push(&new_paths.in_flight).await;
+        let mut held_back = new_paths.backlog.held_back();
+        held_back.extend(new_paths.given_up.held_back());
+        let outcome = pusher.push(&new_paths.in_flight, &held_back).await;
         let settled = match outcome {
             Outcome::Unavailable(error) => return Err(error),
-            Outcome::SplitBatch => &mut new_paths.backlog,
-            Outcome::Pushed { .. } => &mut new_paths.given_up,
+            Outcome::Retry => &mut new_paths.backlog,
+            Outcome::Pushed(_) => &mut new_paths.given_up,
         };
         pusher.settle(settled, take(&mut new_paths.in_flight), outcome);
     }

@@ -16,9 +16,9 @@ use attic_store::narinfo::NarInfo;
 use attic_store::{PathInfo, StoreDir, StorePath};
 
 use crate::client::Client;
-use crate::doctor::history;
 use crate::doctor::nix::put_in_force;
 use crate::doctor::verdict::{Comparison, MISS_TTL, NAMED_MAX, Needs, full, is_trusted};
+use crate::doctor::{history, shell};
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
 use crate::machine::caches::substituter;
@@ -167,6 +167,9 @@ impl<'a> Search<'a> {
                 return Ok((Vec::new(), vec![history::quarantined(path)]));
             }
             Err(diagnoses) => {
+                if let Some(tools) = derivation.as_ref().and_then(shell::tools_if_left_out) {
+                    return self.explain_shell(path, tools, needs).await;
+                }
                 let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
                 if let Some(cache) = self.offering_cache(&diagnoses) {
                     if !is_here(path) {
@@ -241,6 +244,25 @@ impl<'a> Search<'a> {
             facts.extend(history::pushes(&served));
         }
         Ok((facts, problems))
+    }
+
+    /// Nix records such an environment in a moment, so only its tools must come from a cache.
+    async fn explain_shell(
+        &self,
+        path: &StorePath,
+        tools: Vec<StorePath>,
+        needs: &mut Needs<'a>,
+    ) -> Result<(Vec<String>, Vec<Problem>)> {
+        let lacking = tools.iter().filter(|tool| !is_here(tool));
+        needs.roots.extend(lacking.cloned());
+        let fact = format!(
+            "Each machine records {} itself, since it refers to a source directory",
+            path.name()
+        );
+        Ok((
+            vec![fact],
+            self.missing_references(path, tools, needs).await?,
+        ))
     }
 
     /// The first cache that serves the path, or else what each knows of it.

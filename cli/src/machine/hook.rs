@@ -110,17 +110,22 @@ impl RunHook<'_> {
             line += &format!(" --claims {}", quote_path(dir));
         }
         // The run may be over, or belong to root while Nix runs as its single user.
-        let mut queues = format!("# {SIGNATURE}\n[ ! -w {queue} ] || {line}\n");
-        if self.is_exclusive {
-            queues += &format!("export {RESERVED}=1\n");
-        }
-        format!("#!/bin/sh\n{queues}{}", go_on_to(next))
+        let queues = format!("# {SIGNATURE}\n[ ! -w {queue} ] || {line}\n");
+        format!("#!/bin/sh\n{queues}{}", self.pass_on(next))
     }
-}
 
-/// A script that only runs the `next` hook.
-pub(crate) fn passing_script(next: Option<&str>) -> String {
-    format!("#!/bin/sh\n{}", go_on_to(next))
+    /// The script once the run is over. A build that an interrupted command has begun may end later.
+    pub(crate) fn passing_script(&self, next: Option<&str>) -> String {
+        format!("#!/bin/sh\n{}", self.pass_on(next))
+    }
+
+    fn pass_on(&self, next: Option<&str>) -> String {
+        if self.is_exclusive {
+            format!("export {RESERVED}=1\n{}", go_on_to(next))
+        } else {
+            go_on_to(next)
+        }
+    }
 }
 
 /// The next hook may be one of ours that has been removed since.

@@ -1,11 +1,32 @@
-//! Compares what Nix has answered with the files and the database of a store. Blocking.
+//! Reads the database of a store, instead of asking Nix or to check its answer. Blocking.
 
+use std::collections::BTreeSet;
+
+use attic_node_core::nix_store::database::read_closure;
+use attic_node_core::nix_store::inputs::ValidPath;
 use attic_node_core::sys::sqlite;
-use attic_store::hash::NarHash;
+use attic_store::{NarHash, StorePath};
 
-use super::{Closure, LocalPath, LocalStore};
+use super::{Closure, Extent, LocalPath, LocalStore, NixError};
 
 impl LocalStore {
+    /// Like [`LocalStore::query`] for a closure. Runs Nix only if the database lacks one of the paths.
+    pub(crate) fn read_closure(&self, named: &BTreeSet<StorePath>) -> Result<Closure, NixError> {
+        let local = |ValidPath { info, registration }| LocalPath {
+            location: self.location(&info.path),
+            is_named: named.contains(&info.path),
+            info,
+            registration,
+        };
+        let valid = read_closure(&self.state_dir.join("db/db.sqlite"), named);
+        let mut paths: Vec<LocalPath> = valid.into_iter().flatten().map(local).collect();
+        if !self.is_local || paths.iter().filter(|path| path.is_named).count() < named.len() {
+            return self.query(named, Extent::Closure);
+        }
+        paths.sort_by(|a, b| a.info.path.cmp(&b.info.path));
+        Ok(Closure::new(self.store_dir.clone(), paths))
+    }
+
     /// Whether the paths of `closure` are in these directories. Another store may have the same
     /// paths with other contents, so their hashes are compared if the database is readable.
     pub(crate) fn holds(&self, closure: &Closure) -> bool {

@@ -21,7 +21,7 @@ pub enum Event<'a> {
     Cached(&'a PathInfo),
     /// The path is skipped because the upstream key of this name signed it.
     Upstream(&'a PathInfo, &'a str),
-    /// The path is left out by `--exclude` or `--size-max`, for this reason.
+    /// The path is left out for this reason, such as `--exclude`. That is no failure.
     Excluded(&'a PathInfo, &'a str),
     /// The path is cached, but the node cannot announce it to the cluster. Emitted once, after the
     /// path is pushed or found cached.

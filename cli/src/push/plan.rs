@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use attic_node_core::api::PushSession;
 use attic_node_core::api::path_filter::{Availability, UpstreamKeys};
-pub(crate) use attic_node_core::sys::push_queue::HoldCause;
 use attic_store::narinfo::PathInfo;
 use attic_store::signature::Signature;
-use attic_store::store_path::{StorePath, StorePathHash};
+use attic_store::store_path::StorePathHash;
 
 use crate::nix::{Closure, LocalPath};
 
@@ -37,18 +36,11 @@ pub(crate) enum SendVerdict {
     TooLarge { nar_size_max: u64 },
     /// A NAR of this size does not fit below the size cap of the node.
     NoRoom { room: u64, because: Option<String> },
-    /// The path is or needs this one, which an unattended push must not publish.
-    HeldBack {
-        needed: StorePath,
-        cause: HoldCause,
-        /// Whether it was needed only to build.
-        is_input: bool,
-    },
 }
 
 impl Planned {
     /// The path as a filter sees it. `in_cluster` has the paths that other members keep.
-    pub(super) fn placed(&self, in_cluster: &BTreeSet<StorePathHash>) -> (&PathInfo, Availability) {
+    pub(crate) fn placed(&self, in_cluster: &BTreeSet<StorePathHash>) -> (&PathInfo, Availability) {
         let info = &self.path.info;
         let place = match self.verdict {
             SendVerdict::Cached => Availability::Node,
@@ -79,30 +71,34 @@ pub(crate) fn decide(
         if !missing.contains(info.path.hash()) {
             return SendVerdict::Cached;
         }
-        let verified = upstream.verify(&info.fingerprint(&closure.store_dir), &info.signatures);
-        let unproven = info
-            .signatures
-            .iter()
-            .map(Signature::key_name)
-            .find(|name| verified.is_none() && is_upstream(name))
-            .map(str::to_owned);
-        match upstream_keys.signer(info, &closure.store_dir) {
+        let signer = upstream_keys.signer(info, &closure.store_dir);
+        let is_proven = signer.is_some_and(is_upstream);
+        match signer {
             Some(key) if filters => SendVerdict::Upstream { key: key.into() },
             _ if info.nar_size > nar_size_max => SendVerdict::TooLarge { nar_size_max },
             _ if info.nar_size > room => SendVerdict::NoRoom {
                 room,
                 because: session.full_because.clone(),
             },
-            _ => SendVerdict::Send { unproven },
+            _ => {
+                let mut names = info.signatures.iter().map(Signature::key_name);
+                let unproven = names.find(|name| !is_proven && is_upstream(name));
+                SendVerdict::Send {
+                    unproven: unproven.map(str::to_owned),
+                }
+            }
         }
     };
     let plan = |mut path: LocalPath| {
         let verdict = verdict(&path.info);
-        let fingerprint = path.info.fingerprint(&closure.store_dir);
-        path.info.signatures.retain(|signature| {
-            let alone = std::slice::from_ref(signature);
-            !is_upstream(signature.key_name()) || upstream.verify(&fingerprint, alone).is_some()
-        });
+        // Most paths of a closure are not sent, and verifying takes time.
+        if !matches!(verdict, SendVerdict::Cached | SendVerdict::Upstream { .. }) {
+            let fingerprint = path.info.fingerprint(&closure.store_dir);
+            path.info.signatures.retain(|signature| {
+                let alone = std::slice::from_ref(signature);
+                !is_upstream(signature.key_name()) || upstream.verify(&fingerprint, alone).is_some()
+            });
+        }
         Planned { path, verdict }
     };
     closure.paths.into_iter().map(plan).collect()
@@ -126,7 +122,6 @@ impl Tally {
                 SendVerdict::Cached => &mut tally.cached,
                 SendVerdict::Upstream { .. } => &mut tally.upstream,
                 SendVerdict::TooLarge { .. } | SendVerdict::NoRoom { .. } => &mut tally.too_large,
-                SendVerdict::HeldBack { .. } => continue,
             } += 1;
         }
         tally

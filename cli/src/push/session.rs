@@ -154,7 +154,7 @@ impl Sessions {
 }
 
 /// Asks the node about the paths of `plan`, without making room for them or keeping a session.
-pub(super) async fn request_dry_run(
+pub(crate) async fn request_dry_run(
     client: &Client,
     mut plan: PushPlan,
 ) -> Result<PushSession, ClientError> {

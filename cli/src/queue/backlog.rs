@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub(crate) use attic_node_core::sys::push_queue::QueueEntry;
+use attic_node_core::sys::push_queue::{DirectInputs, HoldCause};
 use attic_store::Backoff;
 use attic_store::store_path::StorePath;
 
@@ -97,6 +98,24 @@ impl Backlog {
             self.add(path, entry);
         }
         dropped
+    }
+
+    /// Notes for which inputs these paths are held back, since Nix may collect their derivations.
+    pub(crate) fn remember_inputs(&mut self, held_for: BTreeMap<StorePath, DirectInputs>) {
+        for (path, inputs) in held_for {
+            if let Some(entry) = self.entries.get_mut(&path) {
+                entry.held_for = inputs;
+            }
+        }
+    }
+
+    /// The paths that are held back. The push of another path may need one of them.
+    pub(crate) fn held_back(&self) -> Batch {
+        self.entries
+            .iter()
+            .filter(|(_, entry)| HoldCause::of(entry).is_some() || !entry.held_for.is_empty())
+            .map(|(path, entry)| (path.clone(), entry.clone()))
+            .collect()
     }
 
     /// Removes and returns the paths that have waited for longer than a week.

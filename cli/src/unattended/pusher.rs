@@ -1,50 +1,38 @@
 //! Pushes the batches of a queue, and backs off while the node is away.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_node_core::nix_store::inputs::Inputs;
-use attic_node_core::sys::push_queue::reservations::ExecReservations;
-use attic_store::cache_name::CacheName;
-use attic_store::store_path::StorePath;
+use attic_node_core::nix_store::holds::{Omission, Pusher, Verdict};
+use attic_node_core::sys::push_queue::{DirectInputs, HoldCause};
+use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;
 
 use crate::args::flags::SendArgs;
+use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::nix::built::Mark;
-use crate::nix::{Closure, Extent, LocalPath, LocalStore};
+use crate::nix::{Closure, Extent};
 use crate::path_filter::FilterArgs;
-use crate::push::plan::{HoldCause, Planned, SendVerdict};
-use crate::push::private::PrivatePaths;
-use crate::push::rebuilt::is_built_since;
+use crate::push::plan::SendVerdict;
 use crate::push::uses::Builds;
 use crate::push::{Event, Observer, Plan, PlanOptions, PushError};
 use crate::queue::Queue;
 use crate::queue::backlog::{Backlog, Batch, QueueEntry, pause};
 use crate::sending::{empty_plan, left_out, report_private_push, report_too_large};
 use crate::ui::unix_now;
+use crate::unattended::judge::{Judge, Judgement};
 
 /// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
 /// batch to isolate the offending path.
 pub(crate) struct BatchPusher<'a> {
     context: &'a Context,
-    cache: &'a CacheName,
-    args: &'a SendArgs,
-    pub(crate) store: LocalStore,
+    pub(crate) judge: Judge<'a>,
     observer: Arc<dyn Observer>,
-    /// Paths among these count as done, and are not pushed.
-    pub(crate) reservations: Option<ExecReservations>,
-    /// Collects the excluded paths, for a command that names them at its end.
+    /// Collects the paths that are left out, for a command that names them at its end.
     pub(crate) excluded: Option<Queue>,
-    /// The start of a CI job. What the job makes from then on is pushed even if no member can tell
-    /// whether it is private: it comes from no cache, and from no earlier job.
-    pub(crate) job_start: Option<Mark>,
-    /// The rule for a build that was made with a private path. Whoever names both the build and the
-    /// cache may mean to use a private tool.
-    pub(crate) private_inputs: PrivatePaths,
     /// Size limit of the next batch.
     pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
@@ -54,22 +42,32 @@ pub(crate) struct BatchPusher<'a> {
     last_warning: Option<String>,
     /// Whether the hint about skipped paths was shown.
     hinted_left_out: bool,
+    /// Whether the warning about missing derivations was shown.
+    warned_of_unjudged: bool,
 }
 
 pub(crate) enum Outcome {
-    /// The batch was pushed, except for the listed paths.
-    Pushed {
-        /// Failed paths with reasons, including references of the batch.
-        failed: Vec<(StorePath, String)>,
-        /// Paths that are not valid in the local store, or no longer.
-        gone: BTreeSet<StorePath>,
-        /// How many paths of the batch are excluded.
-        excluded: u64,
-    },
-    /// Some path fails the whole batch; retry with a smaller one.
-    SplitBatch,
+    /// The batch was pushed, except for these paths.
+    Pushed(Unsent),
+    /// The batch is to be tried again, perhaps in smaller parts.
+    Retry,
     /// The node is unavailable.
     Unavailable(CliError),
+}
+
+/// The paths of a batch that the cache has not got.
+#[derive(Default)]
+pub(crate) struct Unsent {
+    /// Failed paths with reasons, including references of the batch.
+    pub(crate) failed: Vec<(StorePath, String)>,
+    /// Paths that are not valid in the local store, or no longer.
+    pub(crate) gone: BTreeSet<StorePath>,
+    /// Paths that another command pushes.
+    pub(crate) reserved: Vec<StorePath>,
+    /// How many other paths of the batch are left out.
+    pub(crate) excluded: u64,
+    /// The bad inputs of the paths that are held back.
+    held_for: BTreeMap<StorePath, DirectInputs>,
 }
 
 impl<'a> BatchPusher<'a> {
@@ -77,23 +75,27 @@ impl<'a> BatchPusher<'a> {
         context: &'a Context,
         cache: &'a CacheName,
         args: &'a SendArgs,
+        pusher: Pusher,
         observer: Arc<dyn Observer>,
     ) -> Result<BatchPusher<'a>> {
         Ok(BatchPusher {
             context,
-            cache,
-            args,
-            store: args.local_store()?,
+            judge: Judge {
+                cache,
+                args,
+                store: args.local_store()?,
+                pusher,
+                reservations: None,
+                job_start: None,
+            },
             observer,
-            reservations: None,
             excluded: None,
-            job_start: None,
-            private_inputs: PrivatePaths::HoldBack,
             batch_max: BATCH_MAX,
             failures: 0,
             is_postponed: false,
             last_warning: None,
             hinted_left_out: false,
+            warned_of_unjudged: false,
         })
     }
 
@@ -112,13 +114,14 @@ impl<'a> BatchPusher<'a> {
     }
 
     async fn empty_plan(&self) -> Result<Plan> {
-        empty_plan(&self.context.client()?, self.cache, &self.store.store_dir).await
+        let Judge { cache, store, .. } = &self.judge;
+        empty_plan(&self.context.client()?, cache, &store.store_dir).await
     }
 
     /// Whether the cache has this path. False if the node does not say.
     pub(crate) async fn is_cached(&self, path: &StorePath) -> bool {
         match self.context.client() {
-            Ok(client) => client.narinfo(self.cache, path.hash()).await.is_ok(),
+            Ok(client) => client.narinfo(self.judge.cache, path.hash()).await.is_ok(),
             Err(_) => false,
         }
     }
@@ -135,15 +138,19 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Pushes a batch. Dropping the future cancels the push; the node keeps uploaded data for a
-    /// while.
-    pub(crate) async fn push(&mut self, batch: &Batch) -> Outcome {
-        let error = match self.try_push(batch).await {
-            Ok(pushed) => {
+    /// while. `held_back` is from [`Backlog::held_back`].
+    pub(crate) async fn push(&mut self, batch: &Batch, held_back: &Batch) -> Outcome {
+        let error = match self.try_push(batch, held_back).await {
+            Ok(None) => {
+                self.failures = self.failures.saturating_add(1);
+                return Outcome::Retry;
+            }
+            Ok(Some(unsent)) => {
                 self.batch_max = BATCH_MAX;
                 self.failures = 0;
                 self.is_postponed = false;
                 self.last_warning = None;
-                return pushed;
+                return Outcome::Pushed(unsent);
             }
             Err(error) => error,
         };
@@ -151,21 +158,18 @@ impl<'a> BatchPusher<'a> {
         let concerns_paths = !is_unavailable(&error) && !is_setup(&error);
         if concerns_paths && batch.len() > 1 {
             self.batch_max = batch.len() / 2;
-            return Outcome::SplitBatch;
+            return Outcome::Retry;
         }
         self.failures = self.failures.saturating_add(1);
         // Either the only path is at fault, or any path would fail.
         match batch.keys().next() {
             Some(path) if concerns_paths => {
                 let reason = chain(&error);
-                let gone = BTreeSet::new();
                 self.observer.event(&Event::Failed(path, &reason));
-                let failed = vec![(path.clone(), reason)];
-                Outcome::Pushed {
-                    failed,
-                    gone,
-                    excluded: 0,
-                }
+                Outcome::Pushed(Unsent {
+                    failed: vec![(path.clone(), reason)],
+                    ..Unsent::default()
+                })
             }
             _ => Outcome::Unavailable(error),
         }
@@ -187,16 +191,17 @@ impl<'a> BatchPusher<'a> {
     ) -> Vec<StorePath> {
         let mut dropped = Vec::new();
         match outcome {
-            Outcome::Pushed { failed, .. } => {
-                for (path, reason) in backlog.settle(batch, failed, unix_now()) {
+            Outcome::Pushed(unsent) => {
+                for (path, reason) in backlog.settle(batch, unsent.failed, unix_now()) {
                     let ui = &self.context.ui;
                     ui.warn(format_args!(
                         "dropped after failing for a week: {path}: {reason}"
                     ));
                     dropped.push(path);
                 }
+                backlog.remember_inputs(unsent.held_for);
             }
-            Outcome::SplitBatch => backlog.put_back(batch),
+            Outcome::Retry => backlog.put_back(batch),
             Outcome::Unavailable(error) => {
                 self.warn_once(&error);
                 // A later run must still see why these were held back.
@@ -208,124 +213,164 @@ impl<'a> BatchPusher<'a> {
         dropped
     }
 
-    async fn try_push(&mut self, batch: &Batch) -> Result<Outcome> {
-        // This may last for days, so Nix is not run each time.
+    /// `None` if the cache has changed since the paths were judged.
+    async fn try_push(&mut self, batch: &Batch, held_back: &Batch) -> Result<Option<Unsent>> {
+        // This may last for days, so the store is not read each time.
         if self.is_postponed {
-            unless_postponed(self.empty_plan().await?).await?;
+            unless_postponed(self.empty_plan().await?.hindrance())?;
         }
-        let mut paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
-        if let Some(reservations) = &self.reservations {
+        if let Some(reservations) = &self.judge.reservations {
             reservations.await_latest().await;
-            paths.retain(|path| !reservations.covers(path, batch[path].derivation.as_ref()));
         }
-        let store = self.store.clone();
-        let extent = self.args.extent();
-        let mut closure = spawn_blocking(move || store.query(&paths, extent)).await??;
-        let gone = std::mem::take(&mut closure.invalid);
+        let mut closure = self.closure_of(batch).await?;
+        let mut gone = std::mem::take(&mut closure.invalid);
+        if let Some(reservations) = &self.judge.reservations {
+            gone.retain(|path| !reservations.covers(path, batch[path].derivation.as_ref()));
+        }
+        let mut unsent = Unsent {
+            gone,
+            ..Unsent::default()
+        };
         if closure.paths.is_empty() {
-            let failed = Vec::new();
-            return Ok(Outcome::Pushed {
-                failed,
-                gone,
-                excluded: 0,
-            });
+            return Ok(Some(unsent));
         }
-        // The queue also has paths that Nix has fetched, and references that were held back.
-        for path in &mut closure.paths {
-            let entry = batch.get(&path.info.path);
-            path.is_named &= entry.is_some_and(|entry| entry.derivation.is_some());
-        }
+        // Use a new client: the node may have restarted with another address or token.
+        let client = self.context.client()?;
         let builds = Builds::of(&closure, |path| batch.contains_key(&path.info.path));
-        let mut plan = unless_postponed(self.plan(closure, false).await?).await?;
-        if let Some(start) = self.job_start
-            && !plan.unknown.is_empty()
-        {
-            let store = self.store.clone();
-            let own = spawn_blocking(move || store.made_since(start)).await??;
-            plan.unknown.retain(|path| !own.contains(path));
-        }
-        plan.hold_back_unknown();
-        if let Some(reservations) = self.private_reservations(&plan) {
-            plan.hold_back_private(|LocalPath { info, .. }| {
-                reservations.covers(&info.path, info.deriver.as_ref())
-            });
-        }
-        plan.hold_back_quarantined(|path, quarantine| {
-            let entry = batch.get(&path.info.path);
-            is_built_since(&path.info, path.registration, entry, quarantine)
-        });
-        let inputs = self.hold_back_by_inputs(&mut plan, batch).await?;
-        if let Some(left_out) = left_out(plan.paths())
-            && !self.hinted_left_out
-        {
-            self.context.ui.hint(left_out);
-            self.hinted_left_out = true;
-        }
-        self.report_excluded(&plan);
-        let excluded = plan
-            .excluded
-            .iter()
-            .filter(|(info, _)| batch.contains_key(&info.path))
-            .count() as u64;
-        let mut failed = report_too_large(&*self.observer, plan.paths());
-        // A private path is no failure if only excluded builds need it.
-        let holds_a_build = plan.paths().iter().any(|Planned { path, verdict }| {
-            matches!(verdict, SendVerdict::HeldBack { .. }) && batch.contains_key(&path.info.path)
-        });
-        if holds_a_build || excluded == 0 {
-            failed.extend(self.report_held_back(&plan));
-        }
-        let mut options = self.args.options(&self.store);
+        let judgement = self.judge.judge(&client, closure, batch, held_back).await?;
+        unless_postponed(judgement.reply.wait_because.as_deref())?;
+        let Some(plan) = self.plan(&client, &judgement).await? else {
+            return Ok(None);
+        };
+        self.report(&judgement, &mut unsent);
+        self.warn_of_inputs(&judgement, batch);
+        unsent
+            .failed
+            .extend(report_too_large(&*self.observer, plan.paths()));
+        let Judge {
+            cache, args, store, ..
+        } = &self.judge;
+        let mut options = args.options(store);
         for (path, entry) in batch {
             let timed = entry.build_seconds.map(|seconds| (path.clone(), seconds));
             options.build_seconds.extend(timed);
         }
         report_private_push(self.context, &plan).await;
-        let client = plan.client.clone();
-        failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
+        let failed = plan.push(&options, Arc::clone(&self.observer)).await?;
+        unsent.failed.extend(failed);
         builds
-            .report_inputs(&client, self.cache, &self.store, inputs)
+            .report_inputs(&client, cache, store, judgement.inputs)
             .await;
-        Ok(Outcome::Pushed {
-            failed,
-            gone,
-            excluded,
-        })
+        Ok(Some(unsent))
     }
 
-    /// Another build may need or copy one that its `exec` has yet to push to a private cache.
-    fn private_reservations(&self, plan: &Plan) -> Option<&ExecReservations> {
-        if self.private_inputs != PrivatePaths::HoldBack || plan.is_private() {
-            return None;
+    async fn closure_of(&self, batch: &Batch) -> Result<Closure> {
+        let paths = batch.keys().cloned().collect();
+        let store = self.judge.store.clone();
+        let mut closure = spawn_blocking(move || store.read_closure(&paths)).await??;
+        // The queue also has paths that Nix has fetched, and references that were held back.
+        for path in &mut closure.paths {
+            let entry = batch.get(&path.info.path);
+            path.is_named &= entry.is_some_and(|entry| entry.derivation.is_some());
         }
-        self.reservations.as_ref()
+        Ok(closure)
     }
 
-    async fn hold_back_by_inputs(&self, plan: &mut Plan, batch: &Batch) -> Result<Inputs> {
-        let reserved = self.private_reservations(plan);
-        let tainted = plan.judge_inputs(&self.store, batch, reserved).await?;
-        plan.hold_back_built_with(&tainted.by_quarantined, HoldCause::Quarantined);
-        if self.private_inputs == PrivatePaths::HoldBack {
-            plan.hold_back_built_with(&tainted.by_private, HoldCause::Private);
+    /// Plans the paths that are to be sent. `None` if the node now lacks or has quarantined another.
+    async fn plan(&self, client: &Client, judgement: &Judgement) -> Result<Option<Plan>> {
+        let Judge {
+            cache, args, store, ..
+        } = &self.judge;
+        let mut paths = Vec::new();
+        let mut uploads = BTreeSet::new();
+        for (place, planned) in judgement.planned.iter().enumerate() {
+            let is_renewed = planned.verdict == SendVerdict::Cached
+                && judgement.decisions[place].verdict == Verdict::Send
+                && (judgement.inputs.all[place].facts.is_queued || !args.no_closure);
+            if judgement.uploads(place) {
+                uploads.insert(&planned.path.info.path);
+            } else if !is_renewed {
+                continue;
+            }
+            paths.push(planned.path.clone());
         }
-        for LocalPath { info, .. } in plan.to_send() {
-            if let Some(input) = tainted.by_private.get(&info.path) {
-                self.context.ui.warn(format_args!(
-                    "{} was built with {input}, which comes from a private cache: whatever it has copied from there is public in \"{}\"",
-                    info.path, self.cache
-                ));
+        let closure = Closure::new(store.store_dir.clone(), paths);
+        let plan = Plan::make(client, cache, closure, args.plan_options()).await?;
+        let quarantined = &judgement.reply.quarantined;
+        if plan.to_send().all(|path| uploads.contains(&path.info.path))
+            && plan
+                .quarantined()
+                .all(|(path, _)| quarantined.contains(path.info.path.hash()))
+        {
+            return Ok(Some(plan));
+        }
+        plan.abandon().await?;
+        Ok(None)
+    }
+
+    /// Names the paths that are left out or held back, and adds them to `unsent`.
+    fn report(&mut self, judgement: &Judgement, unsent: &mut Unsent) {
+        if let Some(left_out) = left_out(&judgement.planned)
+            && !self.hinted_left_out
+        {
+            self.context.ui.hint(left_out);
+            self.hinted_left_out = true;
+        }
+        let all = &judgement.inputs.all;
+        let mut excluded = Vec::new();
+        for (place, planned) in judgement.planned.iter().enumerate() {
+            let info = &planned.path.info;
+            let decision = &judgement.decisions[place];
+            if let Some(reason) = self.judge.explain_hold(judgement, place) {
+                self.observer.event(&Event::Failed(&info.path, &reason));
+                unsent.failed.push((info.path.clone(), reason));
+                let inputs = decision.bad_inputs.iter().map(|input| &all[*input]);
+                let inputs = inputs.map(|input| (input.path.clone(), input.derivation.clone()));
+                unsent.held_for.insert(info.path.clone(), inputs.collect());
+            } else if let Some(reason) = judgement.explain_omission(place) {
+                unsent.excluded += u64::from(all[place].facts.is_queued);
+                excluded.push((info.clone(), reason));
+            } else if decision.verdict == Verdict::LeaveOut(Omission::Reserved) {
+                unsent.reserved.push(info.path.clone());
             }
         }
-        Ok(tainted.inputs)
+        self.report_excluded(&excluded);
     }
 
-    fn report_excluded(&self, plan: &Plan) {
-        if plan.excluded.is_empty() {
+    /// Warns of uploads that may have parts of a private path.
+    fn warn_of_inputs(&mut self, judgement: &Judgement, batch: &Batch) {
+        let Judge { cache, store, .. } = &self.judge;
+        let ui = &self.context.ui;
+        let all = &judgement.inputs.all;
+        for place in (0..judgement.planned.len()).filter(|place| judgement.uploads(*place)) {
+            let path = &all[place].path;
+            if let Some(input) = judgement.decisions[place].bad_inputs.first() {
+                ui.warn(format_args!(
+                    "{path} was built with {}, which comes from a private cache: whatever it has copied from there is public in \"{cache}\"",
+                    all[*input].path
+                ));
+            }
+            if judgement.reply.check_private
+                && !self.warned_of_unjudged
+                && let Some(derivation) =
+                    batch.get(path).and_then(|entry| entry.derivation.as_ref())
+                && !store.location(derivation).exists()
+            {
+                ui.warn(format_args!(
+                    "the inputs of {path} cannot be judged without its derivation, which a remote builder does not get: whatever such builds copy from a private cache is public in \"{cache}\""
+                ));
+                self.warned_of_unjudged = true;
+            }
+        }
+    }
+
+    fn report_excluded(&self, paths: &[(PathInfo, String)]) {
+        if paths.is_empty() {
             return;
         }
         if let Some(excluded) = &self.excluded {
             let mut batch = Batch::new();
-            for (info, reason) in &plan.excluded {
+            for (info, reason) in paths {
                 let mut entry = QueueEntry::new(unix_now());
                 entry.reason = Some(reason.clone());
                 batch.insert(info.path.clone(), entry);
@@ -335,28 +380,35 @@ impl<'a> BatchPusher<'a> {
                 Err(error) => self.context.ui.warn(chain(&error)),
             }
         }
-        for (info, reason) in &plan.excluded {
+        for (info, reason) in paths {
             self.observer.event(&Event::Excluded(info, reason));
         }
     }
 
     /// Takes the paths out of `batch` that the filter of another command excludes, and names them.
     pub(crate) async fn apply_filter(&self, filter: FilterArgs, batch: &mut Batch) -> Result<()> {
-        if filter.is_empty() || filter == self.args.filter {
+        let Judge {
+            cache, args, store, ..
+        } = &self.judge;
+        if filter.is_empty() || filter == args.filter {
             return Ok(());
         }
         let args = SendArgs {
             filter,
             no_closure: true,
-            ..self.args.clone()
+            ..(*args).clone()
         };
-        let other = BatchPusher::new(self.context, self.cache, &args, Arc::clone(&self.observer))?;
         let paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
-        let store = self.store.clone();
-        let selected = spawn_blocking(move || store.query(&paths, Extent::Paths)).await??;
-        let plan = other.plan(selected, true).await?;
-        other.report_excluded(&plan);
-        for (info, _) in &plan.excluded {
+        let queried = store.clone();
+        let selected = spawn_blocking(move || queried.query(&paths, Extent::Paths)).await??;
+        let options = PlanOptions {
+            dry_run: true,
+            ..args.plan_options()
+        };
+        let client = self.context.client()?;
+        let plan = args.plan(&client, cache, store, selected, options).await?;
+        for (info, reason) in &plan.excluded {
+            self.observer.event(&Event::Excluded(info, reason));
             batch.remove(&info.path);
         }
         Ok(plan.abandon().await?)
@@ -378,72 +430,18 @@ impl<'a> BatchPusher<'a> {
 
     /// Whether the node tells this pusher of the private paths that are queued with their referrers.
     async fn finds_private(&self, batch: &Batch) -> Result<bool> {
-        let private: BTreeSet<StorePath> = batch
-            .iter()
-            .filter(|(_, entry)| HoldCause::Private.is_about_itself(entry))
-            .map(|(path, _)| path.clone())
-            .collect();
-        let store = self.store.clone();
-        let paths = spawn_blocking(move || store.query(&private, Extent::Paths)).await??;
-        let mut plan = self.plan(paths, true).await?;
-        plan.hold_back_unknown();
-        let finds_all = plan.discloses_nothing();
-        plan.abandon().await?;
-        Ok(finds_all)
-    }
-
-    /// Reports and returns the paths that are held back, with reasons.
-    fn report_held_back(&self, plan: &Plan) -> Vec<(StorePath, String)> {
-        let cache = self.cache;
-        let mut failed = Vec::new();
-        for Planned { path, verdict } in plan.paths() {
-            let SendVerdict::HeldBack {
-                needed,
-                cause,
-                is_input,
-            } = verdict
-            else {
-                continue;
-            };
-            let path = &path.info.path;
-            let remedy = match cause {
-                HoldCause::Private => format!(
-                    "\"{cache}\" is public; push to a private cache instead, or publish it with \
-                     `attic-node push {cache} {}`",
-                    path.full(&self.store.store_dir)
-                ),
-                HoldCause::Quarantined if *is_input => format!(
-                    "may be harmful; delete both from this machine's store and build them again, or if you trust \
-                     it, publish it with `attic-node push {cache} {}`",
-                    path.full(&self.store.store_dir)
-                ),
-                HoldCause::Quarantined => format!(
-                    "is still in this machine's store; delete it there and build it again, or if you trust it, \
-                     publish it with `attic-node push {cache} {}`",
-                    needed.full(&self.store.store_dir)
-                ),
-                HoldCause::Unknown => NOBODY_CAN_TELL.to_owned(),
-            };
-            let reason = format!("{}, and {remedy}", cause.reason(path, needed, *is_input));
-            self.observer.event(&Event::Failed(path, &reason));
-            failed.push((path.clone(), reason));
-        }
-        failed
-    }
-
-    async fn plan(&self, closure: Closure, dry_run: bool) -> Result<Plan> {
-        // Use a new client: the node may have restarted with another address or token.
+        let mut private = batch.clone();
+        private.retain(|_, entry| HoldCause::Private.is_about_itself(entry));
+        let closure = self.closure_of(&private).await?;
         let client = self.context.client()?;
-        let options = PlanOptions {
-            ignore_upstream: self.args.ignore_upstream_cache_filter,
-            recheck: false,
-            dry_run,
-            skip_removed: false,
-            private: PrivatePaths::HoldBack,
+        let judgement = self.judge.judge(&client, closure, &private, batch).await?;
+        let discloses = |place: usize| {
+            let input = &judgement.inputs.all[place];
+            input.facts.is_queued
+                && judgement.uploads(place)
+                && !judgement.reply.in_cluster.contains(input.path.hash())
         };
-        self.args
-            .plan(&client, self.cache, &self.store, closure, options)
-            .await
+        Ok(judgement.reply.check_private && !(0..judgement.planned.len()).any(discloses))
     }
 
     /// Prints a warning unless it repeats the previous one.
@@ -456,12 +454,11 @@ impl<'a> BatchPusher<'a> {
     }
 }
 
-async fn unless_postponed(plan: Plan) -> Result<Plan> {
-    let Some(why) = plan.hindrance().map(str::to_owned) else {
-        return Ok(plan);
-    };
-    plan.abandon().await?;
-    Err(CliError::Postponed(why))
+fn unless_postponed(hindrance: Option<&str>) -> Result<()> {
+    match hindrance {
+        Some(why) => Err(CliError::Postponed(why.to_owned())),
+        None => Ok(()),
+    }
 }
 
 /// The paths that were held back at their last attempt, and the others.
@@ -499,5 +496,3 @@ const BATCH_MAX: usize = 2000;
 /// A node that comes back is noticed within a minute.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 const POSTPONED_PAUSE: Duration = Duration::from_secs(5);
-const NOBODY_CAN_TELL: &str = "no member that can tell is on; it waits for an administrator, or for a \
-    member that reads the private caches and runs this version or a later one";

@@ -4,7 +4,7 @@
 //! DESTINATION-RANDOM/          a queue, whose paths have roots
 //! DESTINATION-RANDOM/seen      all that was ever queued there, in the same form
 //! DESTINATION-RANDOM/filter    its `--exclude` and `--size-max`, if any
-//! DESTINATION-RANDOM/excluded  the paths that these have left out, in the form of a queue
+//! DESTINATION-RANDOM/excluded  the paths that were left out, in the form of a queue
 //! DESTINATION-RANDOM/lost      the derivations whose outputs could not be queued
 //! DESTINATION-RANDOM/owner     locked while a command works on the run
 //! ```
@@ -218,7 +218,7 @@ impl Run {
                         count(paths.len() as u64, "path")
                     ));
                 }
-                self.add(&pusher.store, &paths)?;
+                self.add(&pusher.judge.store, &paths)?;
             }
             left.save()?;
             earlier.end();
@@ -236,7 +236,7 @@ impl Run {
         limit: Duration,
     ) -> Result<u64> {
         let seen = self.seen.read()?;
-        let reservations = pusher.reservations.clone();
+        let reservations = pusher.judge.reservations.clone();
         let is_reserved = |path: &StorePath| {
             reservations
                 .as_ref()
@@ -323,7 +323,12 @@ impl Run {
     ) -> Result<u64> {
         let queued = self.name_queued(ui)?;
         let mut missing = own.intersection(&queued).count() as u64;
-        for path in pusher.store.query(&(own - &queued), Extent::Paths)?.invalid {
+        for path in pusher
+            .judge
+            .store
+            .query(&(own - &queued), Extent::Paths)?
+            .invalid
+        {
             if !pusher.is_cached(&path).await {
                 ui.note(format_args!("not pushed, and gone from the store: {path}"));
                 missing += 1;

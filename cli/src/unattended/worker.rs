@@ -14,7 +14,7 @@ use crate::queue::backlog::{Backlog, Batch, QueueEntry};
 use crate::queue::{LockedQueue, Queue};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::burst::{Burst, incoming};
-use crate::unattended::pusher::{BatchPusher, Outcome};
+use crate::unattended::pusher::{BatchPusher, Outcome, Unsent};
 use crate::unattended::watch::{Change, DirWatch};
 
 /// Calls `before_push` while the paths of a batch still have their roots. Cancel safe: paths in flight
@@ -68,7 +68,7 @@ async fn push_next(
     let batch = locked.backlog.take(unix_now(), pusher.batch_max);
     if !batch.is_empty() {
         before_push().await;
-        let outcome = pusher.push(&batch).await;
+        let outcome = pusher.push(&batch, &locked.backlog.held_back()).await;
         report_gone(&context.ui, &outcome);
         settle(pusher, queue, &mut locked, batch, outcome);
     }
@@ -124,17 +124,12 @@ pub(crate) async fn push_queued(
             save(locked).await?;
             sleep(LOCK_POLL_INTERVAL).await;
         } else {
-            let outcome = pusher.push(&batch).await;
+            let outcome = pusher.push(&batch, &locked.backlog.held_back()).await;
             gone += report_gone(ui, &outcome);
-            if let Outcome::Pushed {
-                failed,
-                excluded: more,
-                ..
-            } = &outcome
-            {
-                excluded += more;
+            if let Outcome::Pushed(unsent) = &outcome {
+                excluded += unsent.excluded;
                 // References that failed are now queued too.
-                wanted.extend(failed.iter().map(|(path, _)| path.clone()));
+                wanted.extend(unsent.failed.iter().map(|(path, _)| path.clone()));
             }
             match outcome {
                 Outcome::Unavailable(error) if !patience.waits => {
@@ -185,13 +180,10 @@ fn settle(
         .filter(|(_, entry)| entry.is_build())
         .map(|(path, _)| path.clone())
         .collect();
-    if let Outcome::Pushed { gone, .. } = &outcome {
+    if let Outcome::Pushed(Unsent { gone, reserved, .. }) = &outcome {
         queue.count_dropped(DropCause::Collected, gone.intersection(&builds).count());
-        if let Some(reservations) = &pusher.reservations {
-            let reserved = builds
-                .iter()
-                .filter(|path| reservations.covers(path, batch[*path].derivation.as_ref()));
-            queue.count_dropped(DropCause::Reserved, reserved.count());
+        for build in reserved.iter().filter(|path| builds.contains(path)) {
+            queue.count_reserved(build);
         }
     }
     let mut too_old = pusher.settle(&mut locked.backlog, batch, outcome);
@@ -205,7 +197,7 @@ fn settle(
 
 /// Prints the dropped paths and returns their count.
 fn report_gone(ui: &Ui, outcome: &Outcome) -> u64 {
-    let Outcome::Pushed { gone, .. } = outcome else {
+    let Outcome::Pushed(Unsent { gone, .. }) = outcome else {
         return 0;
     };
     for path in gone {

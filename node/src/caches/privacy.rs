@@ -26,7 +26,7 @@ use crate::sys::nix_conf::trusted_keys;
 pub(crate) struct Privacy {
     publisher: Publisher,
     /// The keys whose signature makes a path public.
-    public_keys: TrustedKeys,
+    pub(crate) public_keys: TrustedKeys,
     nix_root: PathBuf,
 }
 
@@ -299,6 +299,24 @@ impl Knowledge<'_> {
         } else {
             facts.held_by.push(cache);
         }
+    }
+
+    pub(crate) fn public_keys(&self) -> &TrustedKeys {
+        &self.privacy.public_keys
+    }
+
+    /// Whether a private cache that counts on this machine has the path now.
+    pub(crate) fn is_held(&self, hash: &StorePathHash) -> bool {
+        self.has_any(&self.holders(hash).held_by, hash)
+    }
+
+    /// Whether one of these caches is still private, and has the path now.
+    pub(crate) fn has_any(&self, among: &[PrivateCache], hash: &StorePathHash) -> bool {
+        self.caches.values().any(|cache| {
+            !cache.settings.public
+                && among.iter().any(|private| cache.is_or_was(private))
+                && self.has(cache, hash)
+        })
     }
 
     /// Whether a private cache has ever had the path with this [`short_hash`].

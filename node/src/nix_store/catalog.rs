@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-use std::{fs, io, mem};
+use std::{fs, io};
 
 use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 use parking_lot::{Mutex, MutexGuard};
@@ -12,8 +12,8 @@ use rusqlite::Connection;
 
 use crate::nix_store::daemon::Daemon;
 use crate::nix_store::database;
-use crate::nix_store::entry::{CatalogEntry, Details};
-use crate::nix_store::inputs::{InputStore, Registration, ValidPath};
+use crate::nix_store::entry::{CatalogEntry, Details, closure, store_path};
+use crate::nix_store::inputs::{InputStore, ValidPath};
 use crate::nix_store::session::Session;
 use crate::sys::log::chain;
 use crate::sys::sqlite;
@@ -79,24 +79,14 @@ impl InputStore for Catalog {
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
+    fn is_directory(&self, path: &StorePath) -> bool {
+        let metadata = self.location(path).symlink_metadata();
+        metadata.is_ok_and(|metadata| metadata.is_dir())
+    }
+
     fn closure(&self, paths: &BTreeSet<StorePath>) -> io::Result<Vec<ValidPath>> {
         let _search = self.search();
-        let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
-        let mut next: Vec<StorePathHash> = seen.iter().copied().collect();
-        let mut closure = Vec::new();
-        while !next.is_empty() {
-            for details in self.find_all(&mem::take(&mut next))? {
-                let info = details.parse().ok_or(io::ErrorKind::InvalidData)?;
-                let references = info.references.iter().map(|path| *path.hash());
-                next.extend(references.filter(|hash| seen.insert(*hash)));
-                let registration = Registration {
-                    is_ultimate: details.entry.built_here,
-                    at: None,
-                };
-                closure.push(ValidPath { info, registration });
-            }
-        }
-        Ok(closure)
+        closure(paths, |hashes| self.find_all(hashes))
     }
 }
 
@@ -157,6 +147,15 @@ impl Catalog {
         };
         self.read(|database| database::find(database, hashes))
             .or_else(|error| self.request(from_daemon).map_err(|_| error))
+    }
+
+    /// A valid derivation that has this output. `None` also if the store cannot be read.
+    pub(super) fn derivation_of(&self, output: &StorePath) -> Option<StorePath> {
+        let output = output.full(&StoreDir::default());
+        let derivations = self
+            .read(|database| database::derivations_of(database, &output))
+            .or_else(|_| self.request(|daemon| daemon.derivations_of(&output)));
+        store_path(derivations.ok()?.first()?)
     }
 
     /// Visits every path at least once. Look-ups go on meanwhile.

@@ -1,4 +1,4 @@
-//! The four operations of the Nix daemon's protocol that sharing needs. Blocking.
+//! The five operations of the Nix daemon's protocol that the node needs. Blocking.
 //!
 //! **Source**: `worker-protocol.hh` and `daemon.cc` of Nix.
 
@@ -80,7 +80,7 @@ impl<S: Read + Write> Daemon<S> {
         let deriver = self.0.text()?;
         let nar_hash = format!("sha256:{}", self.0.text()?);
         let references = self.0.texts()?;
-        let _registered_at = self.0.number()?;
+        let registered_at = self.0.number()?;
         let nar_size = self.0.number()?;
         let entry = CatalogEntry {
             path,
@@ -94,7 +94,13 @@ impl<S: Read + Write> Daemon<S> {
             nar_size,
             deriver,
             references,
+            registered_at,
         }))
+    }
+
+    pub(super) fn derivations_of(&mut self, output: &str) -> io::Result<Vec<String>> {
+        self.call(QUERY_VALID_DERIVERS, output)?;
+        self.0.texts()
     }
 
     fn call(&mut self, operation: u64, argument: &str) -> io::Result<()> {
@@ -158,6 +164,7 @@ const ADD_TEMP_ROOT: u64 = 11;
 const QUERY_ALL_VALID_PATHS: u64 = 23;
 const QUERY_PATH_INFO: u64 = 26;
 const QUERY_PATH_FROM_HASH_PART: u64 = 29;
+const QUERY_VALID_DERIVERS: u64 = 33;
 const TEXT_LEN_MAX: u32 = 1 << 16;
 const TIMEOUT: Duration = Duration::from_secs(10);
 

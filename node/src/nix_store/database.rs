@@ -1,9 +1,43 @@
 //! Queries of Nix's database. **Source**: `schema.sql` of Nix.
 
-use attic_store::StorePathHash;
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use attic_store::{StorePath, StorePathHash};
 use rusqlite::{Connection, OptionalExtension, Result, Row};
 
-use crate::nix_store::entry::{CatalogEntry, Details};
+use crate::nix_store::entry::{CatalogEntry, Details, closure};
+use crate::nix_store::inputs::ValidPath;
+use crate::sys::sqlite;
+use crate::sys::stamp::Stamp;
+
+/// The valid paths among these and all that they refer to, for a caller that can ask Nix instead.
+/// `None` if the file cannot be read, or Nix might tell more. Blocks.
+pub fn read_closure(file: &Path, paths: &BTreeSet<StorePath>) -> Option<Vec<ValidPath>> {
+    let before = Stamp::of(file);
+    let database = sqlite::open(file).ok()?;
+    database.execute_batch("BEGIN").ok()?;
+    let all = database.prepare("SELECT * FROM ValidPaths").ok()?;
+    // Determinate Nix adds a path's provenance.
+    if all.column_count() != COLUMNS {
+        return None;
+    }
+    let find_all = |hashes: &[StorePathHash]| find(&database, hashes).map_err(io::Error::other);
+    let closure = closure(paths, find_all).ok()?;
+    // A file that had no write-ahead log is read without locks.
+    (Stamp::of(file) == before).then_some(closure)
+}
+
+/// The valid derivations that have this output.
+pub(super) fn derivations_of(database: &Connection, output: &str) -> Result<Vec<String>> {
+    let query =
+        "SELECT v.path FROM DerivationOutputs o JOIN ValidPaths v ON drv = v.id WHERE o.path = ?";
+    database
+        .prepare(query)?
+        .query_map([output], |row| row.get(0))?
+        .collect()
+}
 
 /// Some thousand paths with their row ids, in order. Derivations are never offered, and are left out.
 pub(super) fn page(database: &Connection, after: i64) -> Result<Vec<(i64, CatalogEntry)>> {
@@ -20,7 +54,7 @@ pub(super) fn page(database: &Connection, after: i64) -> Result<Vec<(i64, Catalo
 pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Vec<Details>> {
     // A range uses the index of `path`; "." follows "-".
     let query = format!(
-        "SELECT {ENTRY}, hash, ifnull(narSize, 0), ifnull(deriver, '') FROM ValidPaths WHERE path > ?1 || '-' AND path < ?1 || '.'"
+        "SELECT {ENTRY}, hash, ifnull(narSize, 0), ifnull(deriver, ''), registrationTime FROM ValidPaths WHERE path > ?1 || '-' AND path < ?1 || '.'"
     );
     let mut references = database
         .prepare("SELECT path FROM Refs JOIN ValidPaths ON reference = id WHERE referrer = ?")?;
@@ -31,6 +65,7 @@ pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Ve
             nar_hash: row.get(5)?,
             nar_size: row.get::<_, i64>(6)?.unsigned_abs(),
             deriver: row.get(7)?,
+            registered_at: row.get::<_, i64>(8)?.unsigned_abs(),
             references: references
                 .query_map([id], |row| row.get(0))?
                 .collect::<Result<_>>()?,
@@ -55,4 +90,5 @@ fn entry(row: &Row) -> Result<(i64, CatalogEntry)> {
     Ok((row.get(0)?, entry))
 }
 
+const COLUMNS: usize = 9;
 const ENTRY: &str = "id, path, ifnull(ultimate, 0), ifnull(sigs, ''), ifnull(ca, '')";

@@ -44,6 +44,13 @@ pub fn sources(derivation: &str) -> impl Iterator<Item = &str> {
     quoted(list.unwrap_or_default())
 }
 
+/// Whether `nix develop` has made it from the derivation of a shell, to record that one's variables.
+///
+/// **Source**: `getDerivationEnvironment` in Nix's `develop.cc`.
+pub fn records_shell(derivation: &str) -> bool {
+    sources(derivation).any(|path| path.ends_with("-get-env.sh"))
+}
+
 /// Splits `a.drv^dev,out`, or `a.drv!dev` as older Nix writes it, into the derivation and the names.
 pub fn split_outputs(argument: &str) -> Option<(&str, Vec<String>)> {
     let (derivation, names) = argument.rsplit_once(['^', '!'])?;

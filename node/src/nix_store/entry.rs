@@ -1,6 +1,11 @@
 //! Nix's record of a valid path, as text. An empty text means that Nix has no value.
 
-use attic_store::{PathInfo, StoreDir, StorePath};
+use std::collections::BTreeSet;
+use std::{io, mem};
+
+use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
+
+use crate::nix_store::inputs::{Registration, ValidPath};
 
 /// The fields that decide whether a path is offered.
 #[derive(Clone, Debug, Default)]
@@ -34,6 +39,8 @@ pub(super) struct Details {
     pub(super) nar_size: u64,
     pub(super) deriver: String,
     pub(super) references: Vec<String>,
+    /// In seconds since 1970.
+    pub(super) registered_at: u64,
 }
 
 impl Details {
@@ -51,6 +58,29 @@ impl Details {
             other_lines: Default::default(),
         })
     }
+}
+
+/// The valid paths among these, and all that they refer to.
+pub(super) fn closure(
+    paths: &BTreeSet<StorePath>,
+    find_all: impl Fn(&[StorePathHash]) -> io::Result<Vec<Details>>,
+) -> io::Result<Vec<ValidPath>> {
+    let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
+    let mut next: Vec<StorePathHash> = seen.iter().copied().collect();
+    let mut closure = Vec::new();
+    while !next.is_empty() {
+        for details in find_all(&mem::take(&mut next))? {
+            let info = details.parse().ok_or(io::ErrorKind::InvalidData)?;
+            let references = info.references.iter().map(|path| *path.hash());
+            next.extend(references.filter(|hash| seen.insert(*hash)));
+            let registration = Registration {
+                is_ultimate: details.entry.built_here,
+                at: Some(details.registered_at),
+            };
+            closure.push(ValidPath { info, registration });
+        }
+    }
+    Ok(closure)
 }
 
 pub(super) fn store_path(full: &str) -> Option<StorePath> {

@@ -1,16 +1,21 @@
-//! Finds the paths that builds were made with. A build may have copied from any of them, as a linker
-//! does, and keeps no reference then.
+//! Finds the paths that builds were made with, and gathers the [`Facts`] of all. A build may have copied
+//! from any input, as a linker does, and keeps no reference then.
 //!
-//! The caller judges each round of inputs, and says which of them to follow in turn. So unattended
-//! pushes and a shared Nix store go by one rule. Blocking.
+//! The caller adds what the node knows to each round of paths, which tells whose inputs make the next
+//! round. Blocking.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use attic_store::{PathInfo, StoreDir, StorePath};
+use attic_store::{NarHash, PathInfo, StoreDir, StorePath, StorePathHash, TrustedKeys};
 
-use crate::nix_store::derivation::{inputs, named_outputs, sources};
+use crate::nix_store::derivation::{
+    allows_substitutes, inputs, named_outputs, records_shell, sources,
+};
+use crate::nix_store::holds::{self, Decision, Facts, Kind, Privacy, Push, Quarantined};
+use crate::sys::push_queue::reservations::ExecReservations;
+use crate::sys::push_queue::{DirectInputs, QueueEntry};
 
 /// How a path came into a Nix store. The default says nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,11 +46,14 @@ pub trait InputStore {
     /// The text of a derivation, if the store has it.
     fn derivation(&self, path: &StorePath) -> Option<String>;
 
+    /// Whether the store has a directory at this path.
+    fn is_directory(&self, path: &StorePath) -> bool;
+
     /// The valid paths among these, and all that they refer to.
     fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, Self::Error>;
 }
 
-/// A build, or a path that one was made with.
+/// A path of a push, or one that it was made with.
 #[derive(Debug)]
 pub struct Input {
     /// The path.
@@ -54,28 +62,28 @@ pub struct Input {
     pub valid: Option<Arc<ValidPath>>,
     /// The derivation by which a build has named it.
     pub derivation: Option<StorePath>,
+    /// As far as they are gathered.
+    pub facts: Facts,
     /// When the contents were made, or the first known build from them. `None` if that was elsewhere.
     built_at: Option<u64>,
-    /// The places of the paths that were built with it, or refer to it.
-    used_by: Vec<usize>,
 }
 
-/// The builds, and their inputs as far as they were followed. Each has a place, which is its index.
+/// The paths of a push, and their inputs as far as they were followed.
 #[derive(Debug, Default)]
 pub struct Inputs {
-    all: Vec<Input>,
-    /// The builds come first.
-    builds: usize,
+    /// The index of a path is its place. Those of the push come first, in their order.
+    pub all: Vec<Input>,
     /// By path, and by whether the contents are known.
     places: BTreeMap<(StorePath, bool), usize>,
     /// All paths that the store was asked about.
     known: BTreeMap<StorePath, Option<Arc<ValidPath>>>,
     /// The outputs of the derivations that were read as inputs, by their names.
     outputs: BTreeMap<StorePath, BTreeMap<String, StorePath>>,
+    /// Stands in for the derivation of a build that is held back, once Nix has collected that.
+    remembered: BTreeMap<StorePath, DirectInputs>,
+    /// The inputs for which builds are held back.
+    held_for: BTreeSet<StorePath>,
 }
-
-/// Paths, each with the derivation that makes it.
-type DirectInputs = BTreeMap<StorePath, Option<StorePath>>;
 
 impl ValidPath {
     /// Whether Nix has fetched it with a signature under such a key name. Nix has checked that, and
@@ -85,6 +93,27 @@ impl ValidPath {
         !self.registration.is_ultimate && signatures.any(|signature| is_meant(signature.key_name()))
     }
 
+    /// Whether no other contents could have this path. Nix takes the content address of a signed
+    /// path on trust, so it is computed here.
+    ///
+    /// **Source**: `makeFixedOutputPath` and `compressHash` of Nix.
+    fn is_content_addressed(&self, store_dir: &StoreDir) -> bool {
+        let PathInfo { path, nar_hash, .. } = &self.info;
+        if self.info.ca.is_some() && self.info.signatures.is_empty() {
+            return true;
+        }
+        let text = format!(
+            "source:sha256:{}:{store_dir}:{}",
+            nar_hash.hex(),
+            path.name()
+        );
+        let mut hash = [0; 20];
+        for (at, byte) in NarHash::of(text.as_bytes()).as_bytes().iter().enumerate() {
+            hash[at % hash.len()] ^= byte;
+        }
+        StorePathHash::from_bytes(hash) == *path.hash()
+    }
+
     /// The output of a remote builder is not ultimate, but has no signature either.
     fn built_at(&self) -> Option<u64> {
         let is_built = self.registration.is_ultimate || self.info.signatures.is_empty();
@@ -92,50 +121,112 @@ impl ValidPath {
     }
 }
 
-impl Inputs {
-    /// Returns the places of the builds too, for the first call of [`Inputs::follow`].
-    pub fn of(builds: Vec<ValidPath>) -> (Inputs, Vec<usize>) {
-        let mut inputs = Inputs::default();
-        for build in builds {
-            inputs.all.push(Input {
-                path: build.info.path.clone(),
-                derivation: None,
-                built_at: build.built_at(),
-                valid: Some(Arc::new(build)),
-                used_by: Vec::new(),
-            });
+impl Input {
+    /// Unknown contents get a hash that no build has, so that no clean build vouches for them.
+    pub fn nar_hash(&self) -> NarHash {
+        let valid = self.valid.as_ref();
+        valid.map_or_else(|| NarHash::of(b""), |valid| valid.info.nar_hash)
+    }
+
+    /// Nix's metadata, as far as that is known.
+    pub fn info(&self) -> PathInfo {
+        match &self.valid {
+            Some(valid) => valid.info.clone(),
+            None => PathInfo::new(self.path.clone(), self.nar_hash(), 0),
         }
-        inputs.builds = inputs.all.len();
-        let places = (0..inputs.builds).collect();
-        (inputs, places)
     }
 
-    /// The input at a place.
-    pub fn get(&self, place: usize) -> &Input {
-        &self.all[place]
+    /// Whether it is reserved, by its path or by its derivation.
+    pub fn is_among(&self, reservations: &ExecReservations) -> bool {
+        reservations.covers(&self.path, self.derivations().next())
     }
 
-    /// Adds the inputs of the paths at `places` with their runtime closures, and returns the new places.
+    fn derivations(&self) -> impl Iterator<Item = &StorePath> {
+        let deriver = self.valid.iter().flat_map(|valid| &valid.info.deriver);
+        deriver.chain(&self.derivation)
+    }
+
+    fn derivation_text(&self, store: &impl InputStore) -> Option<String> {
+        self.derivations().find_map(|path| store.derivation(path))
+    }
+
+    fn kind(&self, store: &impl InputStore) -> Kind {
+        let name = self.path.name();
+        let is_file = || !store.is_directory(&self.path);
+        let is_script = (name.ends_with(".sh") || name.ends_with(".pl")) && is_file();
+        let Some(derivation) = self.derivations().next() else {
+            return match &self.valid {
+                Some(valid) if valid.is_content_addressed(&store.store_dir()) => {
+                    if is_script {
+                        Kind::Script
+                    } else if is_file() || !valid.info.signatures.is_empty() {
+                        Kind::Source
+                    } else {
+                        Kind::Tree
+                    }
+                }
+                Some(_) | None => Kind::Package,
+            };
+        };
+        let text = || self.derivation_text(store);
+        if is_script && text().is_some_and(|text| !allows_substitutes(&text)) {
+            Kind::Script
+        } else if derivation.name().ends_with("-env.drv")
+            // A remote builder has no derivation. Other paths of this name are directories.
+            && text().map_or_else(is_file, |text| records_shell(&text))
+        {
+            Kind::Shell
+        } else {
+            Kind::Package
+        }
+    }
+}
+
+impl Inputs {
+    /// Begins with the paths of a push. References to other paths are ignored.
+    pub fn of(paths: Vec<ValidPath>) -> Inputs {
+        let mut inputs = Inputs::default();
+        let paths: Vec<Arc<ValidPath>> = paths.into_iter().map(Arc::new).collect();
+        for valid in &paths {
+            let known = Some(Arc::clone(valid));
+            inputs.place_of(valid.info.path.clone(), known, None);
+        }
+        for (input, valid) in inputs.all.iter_mut().zip(paths) {
+            let place = |path: &StorePath| inputs.places.get(&(path.clone(), true)).copied();
+            input.facts.references = valid.info.references.iter().filter_map(place).collect();
+            inputs.known.insert(input.path.clone(), Some(valid));
+        }
+        inputs
+    }
+
+    /// Takes in what earlier attempts have found out about a queued path.
+    pub fn remember(&mut self, path: &StorePath, entry: &QueueEntry) {
+        self.held_for.extend(entry.held_for.keys().cloned());
+        self.remembered.insert(path.clone(), entry.bad_inputs());
+    }
+
+    /// Adds the inputs of the unpublished paths of a round with their runtime closures, and returns
+    /// the new places as the next round.
     ///
     /// An input with unknown contents cannot be found to be published, so it is followed at once.
     /// That is, unless a build elsewhere has used it, for which this store never needed it.
     pub fn follow<S: InputStore>(
         &mut self,
         store: &S,
-        mut places: Vec<usize>,
+        round: Range<usize>,
     ) -> Result<Range<usize>, S::Error> {
         let first = self.all.len();
+        let is_open = |input: &Input| input.valid.is_some() && !input.facts.is_published;
+        let mut places: Vec<usize> = round.filter(|place| is_open(&self.all[*place])).collect();
         while !places.is_empty() {
             let mut needs = Vec::new();
             for place in places {
-                let Input {
-                    valid, derivation, ..
-                } = &self.all[place];
-                let deriver = valid.as_ref().and_then(|valid| valid.info.deriver.as_ref());
-                let mut candidates = deriver.into_iter().chain(derivation);
-                if let Some(text) = candidates.find_map(|path| store.derivation(path)) {
-                    needs.push((place, self.direct(store, &text)));
-                }
+                let input = &self.all[place];
+                let direct = match input.derivation_text(store) {
+                    Some(text) => Some(self.direct(store, &text)),
+                    None => self.remembered.get(&input.path).cloned(),
+                };
+                needs.push((place, direct.unwrap_or_default()));
             }
             self.load(store, needs.iter().flat_map(|(_, direct)| direct.keys()))?;
             let round = self.all.len();
@@ -152,22 +243,54 @@ impl Inputs {
         Ok(first..self.all.len())
     }
 
-    /// The builds that were made with one of the inputs at `places`, each with such an input.
-    pub fn builds_with(&self, places: &[usize]) -> BTreeMap<StorePath, StorePath> {
-        let mut builds = BTreeMap::new();
-        let mut seen = BTreeSet::new();
-        let mut todo: Vec<(usize, usize)> = places.iter().map(|place| (*place, *place)).collect();
-        while let Some((place, cause)) = todo.pop() {
-            if !seen.insert(place) {
-                continue;
+    /// Adds the facts that the store has, and decides. `upstream` has the keys of the public upstreams.
+    pub fn decide(
+        &self,
+        store: &impl InputStore,
+        upstream: &TrustedKeys,
+        push: Push,
+    ) -> Vec<Decision> {
+        let store_dir = store.store_dir();
+        let completed = |input: &Input| {
+            let was_held_for = self.held_for.contains(&input.path);
+            let kind = match input.kind(store) {
+                // Nothing shows any more that it was a single file without a signature.
+                Kind::Script if was_held_for && input.valid.is_none() => Kind::Package,
+                kind => kind,
+            };
+            Facts {
+                kind,
+                was_held_for,
+                ..input.facts.clone()
             }
-            let input = &self.all[place];
-            if place < self.builds {
-                builds.insert(input.path.clone(), self.all[cause].path.clone());
+        };
+        let mut facts: Vec<Facts> = self.all.iter().map(completed).collect();
+        // Verifying the signatures of all inputs would slow each push.
+        let is_suspect = |facts: &Facts| {
+            facts.privacy != Privacy::Public
+                || facts.quarantined != Quarantined::No
+                || facts.is_reserved
+                || facts.kind == Kind::Tree
+        };
+        for (place, input) in self.all.iter().enumerate() {
+            let references = &input.facts.references;
+            let mut concerned = references.iter().chain([&place]);
+            if let Some(ValidPath { info, .. }) = input.valid.as_deref()
+                && concerned.any(|place| is_suspect(&facts[*place]))
+                && !matches!(input.facts.privacy, Privacy::Private { .. })
+                && upstream
+                    .verify(&info.fingerprint(&store_dir), &info.signatures)
+                    .is_some()
+            {
+                facts[place].is_signed_by_upstream = true;
+                for reference in references.iter().filter(|reference| **reference != place) {
+                    let valid = self.all[*reference].valid.as_ref();
+                    facts[*reference].is_source_of_upstream =
+                        valid.is_some_and(|valid| valid.is_content_addressed(&store_dir));
+                }
             }
-            todo.extend(input.used_by.iter().map(|user| (*user, cause)));
         }
-        builds
+        holds::decide(&facts, push)
     }
 
     /// The direct inputs of derivations, and all that those refer to.
@@ -247,36 +370,46 @@ impl Inputs {
         };
         let valid = self.known.get(&path).cloned().flatten();
         let valid = valid.filter(|valid| !is_replaced(valid));
-        let mut todo = vec![(user, path, derivation, valid)];
-        while let Some((user, path, derivation, valid)) = todo.pop() {
-            let next = self.all.len();
-            let key = (path.clone(), valid.is_some());
-            let place = *self.places.entry(key).or_insert(next);
-            if place == next {
-                for reference in valid.iter().flat_map(|valid| &valid.info.references) {
-                    let valid = self.known.get(reference).cloned().flatten();
-                    todo.push((place, reference.clone(), None, valid));
-                }
-                self.all.push(Input {
-                    path,
-                    derivation: None,
-                    built_at: valid.as_ref().map_or(used_at, |valid| valid.built_at()),
-                    valid,
-                    used_by: Vec::new(),
-                });
+        let mut next = self.all.len();
+        let place = self.place_of(path, valid, used_at);
+        self.all[user].facts.inputs.push(place);
+        let input = &mut self.all[place];
+        input.derivation = input.derivation.take().or(derivation);
+        while let Some(input) = self.all.get(next) {
+            let valid = input.valid.clone();
+            for reference in valid.iter().flat_map(|valid| &valid.info.references) {
+                let valid = self.known.get(reference).cloned().flatten();
+                let place = self.place_of(reference.clone(), valid, used_at);
+                self.all[next].facts.references.push(place);
             }
-            let input = &mut self.all[place];
-            input.derivation = input.derivation.take().or(derivation);
-            input.used_by.push(user);
+            next += 1;
         }
+    }
+
+    /// Adds a path unless it is there.
+    fn place_of(
+        &mut self,
+        path: StorePath,
+        valid: Option<Arc<ValidPath>>,
+        used_at: Option<u64>,
+    ) -> usize {
+        let key = (path.clone(), valid.is_some());
+        *self.places.entry(key).or_insert_with(|| {
+            self.all.push(Input {
+                facts: Facts::default(),
+                derivation: None,
+                built_at: valid.as_ref().map_or(used_at, |valid| valid.built_at()),
+                path,
+                valid,
+            });
+            self.all.len() - 1
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-
-    use attic_store::{NarHash, StorePathHash};
 
     use super::*;
 
@@ -295,6 +428,10 @@ mod tests {
 
         fn derivation(&self, path: &StorePath) -> Option<String> {
             self.derivations.get(path).cloned()
+        }
+
+        fn is_directory(&self, _: &StorePath) -> bool {
+            false
         }
 
         fn closure(&self, _: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, Infallible> {
@@ -338,18 +475,16 @@ mod tests {
 
         /// The inputs of `app`, with `?` after those whose contents are unknown.
         fn inputs_of_app(&self, published: &[&str]) -> String {
-            let (mut inputs, mut open) = Inputs::of(vec![self.valid[&path("app")].clone()]);
+            let mut inputs = Inputs::of(vec![self.valid[&path("app")].clone()]);
             let mut names = BTreeSet::new();
-            while !open.is_empty() {
-                let Ok(new) = inputs.follow(self, std::mem::take(&mut open));
-                for place in new {
-                    let Input { path, valid, .. } = inputs.get(place);
-                    assert_eq!(inputs.builds_with(&[place]).len(), 1);
-                    let doubt = if valid.is_some() { "" } else { "?" };
-                    names.insert(format!("{}{doubt}", path.name()));
-                    if valid.is_some() && !published.contains(&path.name()) {
-                        open.push(place);
-                    }
+            let mut round = 0..1;
+            while !round.is_empty() {
+                let Ok(next) = inputs.follow(self, round);
+                round = next;
+                for input in &mut inputs.all[round.clone()] {
+                    let doubt = if input.valid.is_some() { "" } else { "?" };
+                    names.insert(format!("{}{doubt}", input.path.name()));
+                    input.facts.is_published = published.contains(&input.path.name());
                 }
             }
             Vec::from_iter(names).join(" ")

@@ -1,19 +1,21 @@
-//! Keeps back a shared build that was made with a private path. Blocking.
+//! Judges a local build by its inputs, with the facts that the node has. Blocking.
 
 use std::collections::BTreeSet;
-use std::{io, mem};
+use std::io;
 
 use attic_p2p::ids::CacheId;
 use attic_store::{PathInfo, StorePathHash, TrustedKeys};
 use parking_lot::Mutex;
 
+use crate::api::path_filter::UpstreamKeys;
+use crate::caches::Cache;
 use crate::caches::privacy::{Knowledge, PrivacyVersion};
 use crate::nix_store::catalog::Catalog;
-use crate::nix_store::inputs::{Inputs, Registration, ValidPath};
+use crate::nix_store::holds::{Decision, Privacy, Push, Pusher};
+use crate::nix_store::inputs::{Input, Inputs, Registration, ValidPath};
 
+#[derive(Default)]
 pub(super) struct PrivateInputs {
-    /// The inputs of what these have signed are not followed.
-    public_keys: TrustedKeys,
     judged: Mutex<Judged>,
 }
 
@@ -25,21 +27,20 @@ struct Judged {
 }
 
 impl PrivateInputs {
-    pub(super) fn new(public_keys: TrustedKeys) -> PrivateInputs {
-        PrivateInputs {
-            public_keys,
-            judged: Mutex::default(),
-        }
-    }
-
     /// Whether a local build was made with a path that not all readers of the cache may see.
     pub(super) fn has_any(
         &self,
         catalog: &Catalog,
         knowledge: &Knowledge,
-        id: CacheId,
+        cache: &Cache,
         build: &PathInfo,
     ) -> bool {
+        let Some(id) = cache.settings.shared_as else {
+            return false;
+        };
+        if !knowledge.has_private_caches() {
+            return false;
+        }
         let key = (id, *build.path.hash());
         let is_current = |judged: &Judged| judged.version.as_ref() == Some(&knowledge.version);
         {
@@ -48,7 +49,8 @@ impl PrivateInputs {
                 return false;
             }
         }
-        if !matches!(self.find(catalog, knowledge, id, build), Ok(false)) {
+        let decision = judge(catalog, knowledge, cache, build.clone(), |_| {});
+        if !decision.is_ok_and(|decision| decision.bad_inputs.is_empty()) {
             return true;
         }
         let mut judged = self.judged.lock();
@@ -59,41 +61,62 @@ impl PrivateInputs {
         judged.clean.insert(key);
         false
     }
+}
 
-    fn find(
-        &self,
-        catalog: &Catalog,
-        knowledge: &Knowledge,
-        cache: CacheId,
-        build: &PathInfo,
-    ) -> io::Result<bool> {
-        let is_upstream = |name: &str| self.public_keys.keys().iter().any(|key| key.name() == name);
-        let (mut inputs, mut open) = Inputs::of(vec![ValidPath {
-            info: build.clone(),
-            registration: Registration {
-                is_ultimate: true,
-                at: None,
-            },
-        }]);
-        while !open.is_empty() {
-            for place in inputs.follow(catalog, mem::take(&mut open))? {
-                let input = inputs.get(place);
-                let audience = match &input.valid {
-                    Some(valid) => knowledge.of_path(&valid.info),
-                    None => knowledge.of_hash(cache, input.path.hash()),
-                };
-                if audience.excludes(cache) {
-                    return Ok(true);
-                }
-                if let Some(valid) = &input.valid
-                    && !valid.is_fetched_with(is_upstream)
-                    && !knowledge.is_published(&valid.info)
-                {
-                    open.push(place);
-                }
-            }
+/// Decides on a build as the service would. `complete` may add to the facts of each path.
+pub(super) fn judge(
+    catalog: &Catalog,
+    knowledge: &Knowledge,
+    cache: &Cache,
+    info: PathInfo,
+    complete: impl Fn(&mut Input),
+) -> io::Result<Decision> {
+    let mut upstream = UpstreamKeys::all_of(&cache.view());
+    let keys = [upstream.keys.keys(), knowledge.public_keys().keys()];
+    upstream.keys = TrustedKeys::new(keys.concat());
+    let registration = Registration {
+        is_ultimate: true,
+        at: None,
+    };
+    let mut inputs = Inputs::of(vec![ValidPath { info, registration }]);
+    let build = &mut inputs.all[0];
+    build.facts.is_queued = true;
+    build.facts.is_missing = true;
+    complete(build);
+    let _search = catalog.search();
+    let mut round = 0..1;
+    while !round.is_empty() {
+        round = inputs.follow(catalog, round)?;
+        for input in &mut inputs.all[round.clone()] {
+            input.facts.privacy = privacy_of(knowledge, cache, input);
+            input.facts.is_published = input.valid.as_ref().is_some_and(|valid| {
+                valid.is_fetched_with(|name| upstream.has_name(name))
+                    || knowledge.is_published(&valid.info)
+            });
+            complete(input);
         }
-        Ok(false)
+    }
+    let push = Push {
+        pusher: Pusher::Queue,
+        is_public: cache.settings.public,
+    };
+    Ok(inputs.decide(catalog, &upstream.keys, push).swap_remove(0))
+}
+
+fn privacy_of(knowledge: &Knowledge, cache: &Cache, input: &Input) -> Privacy {
+    let Some(id) = cache.settings.shared_as else {
+        return Privacy::Public;
+    };
+    let audience = match &input.valid {
+        Some(valid) => knowledge.of_path(&valid.info),
+        None => knowledge.of_hash(id, input.path.hash()),
+    };
+    if !audience.excludes(id) {
+        return Privacy::Public;
+    }
+    Privacy::Private {
+        is_held: knowledge.is_held(input.path.hash()),
+        is_signed: !knowledge.facts(&input.info()).signed_by.is_empty(),
     }
 }
 

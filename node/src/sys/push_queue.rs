@@ -44,7 +44,13 @@ pub struct QueueEntry {
     /// Reason for the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// The private and quarantined paths that it was built with, if it is held back.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub held_for: DirectInputs,
 }
+
+/// Paths, each with the derivation that makes it.
+pub type DirectInputs = BTreeMap<StorePath, Option<StorePath>>;
 
 impl QueueEntry {
     /// An entry added at `since` and due immediately.
@@ -53,6 +59,20 @@ impl QueueEntry {
             since,
             ..QueueEntry::default()
         }
+    }
+
+    /// [`QueueEntry::held_for`], or the one input that version 0.5.0 has named in the reason.
+    pub(crate) fn bad_inputs(&self) -> DirectInputs {
+        let reason = self.reason.as_deref().unwrap_or_default();
+        let mut inputs = self.held_for.clone();
+        if let Some((input, _)) = reason
+            .strip_prefix(HAS_INPUT)
+            .and_then(|rest| rest.split_once(','))
+            && let Ok(input) = input.parse()
+        {
+            inputs.entry(input).or_default();
+        }
+        inputs
     }
 
     /// False for a private or quarantined path that is queued only because a build needs it.
@@ -88,10 +108,7 @@ impl HoldCause {
         if path == needed {
             format!("it {}", self.words())
         } else if is_input {
-            format!(
-                "it may have parts of its input {needed}, which {}",
-                self.words()
-            )
+            format!("{HAS_INPUT}{needed}, which {}", self.words())
         } else {
             format!("it needs {needed}, which {}", self.words())
         }
@@ -133,14 +150,25 @@ pub fn visit_records(path: &Path, mut visit: impl FnMut(Record)) -> io::Result<(
 
 /// Whether a path waits in the queue for its first attempt, or is being pushed. Blocks.
 pub(crate) fn is_about_to_be_pushed(dir: &Path, path: &StorePath) -> bool {
-    let mut is_queued = false;
+    has_record(dir, |record| {
+        record.path == *path && record.entry.reason.is_none()
+    })
+}
+
+/// Whether one of the paths was held back at its last attempt. Blocks.
+pub(crate) fn holds_back(dir: &Path, paths: &[StorePath]) -> bool {
+    has_record(dir, |record| {
+        paths.contains(&record.path) && HoldCause::of(&record.entry).is_some()
+    })
+}
+
+fn has_record(dir: &Path, is_wanted: impl Fn(&Record) -> bool) -> bool {
+    let mut is_found = false;
     for name in RECORD_FILES {
         // `status` reports a queue that cannot be read.
-        let _ = visit_records(&dir.join(name), |record| {
-            is_queued |= record.path == *path && record.entry.reason.is_none();
-        });
+        let _ = visit_records(&dir.join(name), |record| is_found |= is_wanted(&record));
     }
-    is_queued
+    is_found
 }
 
 /// Whether a worker has run on this queue, and none does now. Blocks.
@@ -243,6 +271,7 @@ pub const LOCK: &str = "lock";
 pub const TARGET: &str = "target";
 /// Records go from the first file to the last, and are in two of them for a moment.
 pub const RECORD_FILES: [&str; 3] = [INCOMING, TAKEN, PENDING];
+const HAS_INPUT: &str = "it may have parts of its input ";
 /// Enough for a worker to restart, or to try again a few times.
 const GRACE_SECONDS: u64 = 15;
 const TURN_SECONDS_MAX: u64 = 30 * 60;

@@ -1,8 +1,11 @@
 //! Unattended pushing of the host's builds.
 
+mod builder;
 mod fake_nix;
 mod health;
+mod holds;
 mod inputs;
+mod shells;
 mod workers;
 
 use std::fs::{self, Permissions};

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
+use attic_node_core::nix_store::holds::Pusher;
 use tokio::time::{sleep, timeout};
 
 use super::{identity, settings};
@@ -13,7 +14,6 @@ use crate::exit::{CliError, Result, fail_with};
 use crate::format::{chain, count};
 use crate::nix::LocalStore;
 use crate::nix::built::Built;
-use crate::push::private::PrivatePaths;
 use crate::sending::{note_nothing_built, observer};
 use crate::show::cluster::show_left;
 use crate::signals::interruptible;
@@ -113,14 +113,19 @@ async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
     }
     let context = job.context(ui);
     let args = job.send_args();
-    let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, true))?;
-    pusher.reservations = Some(job.dir.reservations());
-    pusher.job_start = job.mark;
-    pusher.private_inputs = PrivatePaths::Report;
+    let mut pusher = BatchPusher::new(
+        &context,
+        &job.cache,
+        &args,
+        Pusher::Job,
+        observer(ui, false, true),
+    )?;
+    pusher.judge.reservations = Some(job.dir.reservations());
+    pusher.judge.job_start = job.mark;
     let run = job.run();
     pusher.excluded = Some(run.excluded.clone());
     if let Some(start) = job.mark {
-        let store = pusher.store.clone();
+        let store = pusher.judge.store.clone();
         Unhooked {
             run: run.clone(),
             store,

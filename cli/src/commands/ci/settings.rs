@@ -18,6 +18,7 @@ use crate::machine::{Machine, daemon, token};
 use crate::nix::LocalStore;
 use crate::nix::effect::Settings;
 use crate::nix_conf::Substituter;
+use crate::steps::private_builds::OtherPusher;
 use crate::ui::Ui;
 use crate::unattended::job::Job;
 
@@ -76,6 +77,7 @@ pub(super) fn add(
             ui.warn("a single-user Nix cannot read root's token for this private cache: run `ci` without sudo");
         }
     }
+    let other = private.and_then(|_| OtherPusher::find(&settings, &job.cache));
     // The script could never be removed again beside a daemon that keeps its settings.
     if !job.is_read_only && !daemon::is_run_by_hand() {
         let hook = RunHook {
@@ -83,14 +85,23 @@ pub(super) fn add(
             queue: job.run().queue.dir().to_owned(),
             gcroots: store.gcroots(),
             reservations: Vec::new(),
-            is_exclusive: false,
+            is_exclusive: other.is_some(),
         };
         wanted.job_hook = Hook::running(
             hook.script(hook::configured(&settings).filter(|next| !hook::is_of_job(next))),
         );
     }
     wanted.job_cache = Some(substituter);
-    match machine.apply(&wanted, Restart::AfterBuilds) {
+    let applied = machine.apply(&wanted, Restart::AfterBuilds);
+    if let Some(other) = other
+        && (!wanted.job_hook.is_wanted() || matches!(applied, Err(CliError::LeftToOwner(_))))
+    {
+        other.warn(
+            ui,
+            "Nix does not run the job's hook, which would prevent that",
+        );
+    }
+    match applied {
         Err(CliError::LeftToOwner(rest)) => {
             ui.warn(format_args!(
                 "builds may not use the cache, but are pushed: {rest}"

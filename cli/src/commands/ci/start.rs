@@ -4,6 +4,7 @@ use std::{env, fs};
 
 use attic_node_core::api::cluster::ticket_may_write;
 use attic_node_core::api::{JoinRequest, ticket_cluster};
+use attic_node_core::nix_store::holds::Pusher;
 
 use super::{finish, identity, settings};
 use crate::args::unattended::CiStartArgs;
@@ -17,6 +18,7 @@ use crate::nix::LocalStore;
 use crate::sending::{check_cache, observer};
 use crate::signals::interruptible;
 use crate::steps::joining::{self, Joined};
+use crate::steps::private_builds::warn_of_shared_builds;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::Job;
 use crate::unattended::job::dir::JobDir;
@@ -180,6 +182,9 @@ async fn set_up(
         substituter,
         (!cache.public).then_some(&client),
     )?;
+    if !cache.public {
+        warn_of_shared_builds(given, &job.cache).await;
+    }
     if !job.has_node() && given.global_args().ca_file.is_some() {
         ui.hint("Nix does not read --ca-file: it needs that certificate among the system's, or in its daemon's NIX_SSL_CERT_FILE");
     }
@@ -247,7 +252,13 @@ async fn check_push(ui: &Ui, job: &Job) -> Result<()> {
 async fn inherit(ui: &Ui, job: &Job) -> Result<()> {
     let context = job.context(ui);
     let args = job.send_args();
-    let pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, false))?;
+    let pusher = BatchPusher::new(
+        &context,
+        &job.cache,
+        &args,
+        Pusher::Job,
+        observer(ui, false, false),
+    )?;
     job.run().inherit(ui, &pusher).await
 }
 

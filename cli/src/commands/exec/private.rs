@@ -1,11 +1,11 @@
 //! Keeps the builds for a private cache from this machine's service, which may push to a public one.
 //!
 //! If Nix runs in the command's own process, the service's hook sees from its environment that the
-//! build is not for it. A daemon's hook cannot, so the node is told of each build as it begins.
+//! build is not for it, and reserves it. A daemon's hook cannot, so the node is told of each build as it begins.
 
 use std::mem;
 
-use attic_node_core::api::sharing::{Reservations, ShareState};
+use attic_node_core::api::sharing::Reservations;
 use attic_node_core::sys::push_queue::reservations::RENEW_EVERY;
 use attic_store::{CacheName, StorePath};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -15,9 +15,8 @@ use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::format::chain;
-use crate::machine::hook;
-use crate::machine::unit::pushed_cache;
 use crate::nix::effect::Settings;
+use crate::steps::private_builds::{OtherPusher, warn_of_shared_builds};
 
 /// Tells the node of builds.
 pub(super) struct Reserver {
@@ -31,22 +30,14 @@ impl Reserver {
     /// Warns where the builds would become public all the same. `None` if nothing else pushes them.
     pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Reserver> {
         warn_of_shared_builds(context, cache).await;
-        let settings = Settings::of_user().unwrap_or_default();
-        let service_cache = pushed_cache(&settings);
-        if service_cache.as_ref() == Some(cache)
-            || (service_cache.is_none() && hook::in_use(&settings).is_none_or(hook::is_of_job))
-        {
-            return None;
-        }
+        let other = OtherPusher::find(&Settings::of_user().unwrap_or_default(), cache)?;
         let mut reservations = Reservations {
             exec: std::process::id().into(),
             ..Reservations::default()
         };
         if let Err(cause) = send(context, &mut reservations).await {
-            let to = service_cache.map_or("its own cache".to_owned(), |name| format!("\"{name}\""));
-            context.ui.warn(format_args!(
-                "this machine may also push these builds to {to}, which may be public: its node cannot be told to leave them out: {cause}"
-            ));
+            let reason = format!("its node cannot be told to leave them out: {cause}");
+            other.warn(&context.ui, &reason);
             context.ui.hint(
                 "start or upgrade the service with `sudo attic-node install`, or end its pushes with `sudo attic-node install --no-push`",
             );
@@ -66,23 +57,6 @@ impl Reserver {
         drop(self.stop);
         // The task only sends, and warns by itself.
         let _ = self.task.await;
-    }
-}
-
-async fn warn_of_shared_builds(context: &Context, cache: &CacheName) {
-    let Ok(node) = context.own_node() else {
-        return;
-    };
-    if let Ok(sharing) = node.sharing().await
-        && sharing.offer.includes_builds()
-        && !matches!(sharing.offer.state, ShareState::Off | ShareState::Undecided)
-    {
-        context.ui.warn(format_args!(
-            "this machine shares its builds, so members can fetch these through a public cache until they are in \"{cache}\""
-        ));
-        context
-            .ui
-            .hint("to prevent that, run `sudo attic-node share pause` first");
     }
 }
 

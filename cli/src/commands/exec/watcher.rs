@@ -38,8 +38,8 @@ pub(super) struct Watcher {
 
 enum Way {
     Hook {
-        /// The hook that Nix would run without ours.
-        next: Option<String>,
+        /// The script for processes that outlive the command.
+        afterwards: String,
     },
     Socket {
         daemon: PathBuf,
@@ -101,10 +101,10 @@ impl Watcher {
             files::write(&file, hook.script(next).as_bytes(), 0o700)
                 .map_err(CliError::file("write", &file))?;
             config += &format!("\n{} = {}", hook::SETTING, file.display());
-            let next = next.map(str::to_owned);
+            let afterwards = hook.passing_script(next);
             Watcher {
                 place,
-                way: Way::Hook { next },
+                way: Way::Hook { afterwards },
             }
         };
         command.env("NIX_CONFIG", config);
@@ -117,9 +117,8 @@ impl Watcher {
     pub(super) async fn stop(self) -> Result<()> {
         let mut is_complete = true;
         let replaced = match self.way {
-            Way::Hook { next } => {
-                let script = hook::passing_script(next.as_deref());
-                files::write(&self.place.dir.join(HOOK), script.as_bytes(), 0o700)
+            Way::Hook { afterwards } => {
+                files::write(&self.place.dir.join(HOOK), afterwards.as_bytes(), 0o700)
             }
             Way::Socket {
                 daemon,

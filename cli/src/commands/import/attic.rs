@@ -15,7 +15,6 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::import::attic::{Attic, AtticCache, Storage};
-use crate::push::private::PrivatePaths;
 
 /// Imports each cache in turn. Failing to create one cache does not affect the others.
 pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> {
@@ -86,7 +85,7 @@ impl Import<'_> {
             cache: cache.name.clone(),
             exists: target != Target::New || !self.how.dry_run,
             // A public cache gets only paths that were public in attic.
-            private: PrivatePaths::Ignore,
+            may_disclose: false,
             store_dir: cache.store_dir.clone(),
             nars: attic.clone(),
         };

@@ -98,9 +98,6 @@ fn describe(verdict: &SendVerdict, cache: &CacheName) -> (&'static str, String) 
         SendVerdict::NoRoom { room, .. } => {
             exceeds(*room, "that fit below the size cap of the node")
         }
-        SendVerdict::HeldBack { needed, cause, .. } => {
-            ("fail", format!("{needed} {}", cause.words()))
-        }
     }
 }
 

@@ -72,9 +72,27 @@ impl Wanted {
     }
 }
 
-pub(super) async fn select(args: &PushArgs) -> Result<Selection> {
+/// Those of the command line, and of standard input.
+pub(super) async fn arguments(args: &PushArgs) -> Result<Vec<PathBuf>> {
     let mut arguments = args.paths.clone();
-    let from_stdin = args.stdin;
+    if args.stdin {
+        arguments.extend(spawn_blocking(read_lines).await??);
+    }
+    Ok(arguments)
+}
+
+/// Whether [`select`] may have Nix build.
+pub(super) fn may_build(args: &PushArgs, arguments: &[PathBuf]) -> bool {
+    !args.dry_run && (args.build_closure || has_flake(arguments))
+}
+
+fn has_flake(arguments: &[PathBuf]) -> bool {
+    arguments
+        .iter()
+        .any(|argument| FlakeOutput::parse(argument).is_some())
+}
+
+pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<Selection> {
     let send = args.send.clone();
     let wanted = Wanted {
         extent: send.extent(),
@@ -84,14 +102,7 @@ pub(super) async fn select(args: &PushArgs) -> Result<Selection> {
     };
     let selected = spawn_blocking(move || {
         let named = send.store.as_deref().map(LocalStore::named).transpose()?;
-        if from_stdin {
-            arguments.extend(read_lines()?);
-        }
-        if wanted.flake_inputs
-            && arguments
-                .iter()
-                .all(|argument| FlakeOutput::parse(argument).is_none())
-        {
+        if wanted.flake_inputs && !has_flake(&arguments) {
             return Err(CliError::Usage(
                 "--flake-inputs needs a flake among the paths, such as .#default".to_owned(),
             ));
@@ -108,11 +119,7 @@ impl Selection {
     /// Tries the usual store first. Asking Nix for its settings would start Nix once more, which
     /// takes about as long as the query itself.
     fn of_system(arguments: &[PathBuf], wanted: Wanted) -> Result<Selection> {
-        if wanted.build_closure
-            || arguments
-                .iter()
-                .any(|argument| FlakeOutput::parse(argument).is_some())
-        {
+        if wanted.build_closure || has_flake(arguments) {
             // A build that fails must not run twice.
             return Selection::of(LocalStore::system(), arguments, wanted);
         }

@@ -41,6 +41,7 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
         untold: Vec::new(),
         skip_signed_by: keys.iter().map(|key| key.public().to_string()).collect(),
         upstream_key_names: Vec::new(),
+        public_upstream_keys: Vec::new(),
         cache_everything: false,
         store_dir: "/nix/store".into(),
         public_key: "main:x".into(),

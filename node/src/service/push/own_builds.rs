@@ -245,6 +245,11 @@ impl<'a> Search<'a> {
         let (sample, rest) = queued.split_at(queued.len().min(SAMPLE_LEN));
         let mut hashes: Vec<StorePathHash> = sample.iter().map(|(path, _)| *path.hash()).collect();
         hashes.retain(|hash| !self.copies.is_with_team(*hash));
+        if reason == OnlyHere::HeldBack && !hashes.is_empty() {
+            // The next attempt drops these.
+            let knowledge = self.services.local.privacy.now();
+            hashes.retain(|hash| !knowledge.is_held(hash));
+        }
         let mut paths = hashes.len() as u64;
         let mut bytes = 0;
         if !hashes.is_empty() {

@@ -96,6 +96,7 @@ pub(crate) fn plan(
     // A time in the future comes from a clock that is ahead, and would make a new build look old.
     quarantined_at.retain(|_, at| *at <= unix_now());
     let view = cache.view();
+    let public_keys = local.privacy.public_keys.keys();
     let hindrance = Hindrance::of(services, cache);
     let planned = if plan.dry_run {
         Vec::new()
@@ -114,6 +115,7 @@ pub(crate) fn plan(
         untold: unannounced,
         skip_signed_by: view.skip_signed_by,
         upstream_key_names: view.upstream_key_names,
+        public_upstream_keys: public_keys.iter().map(ToString::to_string).collect(),
         cache_everything: view.cache_everything,
         store_dir: view.store_dir,
         public_key: view.public_key,

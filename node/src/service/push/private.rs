@@ -107,9 +107,19 @@ fn report(
         facts
             .held_by
             .retain(|cache| may_ask(services, caller, cache));
+        let is_held = knowledge.has_any(&facts.held_by, &hash);
+        let is_unsigned = facts.signed_by.is_empty();
         match audience(facts) {
             Audience::Everybody => {}
-            Audience::ReadersOf(_) => report.private.push(hash),
+            Audience::ReadersOf(_) => {
+                report.private.push(hash);
+                if is_held {
+                    report.held.push(hash);
+                }
+                if is_unsigned {
+                    report.unsigned.push(hash);
+                }
+            }
             Audience::Unknown(_) => report.unknown.push(hash),
         }
     }

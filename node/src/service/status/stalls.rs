@@ -1,10 +1,11 @@
 //! Finds work that makes no progress: builds to push, Nix's use of the node, and the cluster's logs.
 
+use std::cell::LazyCell;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::StorePath;
+use attic_store::{StorePath, StorePathHash};
 
 use crate::api::insight::Problem;
 use crate::api::insight::Severity::{Notice, Warning};
@@ -40,9 +41,11 @@ impl Stalls {
             .blocking(|services| {
                 let dir = services.local.data.queue();
                 let queue = services.probes.queue(&dir);
+                let knowledge = LazyCell::new(|| services.local.privacy.now());
+                let is_private = |hash: &StorePathHash| !knowledge.holders(hash).held_by.is_empty();
                 Stalls {
                     own_builds: own_builds::all(services, &queue.entries),
-                    dropped: Dropped::of(&dir, unix_now()),
+                    dropped: Dropped::of(&dir, unix_now(), is_private),
                     held_back: held_back(services, &queue),
                     is_cut_off: services
                         .cluster
@@ -133,13 +136,13 @@ fn dropped(dropped: Dropped) -> Option<Problem> {
     ))
 }
 
-/// Any user can reserve a build, and the node cannot tell whether an `exec` has pushed it.
+/// Any user can reserve a build, and an `exec` may be killed before it has pushed one.
 fn reserved(builds: u64) -> Option<Problem> {
     if builds == 0 {
         return None;
     }
     Some(Notice.of(
-        format!("Builds were left to an `exec` for a private cache in the last seven days: {builds}"),
+        format!("Builds were left to an `exec` for a private cache in the last seven days, and are not in one: {builds}"),
         "",
         "The service does not push them. If nobody ran one, another user has reserved them: send yours with `attic-node push CACHE PATH`.",
     ))
@@ -148,11 +151,13 @@ fn reserved(builds: u64) -> Option<Problem> {
 /// A path that was pushed by hand stays in the queue until its next attempt, and does not count.
 fn held_back(services: &Services, queue: &QueueHealth) -> Option<Problem> {
     let target = own_builds::queue_target(services);
+    let knowledge = LazyCell::new(|| services.local.privacy.now());
     let is_pushed = |path: &StorePath| {
-        target.as_ref().is_some_and(|target| {
+        let is_in_target = target.as_ref().is_some_and(|target| {
             let listed = services.local.store.listed_path(&target.cache, path.hash());
             listed.is_ok_and(|row| row.is_some())
-        })
+        });
+        is_in_target || knowledge.is_held(path.hash())
     };
     let (path, reason) = queue
         .held_back(unix_now())

@@ -1,12 +1,15 @@
 //! Counts the builds that left a queue without being pushed.
 //!
 //! **Shape** of `dropped/`: a file for each day, named by the days since 1970, with a byte for each
-//! build. So hooks and workers can add to it without a lock, and it stays small.
+//! build. So hooks and workers can add to it without a lock, and it stays small. A build that was left
+//! to another command is an empty file in `reserved/`, named by its hash, until a private cache has it.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use attic_store::{StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
 /// The numbers of builds that were dropped in the last seven days.
@@ -19,7 +22,7 @@ pub struct Dropped {
     pub too_old: u64,
     /// The queue was full.
     pub queue_full: u64,
-    /// They were left to an `exec` for a private cache.
+    /// They were left to a command for a private cache, and no such cache has got them.
     pub reserved: u64,
 }
 
@@ -33,14 +36,27 @@ pub enum DropCause {
     TooOld = b'o',
     /// See [`Dropped::queue_full`].
     QueueFull = b'f',
-    /// See [`Dropped::reserved`].
+    /// See [`Dropped::reserved`]. Only version 0.5.0 counts them this way.
     Reserved = b'r',
 }
 
 impl Dropped {
-    /// Reads the counts of a queue, and deletes those that are too old.
-    pub fn of(queue: &Path, now: u64) -> Dropped {
+    /// Reads the counts of a queue. Deletes those that are too old, and the reserved builds that have
+    /// reached a private cache.
+    pub fn of(queue: &Path, now: u64, is_private: impl Fn(&StorePathHash) -> bool) -> Dropped {
         let mut dropped = Dropped::default();
+        let reserved = fs::read_dir(queue.join(DIR).join(RESERVED));
+        for file in reserved.into_iter().flatten().flatten() {
+            let since = file
+                .metadata()
+                .map_or(0, |file| file.mtime().cast_unsigned());
+            let hash = file.file_name().to_string_lossy().parse();
+            if now.abs_diff(since) > DAYS_KEPT * DAY || hash.is_ok_and(|hash| is_private(&hash)) {
+                let _ = fs::remove_file(file.path());
+            } else {
+                dropped.reserved += 1;
+            }
+        }
         for file in fs::read_dir(queue.join(DIR))
             .into_iter()
             .flatten()
@@ -64,6 +80,13 @@ impl Dropped {
         dropped
     }
 
+    /// Notes a build that the queue has left to another command.
+    pub fn add_reserved(queue: &Path, build: &StorePath) -> io::Result<()> {
+        let dir = queue.join(DIR).join(RESERVED);
+        fs::create_dir_all(&dir)?;
+        File::create(dir.join(build.hash().to_string())).map(drop)
+    }
+
     /// Counts more builds in a queue.
     pub fn add(queue: &Path, cause: DropCause, builds: usize, now: u64) -> io::Result<()> {
         if builds == 0 {
@@ -78,6 +101,7 @@ impl Dropped {
 }
 
 const DIR: &str = "dropped";
+const RESERVED: &str = "reserved";
 const DAY: u64 = 86_400;
 const DAYS_KEPT: u64 = 7;
 
@@ -93,7 +117,7 @@ mod tests {
         Dropped::add(queue, DropCause::QueueFull, 1, 103 * DAY).unwrap();
         Dropped::add(queue, DropCause::TooOld, 3, 103 * DAY).unwrap();
         let counts = |day| {
-            let dropped = Dropped::of(queue, day * DAY);
+            let dropped = Dropped::of(queue, day * DAY, |_| false);
             [dropped.collected, dropped.too_old, dropped.queue_full]
         };
         assert_eq!(counts(107), [2, 3, 1]);

@@ -1,7 +1,7 @@
 //! The builds of an `exec`, which another pusher on the machine leaves to it.
 //!
 //! A reservation is an empty file, named after a path or a derivation. For as long as a CI job runs, it has
-//! a directory in which any user can make them. In the service's queue, the node makes them for `exec`.
+//! a directory in which any user can make them. In the service's queue, the node and the hook make them.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -39,22 +39,18 @@ impl ExecReservations {
         let _ = File::create_new(self.0.join(path.to_string()));
     }
 
-    /// Adds the reservations of the `exec` with this id, and notes whether it still runs. Blocks.
+    /// Adds reservations to a queue. Blocks.
     ///
     /// **Errors**: `QuotaExceeded` if there would be too many; none is added then.
-    pub(crate) fn renew(&self, exec: u64, paths: &[StorePath], is_over: bool) -> io::Result<()> {
-        // Concurrent requests must not count the same room.
-        static RENEWING: Mutex<()> = Mutex::new(());
-        let _renewing = RENEWING.lock();
+    pub fn add_all(&self, paths: &[StorePath]) -> io::Result<()> {
         let running = self.0.join(RUNNING);
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&running)?;
         let has_room = || count(&self.0) + count(&running) + paths.len() < FILES_MAX;
-        if is_over || !has_room() {
-            remove_older(&self.0, RESERVATIONS_LAST);
-            remove_older(&running, RUNNING_LASTS);
+        if !has_room() {
+            self.remove_expired();
             if !has_room() {
                 let message = format!(
                     "the queue is at its limit of {FILES_MAX} reserved builds; each expires after 8 days"
@@ -62,16 +58,30 @@ impl ExecReservations {
                 return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
             }
         }
-        let touch = |file: PathBuf| File::create(file)?.set_modified(SystemTime::now());
         for path in paths {
-            touch(self.0.join(path.to_string()))?;
-        }
-        let sign = running.join(exec.to_string());
-        touch(sign.clone())?;
-        if is_over {
-            fs::remove_file(sign)?;
+            touch(&self.0.join(path.to_string()))?;
         }
         Ok(())
+    }
+
+    /// Adds the reservations of the `exec` with this id, and notes whether it still runs. Blocks.
+    pub(crate) fn renew(&self, exec: u64, paths: &[StorePath], is_over: bool) -> io::Result<()> {
+        // Concurrent requests must not count the same room.
+        static RENEWING: Mutex<()> = Mutex::new(());
+        let _renewing = RENEWING.lock();
+        self.add_all(paths)?;
+        let sign = self.0.join(RUNNING).join(exec.to_string());
+        touch(&sign)?;
+        if is_over {
+            fs::remove_file(sign)?;
+            self.remove_expired();
+        }
+        Ok(())
+    }
+
+    fn remove_expired(&self) {
+        remove_older(&self.0, RESERVATIONS_LAST);
+        remove_older(&self.0.join(RUNNING), RUNNING_LASTS);
     }
 
     /// Whether a path or derivation is reserved.
@@ -93,6 +103,10 @@ impl ExecReservations {
             sleep(Duration::from_secs(2)).await;
         }
     }
+}
+
+fn touch(file: &Path) -> io::Result<()> {
+    File::create(file)?.set_modified(SystemTime::now())
 }
 
 fn count(dir: &Path) -> usize {

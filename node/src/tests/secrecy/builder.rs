@@ -25,7 +25,7 @@ impl Builder {
         }
         let database = Connection::open(root.path().join("nix/var/nix/db/db.sqlite")).unwrap();
         let tables = "CREATE TABLE Refs (referrer, reference); CREATE TABLE ValidPaths \
-            (id INTEGER PRIMARY KEY, path, hash, narSize, ultimate, deriver, sigs, ca)";
+            (id INTEGER PRIMARY KEY, path, hash, narSize, ultimate, deriver, sigs, ca, registrationTime DEFAULT 1)";
         database.execute_batch(tables).unwrap();
         Builder { root, database }
     }

@@ -1,61 +1,9 @@
 //! An unattended push judges a build by its inputs too.
 
-use testnet::node::TestNode;
-use testnet::program::Outcome;
 use testnet::sys::base_name;
 
-use crate::support::narinfo_status;
-use crate::workstation::{Workstation, derivation};
-
-/// A machine whose hook queues its builds.
-struct Builder {
-    node: TestNode,
-    station: Workstation,
-}
-
-impl Builder {
-    fn new() -> Builder {
-        let builder = Builder {
-            node: TestNode::start(),
-            station: Workstation::new(),
-        };
-        builder
-            .run("attic-node queue hook hook; echo post-build-hook = $PWD/hook >> etc/nix.conf")
-            .succeeds();
-        builder
-            .node
-            .run_ok(&["cache", "create", "team", "--private"]);
-        builder
-    }
-
-    fn run(&self, script: &str) -> Outcome {
-        let data = self.node.data_dir().display();
-        self.station
-            .run(&format!("export ATTIC_NODE_DATA_DIR={data}; {script}"))
-    }
-
-    fn build(&self, expression: &str) -> String {
-        let built = self.run(&format!("nix-build --no-out-link -E '{expression}'"));
-        built.succeeds().stdout.trim().to_owned()
-    }
-
-    fn flush(&self) -> Outcome {
-        self.run("attic-node queue flush main")
-    }
-
-    fn is_public(&self, path: &str) -> bool {
-        narinfo_status(&self.node, path) == 200
-    }
-}
-
-fn library() -> String {
-    derivation("library", "/bin/date +%N > $out")
-}
-
-/// A build that copies its input, and keeps no reference to it.
-fn linked(name: &str, input: &str) -> String {
-    derivation(name, &format!("/bin/cat ${{{input}}} > $out"))
-}
+use super::builder::{Builder, library, linked};
+use crate::workstation::derivation;
 
 #[test]
 fn a_build_from_a_private_input_stays_back_unless_exec_was_told_the_cache() {
@@ -137,7 +85,60 @@ fn the_builds_of_an_exec_for_a_private_cache_are_not_queued_for_the_public_one()
         builder.node.run_ok(&["queue", "list"])
     };
     exec("team").prints("Nothing is queued");
+    assert_eq!(builder.node.status().dropped_builds.reserved, 0);
     exec("main").prints("-main");
+}
+
+#[test]
+fn the_builds_of_a_private_exec_that_has_not_pushed_them_stay_private() {
+    let builder = Builder::new();
+    // The first build is excluded, and the second begins when `exec` has ended.
+    let late = derivation("late", "echo > $out");
+    let script = format!(
+        "mkfifo begin ended; cat > job <<'END'\nnix-build -E '{}'\n\
+         (cat begin; nix-build -E '{late}'; echo > ended) > /dev/null 2>&1 &\nEND\n\
+         attic-node exec team --exclude library -- sh job; echo > begin; cat ended",
+        library()
+    );
+    builder.run(&script).succeeds();
+    assert_eq!(builder.node.status().dropped_builds.reserved, 2);
+    let app = builder.build(&linked("app", &library()));
+    builder.flush().fails().prints("-library, which comes from");
+    assert!(!builder.is_public(&app) && !builder.is_public(&builder.path_of(&late)));
+}
+
+#[test]
+fn a_push_that_builds_for_a_private_cache_warns_first() {
+    let builder = Builder::new();
+    let flake = format!("{{ outputs = _: {{ app = {}; }}; }}", library());
+    let script = format!("mkdir flake; echo '{flake}' > flake/flake.nix");
+    builder.run(&script).succeeds();
+    let push = |cache: &str| builder.run(&format!("attic-node push {cache} path:$PWD/flake#app"));
+    let warned = push("team").succeeds().stderr;
+    assert!(
+        warned.starts_with("warning: this machine may also push"),
+        "{warned}"
+    );
+    assert!(!push("main").succeeds().stderr.contains("may also push"));
+}
+
+#[test]
+fn the_queue_is_pushed_without_running_nix_for_each_batch() {
+    let builder = Builder::new();
+    let app = builder.build(&derivation(
+        "app",
+        &format!("echo ${{{}}} > $out", library()),
+    ));
+    let script = "mkdir bin; printf '#!/bin/sh\necho \"$*\" >> calls\nexec /usr/bin/nix \"$@\"' > bin/nix; \
+        chmod +x bin/nix; PATH=$PWD/bin:$PATH attic-node queue flush main; cat calls";
+    let calls = builder.run(script).succeeds().stdout;
+    assert!(!calls.is_empty() && !calls.contains("path-info"), "{calls}");
+    let info = |store: &str| {
+        let printed = builder.run(&format!("nix path-info --json --store {store} {app}"));
+        let info = printed.succeeds().json()[0].take();
+        ["narHash", "narSize", "references", "deriver"].map(|field| info[field].clone())
+    };
+    assert_eq!(info(&builder.node.url("main")), info("auto"));
 }
 
 #[test]

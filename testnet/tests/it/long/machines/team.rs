@@ -247,6 +247,16 @@ fn the_service_leaves_the_builds_of_a_private_exec_alone_even_if_that_is_killed(
     assert!(is_listed(&machine, "-ordinary"));
     assert!(!is_listed(&machine, "-finished") && !is_listed(&machine, "-killed"));
 
+    let job = format!(
+        "export CI_JOB_ID=1 ATTIC_NODE_ENDPOINT=http://127.0.0.1:7745 ATTIC_NODE_TOKEN={token}"
+    );
+    machine.root_ok(&format!("{job}; attic-node ci start team"));
+    build(&machine, "of-a-job");
+    // Before the job has ended, as if it had been killed.
+    machine.root_ok("attic-node queue flush main --wait");
+    assert!(!is_listed(&machine, "-of-a-job"));
+    machine.root_ok(&format!("{job}; attic-node ci finish"));
+
     machine.root_ok("attic-node share on --builds");
     exec("shared", "true").succeeds().prints("share pause");
 }

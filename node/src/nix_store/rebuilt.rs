@@ -1,36 +1,41 @@
 //! Tells a new build of a quarantined path from the contents that were quarantined. Does no I/O.
 
-use attic_node_core::api::PushSession;
-use attic_node_core::sys::push_queue::QueueEntry;
-use attic_store::{PathInfo, StorePathHash};
+use attic_store::StorePathHash;
 
-use crate::nix::Registration;
-use crate::push::plan::HoldCause;
+use crate::api::PushSession;
+use crate::nix_store::holds::Quarantined;
+use crate::nix_store::inputs::ValidPath;
+use crate::sys::push_queue::{HoldCause, QueueEntry};
 
 /// A path's quarantine, as a node reports it. An older node reports fewer fields.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Quarantine {
-    at: Option<u64>,
+pub struct Quarantine {
+    pub(crate) at: Option<u64>,
     /// Whether it is about the contents that this machine has.
-    is_of_these_contents: Option<bool>,
+    pub(crate) is_of_these_contents: Option<bool>,
 }
 
 impl Quarantine {
-    pub(super) fn of(reply: &PushSession, hash: &StorePathHash) -> Quarantine {
+    /// For a path among [`PushSession::quarantined`].
+    pub fn of(reply: &PushSession, hash: &StorePathHash) -> Quarantine {
         Quarantine {
             at: reply.quarantined_at.get(hash).copied(),
             is_of_these_contents: reply.quarantined_contents.get(hash).copied(),
         }
     }
+
+    /// How it concerns this machine's copy. `entry` is the path in the queue, if it is there.
+    pub fn concerns(self, valid: Option<&ValidPath>, entry: Option<&QueueEntry>) -> Quarantined {
+        match valid {
+            Some(valid) if is_built_since(valid, entry, self) => Quarantined::No,
+            Some(_) if self.is_of_these_contents == Some(false) => Quarantined::OtherBytes,
+            Some(_) | None => Quarantined::TheseBytes,
+        }
+    }
 }
 
-/// Whether a path is a build from after its quarantine. `entry` is the path in the queue, if it is there.
-pub(crate) fn is_built_since(
-    info: &PathInfo,
-    registration: Registration,
-    entry: Option<&QueueEntry>,
-    quarantine: Quarantine,
-) -> bool {
+fn is_built_since(path: &ValidPath, entry: Option<&QueueEntry>, quarantine: Quarantine) -> bool {
+    let ValidPath { info, registration } = path;
     let may_be_new = match quarantine.is_of_these_contents {
         _ if registration.is_ultimate => true,
         // A remote builder sends the copy that it has, without building.
@@ -52,26 +57,26 @@ pub(crate) fn is_built_since(
 
 #[cfg(test)]
 mod tests {
-    use attic_store::SecretKey;
+    use attic_store::{NarHash, PathInfo, SecretKey, StorePath};
 
     use super::*;
-    use crate::fixtures;
-    use crate::nix::LocalPath;
+    use crate::nix_store::inputs::Registration;
 
     #[test]
     fn only_a_build_from_after_the_quarantine_is_new() {
-        let stored = |is_ultimate, at| LocalPath {
+        let path: StorePath = format!("{:032}-a", 0).parse().unwrap();
+        let stored = |is_ultimate, at| ValidPath {
             registration: Registration {
                 is_ultimate,
                 at: Some(at),
             },
-            ..LocalPath::new(fixtures::info(1, 1000, &[]), "/nonexistent".into())
+            info: PathInfo::new(path.clone(), NarHash::of(b""), 1000),
         };
         let mut fetched = stored(false, 11);
         let key = SecretKey::generate("main-1", [1; 32]).unwrap();
         fetched.info.add_signature(key.sign(b"fingerprint"));
         let built = QueueEntry {
-            derivation: Some(fixtures::path(2)),
+            derivation: Some(path.clone()),
             ..QueueEntry::new(0)
         };
         let held = QueueEntry {
@@ -91,12 +96,12 @@ mod tests {
             (stored(false, 11), Some(&watched), Some(10), false),
             (fetched.clone(), Some(&built), Some(10), false),
         ];
-        let is_new = |path: &LocalPath, entry, at, is_of_these_contents| {
+        let is_new = |path: &ValidPath, entry, at, is_of_these_contents| {
             let quarantine = Quarantine {
                 at,
                 is_of_these_contents,
             };
-            is_built_since(&path.info, path.registration, entry, quarantine)
+            is_built_since(path, entry, quarantine)
         };
         for (row, (path, entry, at, wanted)) in rows.into_iter().enumerate() {
             assert_eq!(is_new(&path, entry, at, None), wanted, "row {row}");

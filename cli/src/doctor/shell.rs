@@ -1,0 +1,25 @@
+//! Recognises a shell whose environment unattended pushes leave out. Blocking.
+
+use attic_node_core::nix_store::derivation::{inputs, records_shell, sources};
+use attic_node_core::nix_store::inputs::InputStore;
+use attic_store::StorePath;
+
+use crate::nix::LocalStore;
+
+/// The tools of a shell that refers to a source directory. `None` for any other derivation.
+pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>> {
+    let store = LocalStore::assumed();
+    let parse = |path: &str| StorePath::parse_full(&store.store_dir, path).ok();
+    let text = store.derivation(derivation)?;
+    let mut sources = sources(&text).filter_map(parse);
+    if !records_shell(&text) || !sources.any(|source| store.is_directory(&source)) {
+        return None;
+    }
+    let mut tools = Vec::new();
+    for (input, names) in inputs(&text) {
+        let names: Vec<String> = names.into_iter().map(str::to_owned).collect();
+        let outputs = store.outputs_named(&parse(input)?, &names).ok()?;
+        tools.extend(outputs.unwrap_or_default());
+    }
+    Some(tools)
+}

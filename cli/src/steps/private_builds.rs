@@ -1,0 +1,52 @@
+//! Finds the ways by which this machine would publish builds that are made for a private cache.
+
+use attic_node_core::api::sharing::ShareState;
+use attic_store::CacheName;
+
+use crate::context::Context;
+use crate::machine::hook;
+use crate::machine::unit::pushed_cache;
+use crate::nix::effect::Settings;
+use crate::ui::Ui;
+
+/// A queue that gets all builds of this machine, and pushes them to another cache.
+pub(crate) struct OtherPusher(Option<CacheName>);
+
+impl OtherPusher {
+    /// `None` if a Nix with these settings has its builds pushed to `cache`, or nowhere.
+    pub(crate) fn find(settings: &Settings, cache: &CacheName) -> Option<OtherPusher> {
+        match pushed_cache(settings) {
+            Some(other) if other == *cache => None,
+            None if hook::in_use(settings).is_none_or(hook::is_of_job) => None,
+            other => Some(OtherPusher(other)),
+        }
+    }
+
+    /// For a command that cannot keep its builds from it, for this reason.
+    pub(crate) fn warn(&self, ui: &Ui, reason: &str) {
+        let to = match &self.0 {
+            Some(name) => format!("\"{name}\""),
+            None => "its own cache".to_owned(),
+        };
+        ui.warn(format_args!(
+            "this machine may also push these builds to {to}, which may be public: {reason}"
+        ));
+    }
+}
+
+pub(crate) async fn warn_of_shared_builds(context: &Context, cache: &CacheName) {
+    let Ok(node) = context.own_node() else {
+        return;
+    };
+    if let Ok(sharing) = node.sharing().await
+        && sharing.offer.includes_builds()
+        && !matches!(sharing.offer.state, ShareState::Off | ShareState::Undecided)
+    {
+        context.ui.warn(format_args!(
+            "this machine shares its builds, so members can fetch these through a public cache until they are in \"{cache}\""
+        ));
+        context
+            .ui
+            .hint("to prevent that, run `sudo attic-node share pause` first");
+    }
+}

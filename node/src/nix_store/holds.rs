@@ -1,0 +1,368 @@
+//! Decides whether an unattended push sends a path, leaves it out, or holds it back. Pure.
+//!
+//! `Inputs` gathers the [`Facts`] of all paths of a push and of their inputs, and [`decide`] answers.
+//! Paths name each other by their place in that list. Shared builds and building once ask here too.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use crate::sys::push_queue::HoldCause;
+
+#[cfg(test)]
+mod tests;
+
+/// The command that pushes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pusher {
+    /// The service, or `queue`.
+    Queue,
+    /// `watch-store`, which queues sources too.
+    StoreWatcher,
+    /// `exec` or `ci`. Whoever names both the build and the cache may mean to use a private tool.
+    Job,
+}
+
+/// A push, apart from its paths.
+#[derive(Clone, Copy, Debug)]
+pub struct Push {
+    /// The command.
+    pub pusher: Pusher,
+    /// Whether the cache is public.
+    pub is_public: bool,
+}
+
+/// All that is known of one path. The default is a public path that the cache has.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    /// The paths that it refers to.
+    pub references: Vec<usize>,
+    /// The paths that it was built with. Empty if it is published.
+    pub inputs: Vec<usize>,
+    /// What sort of path it is.
+    pub kind: Kind,
+    /// Whether it comes from a private cache.
+    pub privacy: Privacy,
+    /// Whether the cache has quarantined it.
+    pub quarantined: Quarantined,
+    /// Whether it is in the batch, and not only needed by such a path.
+    pub is_queued: bool,
+    /// Whether the push would have to upload it.
+    pub is_missing: bool,
+    /// Whether the cache or an upstream has these contents.
+    pub is_published: bool,
+    /// Whether `--exclude` or `--size-max` leaves it out.
+    pub is_excluded: bool,
+    /// Whether it was built by a command that pushes it by itself.
+    pub is_reserved: bool,
+    /// Whether an earlier attempt has held a build back for this input.
+    pub was_held_for: bool,
+    /// Whether it has a public upstream's verified signature.
+    pub is_signed_by_upstream: bool,
+    /// Whether a path with that signature refers to it, and its contents match its name.
+    pub is_source_of_upstream: bool,
+}
+
+/// The sorts of paths that have rules of their own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Kind {
+    /// Any other path.
+    #[default]
+    Package,
+    /// A file that evaluation has added.
+    Source,
+    /// A directory that evaluation has added, such as a working tree.
+    Tree,
+    /// A `*.sh` or `*.pl` file that each machine adds or builds itself, as nixpkgs' builders are.
+    Script,
+    /// The environment that `nix develop` records.
+    Shell,
+}
+
+/// The node's verdict on a path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Privacy {
+    /// The cache's readers may see it.
+    #[default]
+    Public,
+    /// No member that is on can tell.
+    Unknown,
+    /// A private cache has held or signed it.
+    Private {
+        /// Whether such a cache has it now.
+        is_held: bool,
+        /// Whether it has the signature of such a cache.
+        is_signed: bool,
+    },
+}
+
+/// How a quarantine concerns this machine's copy of a path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Quarantined {
+    /// There is none, or Nix has built the path since.
+    #[default]
+    No,
+    /// The quarantined contents were other bytes.
+    OtherBytes,
+    /// They were these bytes, or may have been.
+    TheseBytes,
+}
+
+/// The answer for one path.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decision {
+    /// What happens to it.
+    pub verdict: Verdict,
+    /// The private and quarantined paths that it was built with.
+    pub bad_inputs: Vec<usize>,
+}
+
+/// What a push does with a path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Verdict {
+    /// The cache gets it, unless it has it.
+    #[default]
+    Send,
+    /// It leaves the queue, and nothing fails.
+    LeaveOut(Omission),
+    /// It stays in the queue, and counts as a failure.
+    HoldBack {
+        /// Why.
+        cause: HoldCause,
+        /// The path that has this cause: itself, a reference, or an input.
+        needed: usize,
+        /// Whether that path was needed only to build.
+        is_input: bool,
+    },
+}
+
+/// Why a path is left out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Omission {
+    /// See [`Facts::is_excluded`].
+    Excluded,
+    /// See [`Facts::is_reserved`].
+    Reserved,
+    /// It would publish the [`Kind::Tree`] at this place.
+    Tree(usize),
+    /// It belongs to a private cache, and no other path needs it.
+    Private,
+    /// It is quarantined, and an upstream has the true path.
+    Upstream,
+    /// It is only an input, or is needed only by paths that are left out.
+    Unneeded,
+}
+
+/// Returns a decision for each of the paths.
+pub fn decide(paths: &[Facts], push: Push) -> Vec<Decision> {
+    let mut graph = Graph::of(paths, push);
+    graph.leave_out();
+    graph.hold_back();
+    graph.drop_unneeded();
+    graph.decisions
+}
+
+struct Graph<'a> {
+    paths: &'a [Facts],
+    push: Push,
+    /// For each path, those that refer to it.
+    referrers: Vec<Vec<usize>>,
+    /// For each path, those that were built with it.
+    users: Vec<Vec<usize>>,
+    decisions: Vec<Decision>,
+}
+
+impl Graph<'_> {
+    fn of(paths: &[Facts], push: Push) -> Graph<'_> {
+        let mut referrers = vec![Vec::new(); paths.len()];
+        let mut users = referrers.clone();
+        for (place, path) in paths.iter().enumerate() {
+            for reference in &path.references {
+                referrers[*reference].push(place);
+            }
+            for input in &path.inputs {
+                users[*input].push(place);
+            }
+        }
+        Graph {
+            decisions: vec![Decision::default(); paths.len()],
+            paths,
+            push,
+            referrers,
+            users,
+        }
+    }
+
+    fn leave_out(&mut self) {
+        let paths = self.paths;
+        let is_own_tree = |place: &&usize| {
+            paths[**place].kind == Kind::Tree && !paths[**place].is_source_of_upstream
+        };
+        let mut referrers = VecDeque::new();
+        for (place, path) in paths.iter().enumerate() {
+            let omission = if path.kind == Kind::Shell
+                && let Some(tree) = path.references.iter().chain(&path.inputs).find(is_own_tree)
+            {
+                let verdict = Verdict::LeaveOut(Omission::Tree(*tree));
+                referrers.extend(self.referrers[place].iter().map(|next| (*next, verdict)));
+                Omission::Tree(*tree)
+            } else if path.is_excluded {
+                Omission::Excluded
+            } else if path.quarantined != Quarantined::No && !path.is_harmful() {
+                Omission::Upstream
+            } else {
+                continue;
+            };
+            self.decisions[place].verdict = Verdict::LeaveOut(omission);
+        }
+        self.spread(referrers);
+    }
+
+    fn hold_back(&mut self) {
+        let hold = |cause, needed, is_input| Verdict::HoldBack {
+            cause,
+            needed,
+            is_input,
+        };
+        let mut held = VecDeque::new();
+        let mut built_with = VecDeque::new();
+        for (place, path) in self.paths.iter().enumerate() {
+            if let Some(cause) = path.cause(self.push) {
+                held.push_back((place, hold(cause, place, false)));
+            }
+            let Some(cause) = path.cause_as_input(self.push) else {
+                continue;
+            };
+            let parts = reach([place], |part| {
+                self.referrers[part].iter().chain(&self.users[part])
+            });
+            let builds: BTreeSet<_> = parts.iter().flat_map(|part| &self.users[*part]).collect();
+            for build in builds {
+                self.decisions[*build].bad_inputs.push(place);
+                if cause == HoldCause::Quarantined || self.push.pusher != Pusher::Job {
+                    built_with.push_back((*build, hold(cause, place, true)));
+                }
+            }
+        }
+        self.spread(held);
+        self.spread(built_with);
+    }
+
+    /// Gives each path its verdict unless it has one, and then does so for its referrers.
+    fn spread(&mut self, mut todo: VecDeque<(usize, Verdict)>) {
+        while let Some((place, verdict)) = todo.pop_front() {
+            if self.paths[place].is_missing && self.decisions[place].verdict == Verdict::Send {
+                self.decisions[place].verdict = verdict;
+                todo.extend(self.referrers[place].iter().map(|next| (*next, verdict)));
+            }
+        }
+    }
+
+    /// The tools of a path that is left out are sent if they may be. Its sources are not.
+    fn drop_unneeded(&mut self) {
+        let paths = self.paths;
+        let is_left_out =
+            |place: usize| matches!(self.decisions[place].verdict, Verdict::LeaveOut(_));
+        let roots = (0..paths.len())
+            .filter(|place| paths[*place].is_queued && paths[*place].omission(self.push).is_none());
+        let required = reach(roots.clone(), |place| {
+            let references = paths[place].references.iter();
+            references.take_while(move |_| !is_left_out(place))
+        });
+        let is_tool = |place: usize| matches!(paths[place].kind, Kind::Package | Kind::Shell);
+        let wanted = reach(roots, |place| {
+            let references = paths[place].references.iter();
+            references.filter(move |next| !is_left_out(place) || is_tool(**next))
+        });
+        for (place, decision) in self.decisions.iter_mut().enumerate() {
+            let is_needed = match decision.verdict {
+                Verdict::HoldBack { .. } => required.contains(&place),
+                Verdict::Send | Verdict::LeaveOut(_) => wanted.contains(&place),
+            };
+            if !is_needed {
+                let omission = paths[place].omission(self.push);
+                decision.verdict = Verdict::LeaveOut(omission.unwrap_or(Omission::Unneeded));
+            }
+        }
+    }
+}
+
+impl Facts {
+    /// Why the path itself must not be sent.
+    fn cause(&self, push: Push) -> Option<HoldCause> {
+        if self.is_private(push) {
+            Some(HoldCause::Private)
+        } else if self.privacy == Privacy::Unknown && !self.is_source_of_upstream {
+            Some(HoldCause::Unknown)
+        } else {
+            self.is_harmful().then_some(HoldCause::Quarantined)
+        }
+    }
+
+    /// Why a path that was built with this one must not be sent.
+    fn cause_as_input(&self, push: Push) -> Option<HoldCause> {
+        match self.cause(push)? {
+            _ if self.is_harmful() => Some(HoldCause::Quarantined),
+            _ if self.is_build_script() => None,
+            HoldCause::Unknown if !self.was_held_for => None,
+            cause => Some(cause),
+        }
+    }
+
+    /// Why a queued path is sent only if another one needs it.
+    fn omission(&self, push: Push) -> Option<Omission> {
+        let is_held = matches!(self.privacy, Privacy::Private { is_held: true, .. });
+        let is_dropped = self.is_build_script() || (is_held && push.pusher != Pusher::Job);
+        if !self.is_queued {
+            None
+        } else if self.is_reserved {
+            Some(Omission::Reserved)
+        } else if self.kind == Kind::Tree && push.pusher == Pusher::StoreWatcher {
+            Some(Omission::Unneeded)
+        } else if self.is_private(push) && is_dropped {
+            Some(Omission::Private)
+        } else {
+            None
+        }
+    }
+
+    /// A reserved build is private before its `exec` has pushed it.
+    fn is_private(&self, push: Push) -> bool {
+        let awaits_private_push =
+            self.is_reserved && !self.is_published && push.is_public && push.pusher != Pusher::Job;
+        let is_private = matches!(self.privacy, Privacy::Private { .. }) || awaits_private_push;
+        is_private && !self.is_source_of_upstream
+    }
+
+    fn is_build_script(&self) -> bool {
+        let is_signed = matches!(
+            self.privacy,
+            Privacy::Private {
+                is_signed: true,
+                ..
+            }
+        );
+        self.kind == Kind::Script && !is_signed
+    }
+
+    fn is_harmful(&self) -> bool {
+        match self.quarantined {
+            Quarantined::No => false,
+            Quarantined::OtherBytes => !self.is_source_of_upstream && !self.is_signed_by_upstream,
+            Quarantined::TheseBytes => !self.is_source_of_upstream,
+        }
+    }
+}
+
+/// The `starts`, and all places that `next` leads to from them.
+fn reach<'a, Next: Iterator<Item = &'a usize>>(
+    starts: impl IntoIterator<Item = usize>,
+    next: impl Fn(usize) -> Next,
+) -> BTreeSet<usize> {
+    let mut reached = BTreeSet::new();
+    let mut todo: Vec<usize> = starts.into_iter().collect();
+    while let Some(place) = todo.pop() {
+        if reached.insert(place) {
+            todo.extend(next(place));
+        }
+    }
+    reached
+}

@@ -1,0 +1,289 @@
+//! The table of situations.
+//!
+//! A situation lists paths, separated by `;`. Each has a name and then words for its facts: `>x` refers
+//! to x, and `+x` was built with x. The cache lacks a path unless it is `cached` or `upstream`.
+
+use super::Pusher::{Job, Queue, StoreWatcher};
+use super::*;
+
+#[test]
+fn private_paths_hold_back_their_referrers_and_the_builds_from_them() {
+    check(&[
+        (Queue, "app queued >lib; lib", "app sent, lib sent"),
+        (
+            Job,
+            "app queued >lib >zlib; lib held; zlib",
+            "app Private(lib), lib Private(lib), zlib sent",
+        ),
+        (
+            Queue,
+            "app queued >lib; lib unknown",
+            "app Unknown(lib), lib Unknown(lib)",
+        ),
+        (
+            Queue,
+            "image queued >app; app +lib; lib held",
+            "image Private(+lib), app Private(+lib)",
+        ),
+        (
+            Queue,
+            "app queued +tool; tool cached >lib; lib held",
+            "app Private(+lib)",
+        ),
+        (Job, "app queued +lib; lib held", "app sent(+lib)"),
+        (Queue, "app queued +lib; lib unknown", "app sent"),
+        (
+            Queue,
+            "app queued +lib; lib unknown held-for",
+            "app Unknown(+lib)",
+        ),
+    ]);
+}
+
+#[test]
+fn a_private_cache_that_has_a_path_ends_its_hold_except_in_a_job() {
+    check(&[
+        (
+            Queue,
+            "app queued held +lib >zlib; lib held; zlib",
+            "app Private",
+        ),
+        (Job, "app queued held", "app Private(app)"),
+        (Queue, "app queued was-private", "app Private(app)"),
+        (
+            Queue,
+            "app queued >lib; lib queued held",
+            "app Private(lib), lib Private(lib)",
+        ),
+    ]);
+}
+
+#[test]
+fn the_files_of_the_distribution_are_not_private() {
+    check(&[
+        (
+            Queue,
+            "app queued +stdenv; stdenv upstream >patch; patch source held of-upstream",
+            "app sent",
+        ),
+        (
+            Job,
+            "env queued >stdenv; stdenv upstream >patch; patch source unknown of-upstream",
+            "env sent, patch sent",
+        ),
+        (
+            Queue,
+            "app queued +builder; builder script held",
+            "app sent",
+        ),
+        (
+            Queue,
+            "app queued +builder; builder script reserved",
+            "app sent",
+        ),
+        (
+            Job,
+            "app queued +builder; builder queued script was-private",
+            "app sent, builder Private",
+        ),
+        (
+            Queue,
+            "app queued +deploy; deploy script signed",
+            "app Private(+deploy)",
+        ),
+        (
+            Queue,
+            "app queued +builder; builder script held +key; key source held",
+            "app Private(+key)",
+        ),
+        (
+            Job,
+            "app queued >deploy; deploy queued script held",
+            "app Private(deploy), deploy Private(deploy)",
+        ),
+        (
+            Queue,
+            "image queued +src; src tree held",
+            "image Private(+src)",
+        ),
+    ]);
+}
+
+#[test]
+fn a_quarantine_stops_all_but_the_true_paths_of_an_upstream() {
+    check(&[
+        (
+            Job,
+            "app queued >lib; lib quarantined",
+            "app Quarantined(lib), lib Quarantined(lib)",
+        ),
+        (
+            Job,
+            "app queued +lib; lib quarantined held",
+            "app Quarantined(+lib)",
+        ),
+        (
+            Job,
+            "app queued +builder; builder script quarantined",
+            "app Quarantined(+builder)",
+        ),
+        (
+            Job,
+            "env queued >hook +hook; hook script quarantined of-upstream",
+            "env sent, hook Upstream",
+        ),
+        (Job, "app queued +lib; lib upstream other-bytes", "app sent"),
+        (
+            Job,
+            "app queued +lib; lib other-bytes",
+            "app Quarantined(+lib)",
+        ),
+        (
+            Job,
+            "app queued +lib; lib upstream quarantined",
+            "app Quarantined(+lib)",
+        ),
+    ]);
+}
+
+#[test]
+fn a_shell_does_not_publish_its_tree() {
+    check(&[
+        (
+            Queue,
+            "env queued shell >src >settings >linter; src tree; settings source; linter",
+            "env Tree(src), linter sent",
+        ),
+        (
+            Job,
+            "env queued shell >src >tool; src tree held; tool held",
+            "env Tree(src)",
+        ),
+        (
+            Queue,
+            "profile queued >env; env shell >src; dev queued shell +src; src tree",
+            "profile Tree(src), env Tree(src), dev Tree(src)",
+        ),
+        (
+            Queue,
+            "env queued shell cached >src; src tree",
+            "env Tree(src)",
+        ),
+        (
+            StoreWatcher,
+            "env queued shell >src; src queued tree",
+            "env Tree(src)",
+        ),
+        (Job, "src queued tree", "src sent"),
+        (
+            Queue,
+            "env queued shell >src; app queued >src; src tree",
+            "env Tree(src), app sent, src sent",
+        ),
+        (
+            Queue,
+            "env queued shell >hook >data; hook source; data tree of-upstream",
+            "env sent, hook sent, data sent",
+        ),
+    ]);
+}
+
+#[test]
+fn excluded_and_reserved_builds_are_no_failure() {
+    check(&[
+        (
+            Queue,
+            "image queued excluded >lib >zlib; lib held; zlib",
+            "image Excluded, zlib sent",
+        ),
+        (Queue, "app queued reserved >lib; lib", "app Reserved"),
+        (
+            Queue,
+            "app queued >lib; lib queued reserved",
+            "app Private(lib), lib Private(lib)",
+        ),
+        (Queue, "app queued +lib; lib reserved", "app Private(+lib)"),
+        (Queue, "app queued +lib; lib reserved cached", "app sent"),
+        (
+            Job,
+            "app queued >lib; lib queued reserved",
+            "app sent, lib sent",
+        ),
+    ]);
+}
+
+#[track_caller]
+fn check(rows: &[(Pusher, &str, &str)]) {
+    for (pusher, situation, expected) in rows {
+        assert_eq!(outcome(*pusher, situation), *expected, "{situation}");
+    }
+}
+
+/// Names the verdicts, except for paths that the cache has or that nothing needs.
+fn outcome(pusher: Pusher, situation: &str) -> String {
+    let lines: Vec<Vec<&str>> = situation
+        .split(';')
+        .map(|line| line.split_whitespace().collect())
+        .collect();
+    let names: Vec<&str> = lines.iter().map(|words| words[0]).collect();
+    let paths: Vec<Facts> = lines.iter().map(|words| facts(words, &names)).collect();
+    let push = Push {
+        pusher,
+        is_public: true,
+    };
+    let mut verdicts = Vec::new();
+    for (place, decision) in decide(&paths, push).into_iter().enumerate() {
+        let verdict = match decision.verdict {
+            Verdict::Send if !paths[place].is_missing => continue,
+            Verdict::LeaveOut(Omission::Unneeded) => continue,
+            Verdict::Send => match decision.bad_inputs.first() {
+                Some(input) => format!("sent(+{})", names[*input]),
+                None => "sent".to_owned(),
+            },
+            Verdict::LeaveOut(Omission::Tree(tree)) => format!("Tree({})", names[tree]),
+            Verdict::LeaveOut(omission) => format!("{omission:?}"),
+            Verdict::HoldBack {
+                cause,
+                needed,
+                is_input,
+            } => {
+                let mark = if is_input { "+" } else { "" };
+                format!("{cause:?}({mark}{})", names[needed])
+            }
+        };
+        verdicts.push(format!("{} {verdict}", names[place]));
+    }
+    verdicts.join(", ")
+}
+
+fn facts(words: &[&str], names: &[&str]) -> Facts {
+    let place = |name: &str| names.iter().position(|known| *known == name).unwrap();
+    let private = |is_held, is_signed| Privacy::Private { is_held, is_signed };
+    let mut facts = Facts::default();
+    for word in &words[1..] {
+        match *word {
+            "queued" => facts.is_queued = true,
+            "cached" => facts.is_published = true,
+            "upstream" => facts.is_signed_by_upstream = true,
+            "of-upstream" => facts.is_source_of_upstream = true,
+            "excluded" => facts.is_excluded = true,
+            "reserved" => facts.is_reserved = true,
+            "held-for" => facts.was_held_for = true,
+            "source" => facts.kind = Kind::Source,
+            "tree" => facts.kind = Kind::Tree,
+            "script" => facts.kind = Kind::Script,
+            "shell" => facts.kind = Kind::Shell,
+            "unknown" => facts.privacy = Privacy::Unknown,
+            "held" => facts.privacy = private(true, false),
+            "signed" => facts.privacy = private(true, true),
+            "was-private" => facts.privacy = private(false, false),
+            "quarantined" => facts.quarantined = Quarantined::TheseBytes,
+            "other-bytes" => facts.quarantined = Quarantined::OtherBytes,
+            _ if word.starts_with('>') => facts.references.push(place(&word[1..])),
+            _ => facts.inputs.push(place(word.strip_prefix('+').unwrap())),
+        }
+    }
+    facts.is_published |= facts.is_signed_by_upstream;
+    facts.is_missing = !facts.is_published;
+    facts
+}

@@ -1,0 +1,79 @@
+//! A machine with a public and a private cache, for the tests of what its queue sends.
+
+use testnet::node::TestNode;
+use testnet::program::Outcome;
+
+use crate::support::narinfo_status;
+use crate::workstation::{Workstation, derivation};
+
+/// A machine whose hook queues its builds.
+pub(super) struct Builder {
+    pub(super) node: TestNode,
+    pub(super) station: Workstation,
+}
+
+impl Builder {
+    pub(super) fn new() -> Builder {
+        Builder::with(TestNode::start())
+    }
+
+    pub(super) fn with(node: TestNode) -> Builder {
+        let builder = Builder {
+            node,
+            station: Workstation::new(),
+        };
+        builder
+            .run("attic-node queue hook hook; echo post-build-hook = $PWD/hook >> etc/nix.conf")
+            .succeeds();
+        builder
+            .node
+            .run_ok(&["cache", "create", "team", "--private"]);
+        builder
+    }
+
+    pub(super) fn run(&self, script: &str) -> Outcome {
+        let data = self.node.data_dir().display();
+        self.station
+            .run(&format!("export ATTIC_NODE_DATA_DIR={data}; {script}"))
+    }
+
+    pub(super) fn build(&self, expression: &str) -> String {
+        let built = self.run(&format!("nix-build --no-out-link -E '{expression}'"));
+        built.succeeds().stdout.trim().to_owned()
+    }
+
+    /// The store path of a source or a derivation.
+    pub(super) fn path_of(&self, expression: &str) -> String {
+        let evaluated = self.run(&format!(
+            "nix eval --impure --raw --expr '\"${{{expression}}}\"'"
+        ));
+        evaluated.succeeds().stdout
+    }
+
+    pub(super) fn push(&self, cache: &str, arguments: &str) {
+        self.run(&format!("attic-node push {cache} {arguments}"))
+            .succeeds();
+    }
+
+    pub(super) fn flush(&self) -> Outcome {
+        self.run("attic-node queue flush main")
+    }
+
+    pub(super) fn is_public(&self, path: &str) -> bool {
+        narinfo_status(&self.node, path) == 200
+    }
+}
+
+pub(super) fn library() -> String {
+    derivation("library", "/bin/date +%N > $out")
+}
+
+/// A build that copies its input, and keeps no reference to it.
+pub(super) fn linked(name: &str, input: &str) -> String {
+    derivation(name, &format!("/bin/cat ${{{input}}} > $out"))
+}
+
+/// A derivation with more attributes.
+pub(super) fn with(derivation: &str, attributes: &str) -> String {
+    derivation.replacen("{ ", &format!("{{ {attributes} "), 1)
+}
