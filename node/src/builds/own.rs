@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::builds::claims::BUILD_TIME_MIN;
 use attic_p2p::ids::{BuildId, CacheId};
+use attic_p2p::record::NarTag;
 use attic_store::{PathInfo, StorePath};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -18,7 +19,11 @@ use crate::caches::Cache;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
-use crate::sys::push_queue::has_stopped_worker;
+use crate::nix_store::holds::{Privacy, Quarantined, Verdict};
+use crate::nix_store::inputs::Input;
+use crate::nix_store::rebuilt::Quarantine;
+use crate::sys::push_queue::reservations::ExecReservations;
+use crate::sys::push_queue::{has_stopped_worker, holds_back};
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
@@ -40,6 +45,9 @@ struct OwnBuild {
     filter: PathFilter,
     /// Whether the outputs were found valid, and not left out by the filter.
     passes_filter: bool,
+    /// Whether members will not get its outputs; `None` until its inputs are judged. Such a build has
+    /// no claim, and is kept so that the next report does not claim it again.
+    is_withheld: Option<bool>,
     /// The hook's last word on it, when it had run for `time`.
     renewed: Instant,
     time: Duration,
@@ -63,6 +71,14 @@ impl Worker for BuildWatcher {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let mut quiet = self.0.builds.lock().clone();
+        for (build, own) in &quiet {
+            // Judging takes longer than Nix may wait for its hook, and nobody waits for a tiny build.
+            if own.is_withheld.is_none() && own.time_now() >= BUILD_TIME_MIN {
+                let builds = Arc::clone(&self.0);
+                let build = *build;
+                blocking(move || builds.judge(build)).await;
+            }
+        }
         quiet.retain(|_, own| {
             own.has_ended || own.renewed.elapsed() >= QUIET || !self.0.can_be_signed(&own.cache)
         });
@@ -144,6 +160,7 @@ impl OwnBuilds {
             has_ended: false,
             filter,
             passes_filter: false,
+            is_withheld: None,
             cache,
             is_pushed,
             time,
@@ -214,9 +231,63 @@ impl OwnBuilds {
         self.builds
             .lock()
             .values()
-            .filter(|own| own.may_run())
+            .filter(|own| own.may_run() && own.is_withheld != Some(true))
             .map(view)
             .collect()
+    }
+
+    /// Ends the claim of a build whose outputs will be held back or left out. Blocks.
+    fn judge(&self, build: BuildId) {
+        let Some(own) = self.builds.lock().get(&build).cloned() else {
+            return;
+        };
+        let is_withheld = self.will_be_withheld(&own);
+        if let Some(own) = self.builds.lock().get_mut(&build) {
+            own.is_withheld = Some(is_withheld);
+        }
+        if is_withheld {
+            self.exchange.change(|claims, _| claims.release(build));
+        }
+    }
+
+    fn will_be_withheld(&self, own: &OwnBuild) -> bool {
+        let store = &self.local.nix_store;
+        let Some(output) = main_output(&own.outputs) else {
+            return false;
+        };
+        if !own.is_pushed {
+            let decision = store.judge_unbuilt(&own.cache, output, |_| {});
+            return decision.is_some_and(|decision| !decision.bad_inputs.is_empty());
+        }
+        let reservations = ExecReservations::of_queue(&self.local.data.queue());
+        let decision = store.judge_unbuilt(&own.cache, output, |input| {
+            input.facts.is_reserved = input.is_among(&reservations);
+            if !input.facts.is_queued {
+                input.facts.quarantined = self.quarantined(&own.cache, input);
+            }
+            if !own.cache.settings.public {
+                input.facts.privacy = Privacy::Public;
+            }
+        });
+        decision.is_some_and(|decision| decision.verdict != Verdict::Send)
+    }
+
+    fn quarantined(&self, cache: &Cache, input: &Input) -> Quarantined {
+        let hash = *input.path.hash();
+        let nar = NarTag::of(&input.nar_hash());
+        let quarantine = self.context.view.with_directory(|directory| {
+            let id = cache.settings.shared_as?;
+            let at = directory.quarantine_of_build(id, hash, nar)?;
+            let builds = directory.quarantined_builds(id, hash);
+            let is_same = builds.iter().any(|(_, quarantined)| *quarantined == nar);
+            Some(Quarantine {
+                at: Some(at.0),
+                is_of_these_contents: (!builds.is_empty()).then_some(is_same),
+            })
+        });
+        quarantine.map_or(Quarantined::No, |quarantine| {
+            quarantine.concerns(input.valid.as_deref(), None)
+        })
     }
 
     /// Blocks.
@@ -237,8 +308,10 @@ impl OwnBuilds {
         let may_run = own.may_run();
         let may_be_pushed = || {
             own.is_pushed
+                && own.is_withheld != Some(true)
                 && quiet < PUSHED_WITHIN
                 && !has_stopped_worker(&local.data.queue())
+                && (quiet < RENEWED_WITHIN || !holds_back(&local.data.queue(), &own.outputs))
                 && self.can_be_pushed(build, own)
         };
         if is_built {

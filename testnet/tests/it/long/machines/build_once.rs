@@ -10,6 +10,7 @@ use super::{Lab, derivation, printed};
 mod faults;
 mod setup;
 mod splitting;
+mod withheld;
 
 /// Declares a test for Debian's Nix, for one that ignores `build-hook` in nix.conf, and for the newest.
 macro_rules! with_each_nix {
