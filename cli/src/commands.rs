@@ -100,7 +100,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Cluster(verb) => cluster::run(&context, verb).await,
         Verb::S3(verb) => s3::run(&context, verb).await,
         Verb::Invite(args) => invite::run(&context, args).await,
-        Verb::Join(args) => join::run(&context, &args).await,
+        Verb::Join(args) => join::run(context, &args).await,
         Verb::Leave(args) => leave::run(&context, &args).await,
         Verb::Share(verb) => share::run(&context, verb).await,
         Verb::BuildOnce(verb) => build_once::run(&context, verb).await,

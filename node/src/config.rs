@@ -80,6 +80,11 @@ impl Config {
         self.store.size_cap
     }
 
+    /// Only a node that runs for other users than its own has a socket for guests.
+    pub(crate) fn is_of_service(&self) -> bool {
+        self.http.guest_socket.is_some()
+    }
+
     /// The proxies for requests to servers other than the bucket and members.
     pub fn proxies(&self) -> Proxies {
         self.pull_through.proxies.clone()
@@ -324,6 +329,7 @@ impl Layers {
         if config.exclude_fault.is_some() {
             nix.exclude = vec!["*".to_owned()];
         }
+        config.cluster.is_listen_set = top.set.contains_key("mesh.listen");
         config.store.compact_below = config.gc.compact_below;
         config.pull_through.proxies = proxies(&config.pull_through, &self.proxies);
         Ok(config)

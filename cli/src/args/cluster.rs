@@ -169,6 +169,9 @@ pub(crate) struct JoinArgs {
     /// Quotation marks, line breaks and surrounding words are ignored.
     #[arg(required = true)]
     pub(crate) ticket: Vec<String>,
+    /// Address and port to serve on, if this command starts the node; port 0 takes a free one
+    #[arg(long, value_name = "ADDRESS")]
+    pub(crate) listen: Option<String>,
     #[command(flatten)]
     pub(crate) share: ShareArgs,
     #[command(flatten)]

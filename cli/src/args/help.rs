@@ -262,6 +262,7 @@ const GROUPS: &[(&str, &[ListedVerb])] = &[
         ] },
         ListedVerb { verb: "join", page: "guides/install.md", examples: &[
             "attic-node join TICKET",
+            "attic-node join TICKET --data-dir second --listen 127.0.0.1:7755",
         ] },
         ListedVerb { verb: "queue", page: "guides/publishing.md", examples: &[
             "attic-node queue hook attic-node-hook",

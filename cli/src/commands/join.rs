@@ -22,7 +22,10 @@ use crate::steps::sharing;
 use crate::ui::Ui;
 
 /// Joins with the running node, or starts a node in the foreground and joins with that.
-pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
+pub(super) async fn run(mut context: Context, args: &JoinArgs) -> Result<()> {
+    let listen = args.listen.clone().map(|listen| ("http.listen", listen));
+    context.sources.flags.extend(listen);
+    let context = &context;
     let request = JoinRequest {
         temporary: false,
         cache: None,
@@ -42,7 +45,16 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
         Err(CliError::Client(ClientError::NotRunning(_))) if !context.names_endpoint() => {
             start_and_join(context, &request, args).await
         }
-        joined => conclude(context, &client, &joined?, args).await,
+        joined => {
+            let joined = joined?;
+            if args.listen.is_some() {
+                context.ui.warn(format_args!(
+                    "--listen has no effect, since the node runs already, at {}",
+                    client.endpoint()
+                ));
+            }
+            conclude(context, &client, &joined, args).await
+        }
     }
 }
 

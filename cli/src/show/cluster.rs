@@ -53,6 +53,11 @@ pub(crate) async fn show_port(ui: &Ui, client: &Client) {
         rest.split('/').next().map(str::to_owned)
     };
     let ports: BTreeSet<String> = cluster.addresses.iter().filter_map(port).collect();
+    if let Some(taken) = cluster.taken_port {
+        ui.note(format_args!(
+            "TCP port {taken} was taken, so this node has chosen a free one, and keeps it"
+        ));
+    }
     if !ports.is_empty() {
         ui.note(format_args!(
             "Other nodes connect to TCP port {} of this machine: allow it in your firewall (mesh.listen sets another)",

@@ -290,6 +290,9 @@ pub struct ClusterView {
     /// Multiaddrs at which other nodes reach this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
+    /// The default port for members, if it was taken and this node has chosen another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taken_port: Option<u16>,
     /// Caches that this node may read, ordered by name.
     pub caches: Vec<ClusterCache>,
     /// Paths in these caches, across all nodes.

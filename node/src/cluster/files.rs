@@ -13,6 +13,7 @@
 //! cluster/cloned         exists once a copy of this node has run
 //! cluster/joining        the ticket's addresses; exists until the first sync is complete
 //! cluster/names          the names of other nodes
+//! cluster/port           the port for members, if the default one was taken
 //! cluster/outbox         paths that are not announced yet
 //! cluster/promised       paths that this node promised to keep, in the form of the outbox
 //! cluster/log/           the logs of all nodes
@@ -255,6 +256,16 @@ impl ClusterFiles {
         self.list(ABSENT_UNTIL).trim().parse().ok()
     }
 
+    /// The port for members that this node has chosen.
+    pub(crate) fn port(&self) -> Option<u16> {
+        self.list(PORT).trim().parse().ok()
+    }
+
+    pub(crate) fn write_port(&self, port: u16) -> Result<()> {
+        make_dir(&self.dir)?;
+        Ok(self.write_list(PORT, &format!("{port}\n"))?)
+    }
+
     /// The open invitations; none if they are damaged, as new ones are easily made.
     pub(crate) fn invites(&self) -> Result<Invites> {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
@@ -458,6 +469,7 @@ const OPEN_TICKETS: &str = "open-tickets";
 const OWNERS: &str = "owners";
 const READERS: &str = "readers";
 const BACKUP: &str = "backup";
+const PORT: &str = "port";
 const ABSENT_UNTIL: &str = "absent-until";
 pub(crate) const PEERS: &str = "peers";
 pub(crate) const NAMES: &str = "names";

@@ -8,5 +8,6 @@ pub(crate) mod names;
 pub(crate) mod nix_store_query;
 pub(crate) mod path_build;
 pub(crate) mod peer_exchange;
+pub(crate) mod port;
 pub(crate) mod query;
 pub(crate) mod request;

@@ -32,6 +32,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::member_list::{MemberFollower, may_be_member, member_list};
 use crate::cluster::network::names::agent;
 use crate::cluster::network::peer_exchange::PeerExchange;
+use crate::cluster::network::port;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::outbox::Outbox;
@@ -170,11 +171,20 @@ pub(crate) async fn start(
     });
     let (list, addresses, keys, outbox) = loaded.await?;
     let is_newcomer = matches!(occasion, Occasion::Joining(_) | Occasion::Rebuilt);
+    let is_resumed = matches!(occasion, Occasion::Resumed);
+    let choosing = Arc::clone(local);
+    let choose = if is_resumed {
+        port::resume
+    } else {
+        port::choose
+    };
+    let listen = blocking(move || choose(&choosing)).await?;
 
     let config = &local.config.cluster;
     let topic = Topic::new(format!("attic-node/{cluster}/log"));
     let is_temporary = keys.members.files.is_temporary();
     let mut options = network_options(config, &topic, is_temporary);
+    options.listen = listen.map(listen_addresses).unwrap_or_default();
     match occasion {
         Occasion::Founded => keys.view.replica().start_first_log(),
         Occasion::Joining(members) => {
@@ -236,7 +246,6 @@ pub(crate) async fn start(
 
 fn network_options(config: &ClusterConfig, topic: &Topic, is_temporary: bool) -> NetworkOptions {
     NetworkOptions {
-        listen: config.listen.map(listen_addresses).unwrap_or_default(),
         peers: parse_all(&config.bootstrap),
         mdns: config.mdns,
         external: parse_all(&config.announce),

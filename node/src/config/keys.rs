@@ -169,7 +169,8 @@ sections! {
         ticket_file: Option<PathBuf> = Unset("/run/secrets/attic-node-ticket") => optional_path();
         /// Address and port that the other nodes of the cluster connect to; opened only while this
         /// node is in a cluster. "[::]" takes IPv4 as well, port 0 takes a free one, "off" means
-        /// this node only connects to others.
+        /// this node only connects to others. If neither this nor `announce` is set and the port is
+        /// taken, a node that is run by hand enters its cluster with a free port, and keeps that.
         listen: Option<SocketAddr> = Text("[::]:7746") => one(value::address_or_off);
         /// Addresses under which other nodes reach this one, as multiaddrs
         /// ("/dns4/cache.example.org/tcp/7746"), where it cannot see them by itself.
@@ -209,7 +210,7 @@ sections! {
         /// Most bytes of NARs a second sent to other nodes, at least 64 KiB. Relayed connections of
         /// others do not count. Unset means no limit.
         upload_rate_max: Option<u64> = Unset("20 MB") => optional(value::upload_rate);
-    }
+    } derives is_listen_set: bool;
 
     struct NixStoreConfig in "nix-store" {
         /// Whether to offer this machine's Nix store to the cluster, whose members can then find

@@ -33,7 +33,11 @@ fn message(file: &str, env: Env) -> String {
 #[test]
 fn defaults_are_valid_and_their_text_is_a_configuration() {
     let defaults = load("", &[]).unwrap();
-    assert_eq!(defaults, load(&defaults_text(), &[]).unwrap());
+    let mut written = load(&defaults_text(), &[]).unwrap();
+    // A port in the file is the owner's choice, even if it is the default one.
+    assert!(written.cluster.is_listen_set);
+    written.cluster.is_listen_set = false;
+    assert_eq!(defaults, written);
     assert_eq!(defaults.http.listen.to_string(), "127.0.0.1:7745");
     assert_eq!(
         defaults.data_dir,

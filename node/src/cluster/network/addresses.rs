@@ -1,7 +1,7 @@
 //! The addresses at which this node and its peers can be reached.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use attic_p2p::Multiaddr;
 use attic_p2p::fetch::Tier;
@@ -236,8 +236,11 @@ pub(crate) fn looks_public(address: &Multiaddr) -> bool {
 }
 
 /// The address at which a member in another network could dial this machine, if it listened.
-pub(crate) fn outside_address(config: &ClusterConfig) -> Option<Multiaddr> {
-    let listen = config.listen.filter(|listen| listen.port() != 0)?;
+pub(crate) fn outside_address(
+    config: &ClusterConfig,
+    listen: Option<SocketAddr>,
+) -> Option<Multiaddr> {
+    let listen = listen.filter(|listen| listen.port() != 0)?;
     if let Some(announced) = parse_all(&config.announce).into_iter().next() {
         return Some(announced);
     }

@@ -18,6 +18,7 @@ use crate::cluster::membership::join::{
     Admitted, JoinError, LISTEN_FOR, await_admission, request_admission,
 };
 use crate::cluster::network::addresses::{looks_public, outside_address};
+use crate::cluster::network::port;
 use crate::cluster::start::{Occasion, listen_addresses};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -26,7 +27,7 @@ use crate::service::members::first_sync;
 use crate::service::members::membership::start;
 use crate::service::state::join_state::NameChanges;
 use crate::sys::log::chain;
-use crate::sys::task::{joined, spawn};
+use crate::sys::task::{blocking, joined, spawn};
 
 /// Joins the ticket's cluster, and waits for its caches.
 pub(crate) async fn join(
@@ -97,8 +98,9 @@ pub(crate) async fn enter_or_wait(
     if is_temporary {
         return Err(nobody);
     }
-    let config = &services.local.config.cluster;
-    let Some(address) = outside_address(config) else {
+    let local = Arc::clone(&services.local);
+    let listen = blocking(move || port::choose(&local)).await?;
+    let Some(address) = outside_address(&services.local.config.cluster, listen) else {
         return Err(nobody);
     };
     let remedy = format!("add \"{address}\" to `mesh.bootstrap` on {dialer}, and restart it");
@@ -109,7 +111,7 @@ pub(crate) async fn enter_or_wait(
         "No member answers. Waiting {} s for one to connect: {remedy}",
         LISTEN_FOR.as_secs()
     ));
-    let listen = config.listen.map(listen_addresses).unwrap_or_default();
+    let listen = listen.map(listen_addresses).unwrap_or_default();
     let wait = Wait { listen, ended };
     match enter(services, lock().await, ticket, is_temporary, Some(&wait)).await {
         Err(failure) if failure.kind == ErrorKind::NobodyReached => Err(nobody),

@@ -323,7 +323,8 @@ pub(crate) async fn start(
                 tracing::error!(cause = chain(&error), "the cluster's files remain");
             }
             let remedy = if error.is_port_taken() {
-                "; another node may run there: choose another port with mesh.listen"
+                "; another node may run there: choose another port with mesh.listen or \
+                 ATTIC_NODE_MESH_LISTEN, and start this node again"
             } else {
                 ""
             };

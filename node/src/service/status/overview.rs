@@ -19,6 +19,7 @@ use crate::api::sharing::SharingStatus;
 use crate::api::{Role, Status};
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
+use crate::cluster::network::port;
 use crate::durable::backlog::Backlog;
 use crate::jobs::copies::lost::lost_paths;
 use crate::metrics::rss_bytes;
@@ -155,6 +156,8 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         readers: cluster.view.readers(id).max(1),
     });
     let addresses = own_addresses(&cluster.context);
+    let local = Arc::clone(&services.local);
+    let taken_port = blocking(move || port::replaced(&local)).await;
     Ok(ClusterView {
         cluster: cluster.id,
         name: cluster.name.clone(),
@@ -169,6 +172,7 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         members: members(&cluster),
         connected: cluster.context.network.peers().len() as u64,
         addresses: addresses.iter().map(ToString::to_string).collect(),
+        taken_port,
         caches: caches.collect(),
         paths,
         log: LogUsage { segments, bytes },
