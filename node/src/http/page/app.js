@@ -28,7 +28,7 @@ function render() {
   update(byId("views"), ...(isSignedIn() ? links : []));
   update(byId("account"), isSignedIn() ? button("Sign out", leave) : h("a", { href: "#overview" }, "Sign in"));
   update(byId("version"), `attic-node ${about.version} at ${location.host}`);
-  byId("view").replaceChildren(h("div", {}, ...(current ? views[current](about, parts) : signInView())));
+  byId("view").replaceChildren(h("div", {}, ...(current ? views[current](about, parts) : signInView(about))));
   document.title = `${current ?? "Sign in"} · ${about.machine ?? "attic-node"}`;
 }
 
@@ -43,7 +43,8 @@ function leave() {
   location.replace(location.pathname);
 }
 
-function signInView() {
+/** @param {About} about */
+function signInView(about) {
   const token = h("input", { type: "password", required: "", autocomplete: "off" });
   const submit = async () => {
     await signIn(token.value);
@@ -55,8 +56,8 @@ function signInView() {
     card("Paste a token", form([field("Token", token)], "Sign in", submit),
       note("It stays in this tab, and its rights apply. Machines, tokens and pins need the admin token.")),
     card("Find the admin token",
-      prose("On the node's machine:"), snippet("sudo cat /var/lib/attic-node/admin-token"),
-      prose("If you started the node with `attic-node up`:"), snippet("cat ~/.local/share/attic-node/admin-token")),
+      prose("It is in the data directory on the node's machine. With the usual directory:"),
+      snippet(about.service ? "sudo cat /var/lib/attic-node/admin-token" : "cat ~/.local/share/attic-node/admin-token")),
   ];
 }
 

@@ -24,10 +24,23 @@ function savings(all, silent) {
   ];
 }
 
-/** This machine's own problems are above every view. @param {Peer} peer */
-const troubles = ({ name, node, is_self, verdict }) => (is_self ? [] : verdict?.problems ?? [])
-  .map(({ severity, title }) => banner(severity, `${name ?? node}: ${title}.`,
-    prose("`attic-node status` on that machine gives the cause and the remedy.")));
+/**
+ * One banner for each problem, with all machines that have it. This machine's own are above every view.
+ * @param {Peer[]} peers
+ */
+function troubles(peers) {
+  /** @type {Map<string, { severity: string, names: string[] }>} */
+  const byTitle = new Map();
+  for (const { name, node, verdict } of peers.filter(({ is_self }) => !is_self)) {
+    for (const { severity, title } of verdict?.problems ?? []) {
+      const trouble = byTitle.get(title) ?? { severity, names: [] };
+      trouble.names.push(name ?? node);
+      byTitle.set(title, trouble);
+    }
+  }
+  return [...byTitle].map(([title, { severity, names }]) => banner(severity, `${names.join(", ")}: ${title}.`,
+    prose(`\`attic-node status\` on ${names.length > 1 ? "each" : "that"} machine gives the cause and the remedy.`)));
+}
 
 /** @param {string} whose @param {OwnBuilds | undefined} builds */
 function ownBuilds(whose, builds) {
@@ -46,7 +59,7 @@ export async function headline() {
   const silent = verdicts.length > 0 ? peers.filter(({ state }) => state !== "left").length - verdicts.length : 0;
   const builds = all.flatMap(({ whose, own_builds }) => ownBuilds(whose, own_builds));
   return [
-    ...peers.flatMap(troubles),
+    ...troubles(peers),
     h("section", { class: "headline" }, h("h2", {}, "Saved in the last seven days"), ...savings(all.map((one) => one.savings), silent)),
     ...(builds.length > 0 ? [card("With the team", ...builds)] : []),
   ];

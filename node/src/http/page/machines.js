@@ -142,7 +142,8 @@ function invitation(about) {
     });
     update(result,
       prose("Run this on the new machine within 7 days, in a network from which it reaches this one. It works once; treat it like a password."),
-      snippet(`sudo attic-node install ${ticket}`));
+      snippet(`sudo attic-node install ${ticket}`),
+      !about.service && prose("For a node in the foreground, run `attic-node join TICKET` instead."));
   };
   return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite), result,
     live(3, () => tickets(asAdmin(about))));

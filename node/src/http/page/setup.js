@@ -1,6 +1,7 @@
 // How to make Nix use a cache: by the service, or by hand, with the address at which this visitor reached the node.
 
 import { button, card, h, note, prose, snippet, title } from "./dom.js";
+import { asAdmin } from "./words.js";
 
 /** The name of a key may hold any visible character. @param {string} text */
 const nixString = (text) => `"${text.replace(/["\\$]/g, "\\$&")}"`;
@@ -47,15 +48,31 @@ function byHand(cache) {
     !cache.public && snippet(`machine ${url.hostname} login x password TOKEN`));
 }
 
+/** Whether the visitor is on the node's machine. */
+const isHere = () => /^(localhost|127(\.\d+){3}|\[::1\])$/.test(location.hostname);
+
 /** @param {CacheView} cache */
 function byService(cache) {
-  const isHere = /^(localhost|127(\.\d+){3}|\[::1\])$/.test(location.hostname);
   return h("div", {},
     prose("On this node's machine, and on members that have this cache, the service keeps Nix's keys up to date. " +
       "`attic-node doctor` shows whether Nix uses the cache there. If it does not:"),
     snippet(`sudo attic-node use ${cache.name} --system`),
     prose("With the module for NixOS or nix-darwin, add the cache to `services.attic-node.followCaches` instead."),
-    h("details", isHere ? {} : { open: "" }, h("summary", {}, "Other machines"), byHand(cache)));
+    h("details", isHere() ? {} : { open: "" }, h("summary", {}, "Other machines"), byHand(cache)));
+}
+
+/** @param {About} about @param {CacheView} cache */
+function pushing(about, cache) {
+  if (isHere()) {
+    return [
+      prose("`attic-node status` tells whether this machine's builds are with the team. To push a result by hand:"),
+      snippet(`${asAdmin(about)} push ${cache.name} ./result`),
+    ];
+  }
+  return [
+    prose("Ask the person who runs this node for a token. Then:"),
+    snippet(`ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${location.origin}' push ${cache.name} ./result`),
+  ];
 }
 
 const RECIPE = `# on the machine that stays on
@@ -89,9 +106,7 @@ export function setup(about) {
     title("Use this Nix cache"),
     note("Nix downloads from here what your colleagues have built already."),
     ...caches.map((cache) => card(`Fetch from “${cache.name}”`, about.service ? byService(cache) : byHand(cache))),
-    card("Push your builds",
-      prose("Ask the person who runs this node for a token. Then:"),
-      snippet(`ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${location.origin}' push ${caches[0].name} ./result`)),
+    card("Push your builds", ...pushing(about, caches[0])),
     !about.service && !about.in_cluster && office(),
   ];
 }

@@ -34,6 +34,10 @@ fn the_page_of_a_service_does_not_advise_its_machine_to_pin_keys() {
     browser.open(&format!("http://localhost:{}", node.address().port()));
     let text = browser.shows("sudo attic-node use main --system");
     assert!(!text.contains(&node.public_key("main")), "{text}");
+    assert!(
+        text.contains("attic-node status") && !text.contains("for a token"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -229,6 +233,11 @@ fn many_members_are_grouped_by_route_and_their_names_stay_text() {
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
+    assert_eq!(text.matches("The disk is full").count(), 1, "{text}");
+    assert!(
+        text.contains("<b>37</b>, <b>38</b>, <b>39</b>: The disk is full"),
+        "{text}"
+    );
     picture(&browser, "groups");
 }
 
@@ -332,6 +341,10 @@ const ANSWER_WITH_FORTY_MEMBERS: &str = "((send) => window.fetch = async (url, o
     return Response.json(Array.from({ length: 40 }, (_, at) => ({
         node: `id${at}`, name: `<b>${at}</b>`, is_self: at === 0, state: 'connected',
         sent_bytes: 0, received_bytes: 0,
+        ...(at > 36 && { verdict: {
+            problems: [{ severity: 'warning', title: 'The disk is full' }],
+            savings: { since: 0, builds: 0, untimed_builds: 0, build_seconds: 0, bytes: 0 },
+        } }),
         ...(at < 12 ? { route: 'direct' } : { route: 'relayed', via: 'id1', via_name: '<b>1</b>' }),
     })));
 })(fetch) && null";
