@@ -129,7 +129,7 @@ pub(crate) enum Verb {
     /// Pushes also if the command fails, waits for the last push, and exits with the command's
     /// code; with 1 if only a push has failed. Builds of other commands and users are left out.
     Exec(ExecArgs),
-    /// Set a machine up for one CI job, which pushes all that it builds (run with sudo)
+    /// Have one CI job push all that it builds (run with sudo)
     #[command(subcommand)]
     Ci(CiVerb),
     /// Push new paths of the local Nix store as they become valid
@@ -145,7 +145,7 @@ pub(crate) enum Verb {
     /// because Nix would otherwise stop building; errors go to stderr.
     #[command(hide = true)]
     Hook(HookArgs),
-    /// Push every build through Nix's post-build-hook, like `install --push`
+    /// Push every build from a post-build-hook, like `install --push`
     #[command(subcommand)]
     Queue(QueueVerb),
     /// Import caches and paths from attic or a file-based binary cache
@@ -223,10 +223,10 @@ pub(crate) enum Verb {
     /// Stored paths are kept, and cluster caches become local caches. Caches created by another
     /// node lose their signing key; use `key rotate` to generate a new one.
     Leave(LeaveArgs),
-    /// Let the cluster fetch paths from this machine's Nix store, without a push
+    /// Let members fetch from this machine's Nix store, without a push
     #[command(subcommand)]
     Share(ShareVerb),
-    /// Let one machine build a derivation that several need at the same time
+    /// Let one machine build a derivation that several need at once
     #[command(subcommand)]
     BuildOnce(setup::BuildOnceVerb),
     /// List the other nodes of the cluster and their state
@@ -248,7 +248,7 @@ pub(crate) enum Verb {
     /// Change what a member may read and write
     #[command(subcommand)]
     Member(MemberVerb),
-    /// Make and remove administrators, which can do everything in the cluster
+    /// Make and remove administrators, which control the cluster
     #[command(subcommand)]
     Admin(AdminVerb),
     /// Show, import, rotate and retire the signing keys of caches

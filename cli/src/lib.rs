@@ -23,6 +23,7 @@
 //! ```
 
 use std::env;
+use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::slice::from_ref;
 use std::time::Duration;
@@ -97,6 +98,9 @@ pub fn main() -> ExitCode {
     if env::args_os().nth(1).is_some_and(|first| first == "-h") {
         command = args::help::with_short_help(command);
     }
+    if !has_width() {
+        command = command.term_width(0);
+    }
     let parsed = command
         .try_get_matches()
         .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, LoginChoice::of(&matches))));
@@ -132,6 +136,11 @@ pub fn main() -> ExitCode {
         }
         _ => ExitCode::SUCCESS,
     }
+}
+
+/// Whether a person reads the help, perhaps in a pager. A script gets each paragraph on one line.
+fn has_width() -> bool {
+    io::stdout().is_terminal() || io::stderr().is_terminal() || env::var_os("COLUMNS").is_some()
 }
 
 /// clap repeats the argument that it refuses.

@@ -80,6 +80,15 @@ fn success_is_0() {
 }
 
 #[test]
+fn the_help_is_wrapped_for_a_person_and_not_for_a_script() {
+    let home = Home::new();
+    let width = |help: String| help.lines().map(str::len).max().unwrap();
+    let mut help = home.command("push --help");
+    assert!(width(check(&mut help, 0, &[])) > 100);
+    assert!(width(check(help.env("COLUMNS", "80"), 0, &[])) <= 80);
+}
+
+#[test]
 #[ignore = "needs Nix"]
 fn unuse_of_an_unused_cache_is_a_success() {
     Home::new().check("unuse main", 0, "\"main\" was not in use");

@@ -64,7 +64,8 @@ fn add_help(command: &Command, words: &str, text: &mut String) {
 
 #[test]
 fn the_page_of_commands_is_their_help() {
-    let mut command = attic_node_cli::command();
+    // The page must not depend on the terminal of the test.
+    let mut command = attic_node_cli::command().term_width(0);
     command.build();
     let mut text =
         "This is what `--help` prints. The global options work with every verb.\n".to_owned();
