@@ -19,6 +19,7 @@ use crate::machine::service;
 use crate::ui::Ui;
 
 mod login;
+mod shell;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Context {

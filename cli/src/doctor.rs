@@ -6,14 +6,15 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use attic_node_core::api::CacheView;
-use attic_node_core::api::advice::Shell;
+use attic_node_core::api::advice::{Place, Shell};
 use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
 use attic_node_core::api::insight::{About, Problem};
 use attic_node_core::sys::nix_conf::system_conf_dir;
+use attic_node_core::sys::service_manager::{restart_command, start_command};
 use attic_store::clock_offset::ClockOffset;
 
 use crate::client::{Client, ClientError};
-use crate::exit::CliError;
+use crate::exit::{CliError, SERVICE};
 use crate::format::{chain, span};
 use crate::machine::caches::{in_use, store_dir, substituter, url_in_use};
 use crate::machine::conf::sudo_user;
@@ -75,9 +76,13 @@ pub(crate) fn is_tenant(client: &Client, about: &About) -> bool {
 }
 
 /// Has Nix substitute a new path from `cache`, and returns that path.
-pub(crate) async fn prove(client: &Client, cache: &CacheView) -> Result<String, Problem> {
+pub(crate) async fn prove(
+    shell: &Shell,
+    client: &Client,
+    cache: &CacheView,
+) -> Result<String, Problem> {
     let sample = client.sample(&cache.name).await;
-    let path = sample.map_err(|error| unreachable(client, error))?;
+    let path = sample.map_err(|error| unreachable(shell, client, error))?;
     let path = format!("{}/{path}", cache.store_dir);
     nix::substitute(cache, &path, &[]).map(|()| path)
 }
@@ -162,8 +167,7 @@ pub(crate) fn remembered_misses(settings: &Settings) -> Option<Problem> {
         "Nix remembers a miss for {}, and does not see a path that was pushed since",
         span(seconds)
     );
-    let remedy =
-        "Set `narinfo-cache-negative-ttl = 60`, as `sudo attic-node use CACHE --system` does.";
+    let remedy = "Set `narinfo-cache-negative-ttl = 60`, as `attic-node use CACHE --system` does.";
     (seconds > 60).then(|| Notice.of(title, "", remedy))
 }
 
@@ -233,7 +237,7 @@ pub(crate) fn trusted_tenants(about: &About, settings: &Settings) -> Vec<Problem
             "take it out of the system's configuration".to_owned()
         } else {
             format!(
-                "run `sudo attic-node unuse {name} --system`, or `attic-node unuse {name}` for one user"
+                "run `attic-node unuse {name} --system`, or `attic-node unuse {name}` for one user"
             )
         };
         Notice.of(
@@ -289,7 +293,7 @@ pub(crate) fn unused_private(client: &Client, about: &About, settings: &Settings
         let remedy = if service::is_from_module() {
             service::follow_advice(name, false)
         } else {
-            format!("run `sudo attic-node use {name} --system`")
+            format!("run `attic-node use {name} --system`")
         };
         Notice.of(
             format!("Nix does not use the private cache \"{name}\""),
@@ -318,7 +322,7 @@ pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheV
     }
 }
 
-pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
+pub(crate) fn unreachable(shell: &Shell, client: &Client, error: ClientError) -> Problem {
     let detail = chain(&error);
     let is_down = matches!(
         error,
@@ -334,28 +338,40 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
             "Check your network and proxy, or ask the node's owner whether it runs.",
         )
     } else if hangs {
-        Error.of("The node does not answer, and Nix waits for it", detail, "Restart it: `sudo systemctl restart attic-node` for the service. Continue or kill a node that you run by hand.")
+        Error.of(
+            "The node does not answer, and Nix waits for it",
+            detail,
+            restart_advice(shell),
+        )
     } else if is_down && client.is_of_machine() {
-        Error.of("The node is not running", detail, start_advice())
+        Error.of("The node is not running", detail, start_advice(shell))
     } else if client.is_of_login() && matches!(error.status(), Some(401 | 403)) {
         Error.of("The node refuses the token of this login", detail, "Ask the node's owner for a new one, and run `attic-node login` with it. Then repeat `use`.")
     } else if is_down {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")
     } else {
         let hint = CliError::from(error)
-            .hint(Shell::Owner)
+            .hint(shell)
             .unwrap_or("Check the address and any proxy, and upgrade an older node.".into());
         Error.of("The node gives no usable answer", detail, hint)
     }
 }
 
-fn start_advice() -> &'static str {
-    if !service::is_from_module() {
-        "Start the service with `sudo attic-node install`, or a node of your own with `attic-node up`."
-    } else if cfg!(target_os = "macos") {
-        "Start it with `sudo launchctl kickstart system/org.nixos.attic-node`."
+fn start_advice(shell: &Shell) -> String {
+    if shell.place != Place::Service {
+        "Start it with `attic-node up`, or set the service up with `attic-node install`.".to_owned()
+    } else if service::is_from_module() {
+        format!("Start it with `{}`.", start_command(SERVICE))
     } else {
-        "Start it with `sudo systemctl start attic-node`."
+        "Start the service with `attic-node install`.".to_owned()
+    }
+}
+
+fn restart_advice(shell: &Shell) -> String {
+    if shell.place == Place::Service {
+        format!("Restart it with `{}`.", restart_command(SERVICE))
+    } else {
+        "Continue or kill its process.".to_owned()
     }
 }
 

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use attic_node_core::S3Error;
 use attic_node_core::api::ErrorKind;
-use attic_node_core::api::advice::Shell;
+use attic_node_core::api::advice::{Place, Shell};
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
 use attic_node_core::sys::data_dir::FileError;
+use attic_node_core::sys::service_manager::start_command;
 use attic_store::CacheName;
 use thiserror::Error;
 use tokio::task::JoinError;
@@ -160,10 +161,10 @@ impl CliError {
     }
 
     /// Beside the service, a missing token means a missing `sudo`.
-    pub(crate) fn fit(self, shell: Shell) -> CliError {
+    pub(crate) fn fit(self, shell: &Shell) -> CliError {
         match self {
             CliError::Client(error)
-                if shell == Shell::BesideService && error.is(ErrorKind::Unauthorized) =>
+                if shell.place == Place::Service && error.is(ErrorKind::Unauthorized) =>
             {
                 CliError::NeedsRoot
             }
@@ -200,7 +201,12 @@ impl CliError {
     }
 
     /// A suggested remedy, if one is known.
-    pub(crate) fn hint(&self, shell: Shell) -> Option<String> {
+    pub(crate) fn hint(&self, shell: &Shell) -> Option<String> {
+        if let Place::Login(name) = &shell.place
+            && let Some(hint) = self.of_client().and_then(|error| login_hint(error, name))
+        {
+            return Some(hint);
+        }
         let hint: &str = match self {
             Self::MayNotPush(cache, _) => &format!(
                 "on the node's machine, `sudo attic-node token create --sub NAME --validity 1y --push {cache}` prints a token that \
@@ -219,8 +225,8 @@ impl CliError {
                 "use sudo; for a cache, a token in ATTIC_NODE_TOKEN or --token-file works too"
             }
             Self::NoTokenForNix { remedy, .. } => remedy,
-            Self::Start(error) => &start_hint(error)?,
-            Self::DataFile(error) => &data_file_hint(error)?,
+            Self::Start(error) => &start_hint(error, shell)?,
+            Self::DataFile(error) => &data_file_hint(error, shell)?,
             Self::Nix(NixError::Database(..)) => {
                 "make it readable here, or run the build with `attic-node exec`"
             }
@@ -262,7 +268,7 @@ impl CliError {
     }
 }
 
-fn client_hint(error: &ClientError, shell: Shell) -> Option<String> {
+fn client_hint(error: &ClientError, shell: &Shell) -> Option<String> {
     let hint: &str = match error {
         ClientError::Unreachable(endpoint, cause) => match cause.to_string() {
             cause if cause.contains("certificate") => CERTIFICATE_HINT,
@@ -270,24 +276,24 @@ fn client_hint(error: &ClientError, shell: Shell) -> Option<String> {
                 "the proxy in HTTPS_PROXY refused: check its login, or add the host to NO_PROXY"
             }
             _ if !endpoint.is_loopback() => REMOTE_HINT,
-            _ if shell == Shell::BesideService => SERVICE_START_HINT,
-            _ => &format!("{START_HINT}; or an installed one with: sudo attic-node install"),
+            _ => &no_node_hint(shell, "set the service up with `attic-node install`"),
         },
-        ClientError::NotRunning(dir) if dir.starts_with("/var/lib") => SERVICE_START_HINT,
-        ClientError::NotRunning(_) => {
-            &format!("{START_HINT}, or name the data directory of one that runs with --data-dir")
-        }
+        ClientError::NotRunning(_) => &no_node_hint(
+            shell,
+            "name the data directory of one that runs with --data-dir",
+        ),
         ClientError::NotServing(_) => WAIT_HINT,
         ClientError::Moved { .. } => {
             "run the same command again; http.listen with a port of its own keeps the node there"
         }
-        ClientError::PortTaken { .. } => {
-            "stop that program, then start the service with `sudo systemctl start attic-node`"
-        }
+        ClientError::PortTaken { .. } => &format!(
+            "stop that program, then start the service with `{}`",
+            start_command(SERVICE)
+        ),
         ClientError::Redirected { to, .. } => &format!(
             "if the node is at {to}, use that address; otherwise ask its owner for one without a redirect"
         ),
-        ClientError::DataFile(error) => return data_file_hint(error),
+        ClientError::DataFile(error) => return data_file_hint(error, shell),
         ClientError::Refused { .. } => return refusal_hint(error, shell),
         ClientError::BadResponse(..) => VERSION_HINT,
         ClientError::Setup(_)
@@ -300,7 +306,7 @@ fn client_hint(error: &ClientError, shell: Shell) -> Option<String> {
     Some(hint.to_owned())
 }
 
-fn refusal_hint(error: &ClientError, shell: Shell) -> Option<String> {
+fn refusal_hint(error: &ClientError, shell: &Shell) -> Option<String> {
     let hint: &str = match error.kind() {
         _ if error.is_unknown_route() || error.is_unknown_field() => {
             "the node is older than this program: upgrade it"
@@ -309,10 +315,7 @@ fn refusal_hint(error: &ClientError, shell: Shell) -> Option<String> {
             "with a backup, `attic-node cluster restore FILE` makes this node an administrator"
         }
         Some(ErrorKind::NotAdmitted | ErrorKind::TicketExpired | ErrorKind::TicketUsedUp) => {
-            &format!(
-                "ask for a new ticket: {}, on an administrator",
-                shell.command("invite")
-            )
+            "ask for a new ticket: `sudo attic-node invite`, on an administrator"
         }
         Some(ErrorKind::BadTicket) => COPY_HINT,
         Some(ErrorKind::NobodyReached) => REACH_HINT,
@@ -353,16 +356,46 @@ fn refusal_hint(error: &ClientError, shell: Shell) -> Option<String> {
     Some(hint.to_owned())
 }
 
-fn peers_hint(shell: Shell) -> String {
+/// The other remedies for a refusal are for the node's owner.
+fn login_hint(error: &ClientError, name: &str) -> Option<String> {
+    let renew = format!(
+        "ask the node's owner for a token, and run `attic-node login {name} ENDPOINT TOKEN`"
+    );
+    let list = "`attic-node cache list` lists your caches";
+    Some(match error.kind() {
+        Some(ErrorKind::Unauthorized | ErrorKind::WrongToken) => renew,
+        Some(ErrorKind::NoSuchCache) => list.to_owned(),
+        _ if error.needs_admin() => "ask the node's owner to do this".to_owned(),
+        _ if error.is_token_insufficient() => format!("{renew}; with a valid one, {list}"),
+        _ if error.status() == Some(507) => {
+            "remove paths, or ask the node's owner for more room".to_owned()
+        }
+        _ if matches!(error, ClientError::Unreachable(_, cause) if !cause.to_string().contains("certificate")) => {
+            "check your network and proxy, or ask the node's owner whether it runs".to_owned()
+        }
+        _ => return None,
+    })
+}
+
+/// `otherwise` is a second way out for a node that is run by hand.
+fn no_node_hint(shell: &Shell, otherwise: &str) -> String {
+    if shell.place == Place::Service {
+        let start = start_command(SERVICE);
+        return format!("start the service with `{start}`, or set it up with `attic-node install`");
+    }
+    format!("start a node with: {}, or {otherwise}", shell.command("up"))
+}
+
+fn peers_hint(shell: &Shell) -> String {
     format!("see them with: {}", shell.command("peers"))
 }
 
-fn quota_hint(shell: Shell) -> String {
+fn quota_hint(shell: &Shell) -> String {
     let command = shell.command("cache configure CACHE --quota SIZE");
     format!("remove paths, or have the quota raised: {command}")
 }
 
-fn start_hint(error: &StartError) -> Option<String> {
+fn start_hint(error: &StartError, shell: &Shell) -> Option<String> {
     let hint: &str = match error {
         StartError::File(FileError::Io { path, source, .. })
             if path.starts_with("/var/lib") && is_denied(source) =>
@@ -377,7 +410,9 @@ fn start_hint(error: &StartError) -> Option<String> {
         {
             "run as the owner of that directory; the service cannot use one below /home"
         }
-        StartError::File(error) | StartError::S3(S3Error::File(error)) => &data_file_hint(error)?,
+        StartError::File(error) | StartError::S3(S3Error::File(error)) => {
+            &data_file_hint(error, shell)?
+        }
         StartError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => PORT_HINT,
         StartError::Cluster(error) if error.is_port_taken() => MESH_PORT_HINT,
         _ => return None,
@@ -385,13 +420,13 @@ fn start_hint(error: &StartError) -> Option<String> {
     Some(hint.to_owned())
 }
 
-fn data_file_hint(error: &FileError) -> Option<String> {
+fn data_file_hint(error: &FileError, shell: &Shell) -> Option<String> {
     Some(match error {
         FileError::Io { source, .. } if is_denied(source) => {
             "run as the user that runs the node, or pass --data-dir".to_owned()
         }
         FileError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
-            format!("{START_HINT}, or name its data directory with --data-dir")
+            no_node_hint(shell, "name its data directory with --data-dir")
         }
         FileError::Mode { path, .. } => format!("chmod 600 {}", path.display()),
         FileError::Locked(_) => LOCKED_HINT.to_owned(),
@@ -403,22 +438,21 @@ fn is_denied(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied
 }
 
+pub(crate) const SERVICE: &str = "attic-node";
 const VERSION_HINT: &str = "use the same version of attic-node on both sides";
 const CERTIFICATE_HINT: &str =
     "use the host name of the certificate; name a private certificate authority with --ca-file";
 const SERVICE_HINT: &str = "this is the directory of the service, which `sudo attic-node install` starts; \
     for a node of your own, create an empty ~/.config/attic-node/config.toml";
 const REMOTE_HINT: &str = "check the address, and that the node runs; by default it serves only its own machine: see docs/guides/configuration.md";
-const SERVICE_START_HINT: &str = "start the service with `sudo systemctl start attic-node`, or set it up with: sudo attic-node install";
-const START_HINT: &str = "start a node with: attic-node up";
 const MANAGED_HINT: &str = "this file is made from a configuration: change that; `attic-node use CACHE --print` and --nixos \
                             print the lines for it";
 const PORT_HINT: &str = "another program listens there, perhaps another node; choose another port with http.listen, \
-                         ATTIC_NODE_HTTP_LISTEN or `up --listen`";
+                         ATTIC_NODE_HTTP_LISTEN or --listen";
 const MESH_PORT_HINT: &str = "another program listens there, perhaps another node; choose another port with mesh.listen \
                               or ATTIC_NODE_MESH_LISTEN";
 const LOCKED_HINT: &str = "stop that node first, with ^C or SIGTERM; a second one on this machine needs a --data-dir and \
-                           ports of its own: http.listen, mesh.listen";
+                           a --listen of its own";
 const WAIT_HINT: &str =
     "try again in a moment; `attic-node verify` without a node also keeps its data directory busy";
 const LOG_HINT: &str = "atticd runs, or was killed: run as its user, or copy the database with the files \
@@ -431,7 +465,7 @@ const TOKEN_HINT: &str = "on the node's machine, use sudo or name its data direc
 const REACH_HINT: &str =
     "check that a node of the cluster is up and its port (mesh.listen) is reachable from here";
 const BUCKET_HINT: &str =
-    "name a bucket in the configuration: attic-node config show --defaults, section [s3]";
+    "name a bucket in the configuration: see section [s3] of `attic-node config show --defaults`";
 const LEAVE_HINT: &str = "to change clusters, run `attic-node leave` while the node runs, \
                           and then this command again";
 const COPY_HINT: &str = "copy the whole ticket, it is one long word";
@@ -450,7 +484,7 @@ mod tests {
         let endpoint = "https://cache.example.org".parse().unwrap();
         let error = ClientError::Unreachable(endpoint, "refused".into());
         assert_eq!(
-            client_hint(&error, Shell::Owner).as_deref(),
+            client_hint(&error, &Shell::new(Place::ByHand)).as_deref(),
             Some(REMOTE_HINT)
         );
     }
@@ -466,7 +500,7 @@ mod tests {
             (
                 StatusCode::FORBIDDEN,
                 "NotAdmitted",
-                Some("ask for a new ticket: attic-node invite, on an administrator"),
+                Some("ask for a new ticket: `sudo attic-node invite`, on an administrator"),
             ),
             (StatusCode::FORBIDDEN, "Revoked", None),
         ] {
@@ -479,7 +513,11 @@ mod tests {
                 },
                 retry_after: None,
             });
-            assert_eq!(error.hint(Shell::Owner).as_deref(), hint, "{name}");
+            assert_eq!(
+                error.hint(&Shell::new(Place::ByHand)).as_deref(),
+                hint,
+                "{name}"
+            );
         }
     }
 }

@@ -28,6 +28,7 @@ use std::process::ExitCode;
 use std::slice::from_ref;
 use std::time::Duration;
 
+use attic_node_core::api::advice::{Place, Shell};
 use attic_node_core::sys::redact::redact;
 use clap::FromArgMatches;
 use clap::error::{ContextKind, ContextValue};
@@ -111,7 +112,10 @@ pub fn main() -> ExitCode {
     }
     let mut context = Context::new(&cli.global, Ui::new());
     let chosen = login.and_then(|login| context.choose_login(login));
-    context.ui.is_for_service = matches!(cli.verb, Verb::Install(_)) || context.is_for_service();
+    context.ui.set_shell(match cli.verb {
+        Verb::Install(_) => Shell::new(Place::Service),
+        _ => context.shell(),
+    });
     let ui = context.ui.clone();
     match &cli.verb {
         Verb::Join(args) => ticket::hide(&ui, &args.ticket),

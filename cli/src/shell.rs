@@ -1,5 +1,7 @@
 //! Text for a shell: commands that people copy, and scripts.
 
+use std::path::{self, Path};
+
 /// `text` as one word of a POSIX shell.
 pub(crate) fn quote(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:,@%=".contains(c);
@@ -7,6 +9,23 @@ pub(crate) fn quote(text: &str) -> String {
         text.to_owned()
     } else {
         format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
+pub(crate) fn quote_path(path: &Path) -> String {
+    quote(&path.to_string_lossy())
+}
+
+/// An option after a space, if there is a `file`. The path is absolute, since the command may be typed
+/// in another directory.
+pub(crate) fn file_option(option: &str, file: Option<&Path>) -> String {
+    let Some(file) = file else {
+        return String::new();
+    };
+    match path::absolute(file) {
+        // The program expands `~` itself.
+        Ok(absolute) if !file.starts_with("~") => format!(" {option} {}", quote_path(&absolute)),
+        Ok(_) | Err(_) => format!(" {option} {}", quote_path(file)),
     }
 }
 

@@ -7,16 +7,16 @@
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::ops::Range;
+use std::sync::Arc;
 
 use attic_node_core::api::Revoked;
-use attic_node_core::api::advice::Shell;
+use attic_node_core::api::advice::{Place, Shell};
 pub(crate) use attic_node_core::sys::clock::unix_now;
 use attic_node_core::sys::redact::redact;
 use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
 use self::escape::multiline;
-use self::login::LoginAdvice;
 use self::screen::Screen;
 use self::table::Column;
 use crate::args::flags::ConfirmArgs;
@@ -28,7 +28,6 @@ pub(crate) use self::escape::inline;
 pub(crate) use self::waiting::Waiting;
 
 pub(crate) mod escape;
-pub(crate) mod login;
 mod pace;
 pub(crate) mod progress;
 pub(crate) mod screen;
@@ -41,9 +40,7 @@ pub(crate) struct Ui {
     terminal: bool,
     colour: bool,
     bars: MultiProgress,
-    /// Whether advice is about the machine's service.
-    pub(crate) is_for_service: bool,
-    pub(crate) login: Option<LoginAdvice>,
+    shell: Arc<Shell>,
     /// A login that the command could have named.
     pub(crate) unused_login: Option<String>,
 }
@@ -62,8 +59,7 @@ impl Ui {
             terminal: terminal && !dumb,
             colour: terminal && !dumb && !set("NO_COLOR"),
             bars: MultiProgress::with_draw_target(target),
-            is_for_service: false,
-            login: None,
+            shell: Arc::new(Shell::new(Place::ByHand)),
             unused_login: None,
         }
     }
@@ -92,25 +88,30 @@ impl Ui {
         Waiting::new(&self.bars, step)
     }
 
-    pub(crate) fn shell(&self) -> Shell {
-        if self.is_for_service {
-            Shell::BesideService
-        } else {
-            Shell::Owner
+    pub(crate) fn shell(&self) -> &Shell {
+        &self.shell
+    }
+
+    pub(crate) fn set_shell(&mut self, mut shell: Shell) {
+        // These enter a message after it was escaped.
+        for words in [
+            &mut shell.options,
+            &mut shell.root_program,
+            &mut shell.root_options,
+        ] {
+            *words = redact(&inline(&words));
         }
+        self.shell = Arc::new(shell);
     }
 
     /// The command line that runs this program with `arguments` on this machine.
     pub(crate) fn command(&self, arguments: impl Display) -> String {
-        self.shell().command(&arguments.to_string())
+        self.shell.command(&arguments.to_string())
     }
 
     /// `text` with the commands in backticks as they work on this machine.
     pub(crate) fn advice(&self, text: &str) -> String {
-        match &self.login {
-            Some(login) => login.fit(text),
-            None => self.shell().fit(text),
-        }
+        self.shell.fit(text)
     }
 
     /// Writes one line to stdout. A closed pipe is an error that exits with 0.
@@ -219,11 +220,7 @@ impl Ui {
             inline
         };
         self.labelled(RED, "error:", &escape(chain(error)));
-        let of_login = self
-            .login
-            .as_ref()
-            .and_then(|login| login.hint(error.of_client()?));
-        if let Some(hint) = of_login.or_else(|| error.hint(self.shell())) {
+        if let Some(hint) = error.hint(&self.shell) {
             self.hint(hint);
         }
         if matches!(error.of_client(), Some(ClientError::NotRunning(_))) {

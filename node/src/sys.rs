@@ -15,6 +15,7 @@ pub mod push_queue;
 pub(crate) mod random;
 pub(crate) mod recent;
 pub mod redact;
+pub mod service_manager;
 pub mod sqlite;
 pub mod stamp;
 pub(crate) mod task;

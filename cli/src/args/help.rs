@@ -289,9 +289,10 @@ const GROUPS: &[(&str, &[ListedVerb])] = &[
 mod tests {
     use std::path::Path;
 
-    use attic_node_core::api::advice::Shell;
+    use attic_node_core::api::advice::{Place, Shell};
 
     use super::*;
+    use crate::args::login::LoginChoice;
 
     fn entries() -> impl Iterator<Item = &'static ListedVerb> {
         GROUPS.iter().flat_map(|(_, entries)| *entries)
@@ -305,9 +306,47 @@ mod tests {
         for entry in groups.flat_map(|(_, entries)| *entries) {
             for example in entry.examples {
                 if let Some(arguments) = example.strip_prefix("attic-node ") {
-                    assert_eq!(Shell::BesideService.command(arguments), *example);
+                    assert_eq!(Shell::new(Place::Service).command(arguments), *example);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn each_example_still_parses_when_it_is_fitted_and_names_its_login() {
+        let by_hand = Shell {
+            options: " --data-dir /d".to_owned(),
+            ..Shell::new(Place::ByHand)
+        };
+        let of_login = Shell::new(Place::Login("work".to_owned()));
+        let parse = |line: &str| {
+            let words = line.split(' ').skip_while(|word| *word != "attic-node");
+            command().try_get_matches_from(words).expect(line)
+        };
+        for example in entries().flat_map(|entry| entry.examples) {
+            let (_, arguments) = example.split_once("attic-node ").unwrap();
+            parse(&by_hand.command(arguments));
+            let matches = parse(&of_login.command(arguments));
+            let mut options = &matches;
+            while let Some((_, below)) = options.subcommand() {
+                options = below;
+            }
+            if options
+                .try_get_raw("cache")
+                .is_ok_and(|cache| cache.is_some())
+            {
+                let login = LoginChoice::of(&matches).unwrap();
+                assert!(matches!(login, LoginChoice::Named(_)), "{example}");
+            }
+        }
+    }
+
+    /// A terminal would break a longer line within a word. A command stays one line, to be copied.
+    #[test]
+    fn the_help_fits_eighty_columns() {
+        let help = command().term_width(80).render_long_help().to_string();
+        for line in help.lines().filter(|line| !line.starts_with("  sudo ")) {
+            assert!(line.chars().count() <= 80, "{line}");
         }
     }
 

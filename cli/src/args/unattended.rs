@@ -11,6 +11,7 @@ use crate::args::file::file;
 use crate::args::flags::{JsonArgs, SendArgs};
 use crate::args::login::cache_name;
 use crate::path_filter::FilterArgs;
+use crate::shell::file_option;
 
 #[derive(Args, Debug)]
 pub(crate) struct ExecArgs {
@@ -105,6 +106,13 @@ pub(crate) struct QueueDirArgs {
         value_parser = file()
     )]
     pub(crate) dir: Option<PathBuf>,
+}
+
+impl QueueDirArgs {
+    /// The option to append to a command in a hint.
+    pub(crate) fn for_shell(&self) -> String {
+        file_option("--queue", self.dir.as_deref())
+    }
 }
 
 #[derive(Debug, Subcommand)]

@@ -22,17 +22,26 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let waiting = ui.wait("Checking the node and Nix");
     let mut report = match args.subject.as_deref().map(parse_subject).transpose()? {
         Some(Subject::Paths(paths)) => {
-            Report::of_paths(&client, &context.viewer()?, &paths, args.dry_run).await?
+            Report::of_paths(
+                ui.shell(),
+                &client,
+                &context.viewer()?,
+                &paths,
+                args.dry_run,
+            )
+            .await?
         }
-        Some(Subject::Cache(name)) => Report::make(&client, name.as_ref(), args.dry_run).await,
-        None => Report::make(&client, None, args.dry_run).await,
+        Some(Subject::Cache(name)) => {
+            Report::make(ui.shell(), &client, name.as_ref(), args.dry_run).await
+        }
+        None => Report::make(ui.shell(), &client, None, args.dry_run).await,
     };
     if !report.is_of_path {
         report.check_publishing(&context.viewer()?).await;
     }
     drop(waiting);
     if args.json {
-        ui.json(&report)?;
+        report.print_json(ui)?;
     } else {
         report.print(ui)?;
         if report.passed.is_empty() {

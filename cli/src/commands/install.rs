@@ -34,6 +34,7 @@ use crate::nix::program::RunError;
 use crate::nix_conf::Substituter;
 use crate::queue::Queue;
 use crate::sending::check_cache;
+use crate::shell::quote_path;
 use crate::steps::{build_once, joining, pushing, sharing};
 use crate::ui::Ui;
 
@@ -143,7 +144,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     }
     // If the owner has taken all caches out, there is nothing to check.
     if !wanted.caches.is_empty() || !was_enabled || has_joined {
-        let mut report = Report::make(&client, None, false).await;
+        let mut report = Report::make(ui.shell(), &client, None, false).await;
         report.check_publishing(&client).await;
         report.print(ui)?;
         report.outcome()?;
@@ -331,7 +332,7 @@ fn note_left_behind(ui: &Ui) {
         ));
         ui.hint(format_args!(
             "run `sudo attic-node queue flush CACHE --queue {}{}`",
-            old.queue().display(),
+            quote_path(&old.queue()),
             push_filter().for_shell()
         ));
     }
@@ -432,4 +433,4 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
 
 const GENERATED: &str = "this system is built from a configuration, so nothing was changed: add the module above, and rebuild";
 const NO_MANAGER: &str = "this machine runs neither systemd nor launchd: start `attic-node up` yourself, \
-    then run `attic-node use main --system`";
+    then run `attic-node use main`";

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use attic_node_core::api::advice::Place;
 use attic_node_core::api::cluster::ticket_public_addresses;
 use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, InviteRequest};
@@ -93,6 +94,9 @@ fn explain(ui: &Ui, request: &InviteRequest) {
     ui.note(format_args!("Reads: {read}; writes: {write}"));
     if ui.data_screen().is_some() {
         ui.note("Anyone can use this ticket: treat it like a password.");
+        if ui.shell().place == Place::ByHand {
+            ui.note("For a node in the foreground, run instead: attic-node join TICKET");
+        }
         return;
     }
     ui.note("Anyone can use this ticket: treat it like a password. On the other machine:");

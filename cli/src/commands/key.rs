@@ -72,10 +72,8 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
         let until = match retiring.find(|retiring| retiring.key == *old) {
             Some(retiring) => format!("until {}", date(retiring.until)),
             None => format!(
-                "for ever, as it was replaced without --keep-old; end it with: {} {} {}",
-                ui.command("key retire"),
-                view.name,
-                quote(name)
+                "for ever, as it was replaced without --keep-old; end it with: {}",
+                ui.command(format_args!("key retire {} {}", view.name, quote(name)))
             ),
         };
         ui.note(format_args!("{name} stays valid {until}"));

@@ -21,6 +21,7 @@ use crate::machine::unit::push_filter;
 use crate::queue::backlog::QueueEntry;
 use crate::queue::{Queue, owner};
 use crate::sending::observer;
+use crate::shell::{quote, quote_path};
 use crate::signals::{Signals, interruptible};
 use crate::steps::copies;
 use crate::ui::{Ui, unix_now};
@@ -154,6 +155,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
         return conclude(
             ui,
             args,
+            &send,
             &push_queued(ui, &queue, &mut pusher, patience).await?,
         );
     };
@@ -179,10 +181,10 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     };
     let pushed = timeout(limit, pushed).await.map_err(late)??;
     if !awaits_copies || !pushed.failed.is_empty() {
-        return conclude(ui, args, &pushed);
+        return conclude(ui, args, &send, &pushed);
     }
     copies::wait(ui, &context.client()?, cache, None, deadline).await?;
-    conclude(ui, args, &pushed)?;
+    conclude(ui, args, &send, &pushed)?;
     ui.note(format_args!(
         "All that was pushed here to \"{cache}\" is with the team."
     ));
@@ -201,7 +203,7 @@ fn leave_to_owner(queue: &Queue) -> Result<()> {
     Ok(())
 }
 
-fn conclude(ui: &Ui, args: &QueueFlushArgs, pushed: &Pushed) -> Result<()> {
+fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &Pushed) -> Result<()> {
     let &Pushed {
         wanted,
         gone,
@@ -216,6 +218,13 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, pushed: &Pushed) -> Result<()> {
     for (path, reason) in failed {
         ui.note(format_args!("not pushed, still queued: {path}: {reason}"));
     }
+    if let Some((path, _)) = failed.first() {
+        let name = path.name();
+        let command = ui.command(flush_without(name, &args.run, send));
+        ui.hint(format_args!(
+            "if {name} can never be pushed, this drops it: {command}"
+        ));
+    }
     match (wanted, missed) {
         (0, _) => ui.note("🤷 Nothing is queued."),
         (_, 0) => ui.note(format!("✅ All done! ({} queued)", count(wanted, "path"))),
@@ -228,6 +237,19 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, pushed: &Pushed) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Repeats the filter in force, which another `--exclude` would replace.
+fn flush_without(name: &str, args: &QueueRunArgs, send: &SendArgs) -> String {
+    let mut words = format!("queue flush {}{}", args.cache, args.queue.for_shell());
+    if let Some(store) = &send.store {
+        words += &format!(" --store {}", quote_path(store));
+    }
+    format!(
+        "{words}{} --exclude {}",
+        send.filter.for_shell(),
+        quote(name)
+    )
 }
 
 /// Lists queued paths, oldest first.

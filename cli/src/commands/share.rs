@@ -63,6 +63,14 @@ async fn status(context: &Context, json: bool) -> Result<()> {
                 "{build} needs the source or download {reference}, which is not offered: members get it from their own checkout"
             ));
             ui.hint(format_args!("for those without one, run: {push}"));
+        } else if *offer == StoreOffer::LocalBuild {
+            // Builds are shared, or there would be no such reference.
+            ui.warn(format_args!(
+                "to fetch {build}, members must build {reference} or get it elsewhere: it is not offered"
+            ));
+            ui.hint(format_args!(
+                "`attic-node doctor /nix/store/{reference}` says why; or run: {push}"
+            ));
         } else if let Some((why, remedy)) = why_withheld(offer) {
             ui.warn(format_args!(
                 "to fetch {build}, members must build {reference} or get it elsewhere: it is not offered, as {why}"

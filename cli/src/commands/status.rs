@@ -44,7 +44,8 @@ async fn show_taken(
         Err(CliError::Client(error))
             if error.status() == Some(403) && !context.names_endpoint() =>
         {
-            let about = context.client()?.about().await?;
+            let mut about = context.client()?.about().await?;
+            ui.shell().fit_problems(&mut about.problems);
             if args.json {
                 ui.json(&about)?;
             } else if let Some(screen) = ui.data_screen() {

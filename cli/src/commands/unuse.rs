@@ -142,7 +142,7 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
     };
     ui.hint(match SystemConf::find() {
         SystemConf::File(file) if has_block(&file) => {
-            format!("sudo attic-node unuse {cache} --system")
+            ui.command(format_args!("unuse {cache} --system"))
         }
         SystemConf::Managed => generated_advice(cache),
         SystemConf::File(_) if service::is_from_module() => generated_advice(cache),

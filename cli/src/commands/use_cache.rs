@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::context::{Context, user_nix_conf};
 use crate::doctor;
 use crate::doctor::Trial;
-use crate::doctor::in_use::{check_effect, show_success};
+use crate::doctor::in_use::{check_effect, show_success, use_for_all};
 use crate::exit::{CliError, Result, fail_with};
 use crate::machine::apply::Restart;
 use crate::machine::caches::{NodeCaches, is_abandoned, substituter};
@@ -42,7 +42,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             substituter.url = format!("{public_url}{}", args.cache);
         }
         if !cache.public {
-            note_token(context, &cache.name, &substituter.url);
+            note_token(ui, &cache.name, &substituter.url);
         }
         return ui.text(&if args.print {
             substituter.nix_conf_lines()
@@ -62,7 +62,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             dry_run: args.dry_run,
         }
     };
-    let as_root = (!geteuid().is_root()).then(|| context.use_for_all(&args.cache));
+    let as_root = (!geteuid().is_root()).then(|| use_for_all(ui, &args.cache));
     match add(
         changes,
         &client,
@@ -77,7 +77,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
         Err(CliError::NoTokenForNix { .. })
             if matches!(place, LinesTarget::IsIn(_))
                 && !args.dry_run
-                && doctor::prove(&client, &cache).await.is_ok() => {}
+                && doctor::prove(ui.shell(), &client, &cache).await.is_ok() => {}
         added => added?,
     }
     let path = match place {
@@ -102,8 +102,12 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     }
     let mut fetches = None;
     if !args.dry_run {
-        forget_answers(context, &cache.name, &substituter);
+        // Nix takes the refusal of an old token for a miss, and remembers that.
+        let has_forgotten = narinfo_cache::forget(&[node_url(&substituter.url).to_owned()]);
         fetches = check_effect(ui, &args.cache, &substituter, &path).await?;
+        if fetches != Some(false) {
+            note_misses(ui, &cache.name, has_forgotten);
+        }
     }
     if fetches == Some(true) {
         fetches = Some(try_cache(ui, &client, &cache, &path).await);
@@ -126,7 +130,7 @@ async fn try_cache(ui: &Ui, client: &Client, cache: &CacheView, conf: &Path) -> 
     match doctor::try_alone(client, cache).await {
         Trial::Fetched => show_success(ui, &cache.name, conf),
         Trial::Failed(problem) => {
-            ui.notes(doctor::describe(&problem).map(|line| ui.advice(&line)));
+            ui.notes(doctor::describe(&problem));
             return false;
         }
         Trial::Undecided(reason) => ui.note(format_args!(
@@ -143,29 +147,27 @@ async fn try_cache(ui: &Ui, client: &Client, cache: &CacheView, conf: &Path) -> 
     true
 }
 
-/// Nix takes the refusal of an old token for a miss, and remembers that.
-fn forget_answers(context: &Context, cache: &CacheName, substituter: &Substituter) {
-    let has_forgotten = narinfo_cache::forget(&[node_url(&substituter.url).to_owned()]);
+fn note_misses(ui: &Ui, cache: &CacheName, has_forgotten: bool) {
     if daemon::is_there() && !geteuid().is_root() {
-        context.ui.note(format_args!(
+        ui.note(format_args!(
             "The Nix daemon still remembers its misses in \"{cache}\", for its narinfo-cache-negative-ttl. This makes it forget them: {}",
-            context.use_for_all(cache)
+            use_for_all(ui, cache)
         ));
     } else if !has_forgotten {
-        context.ui.note(format_args!(
+        ui.note(format_args!(
             "Nix may still remember its misses in \"{cache}\", for its narinfo-cache-negative-ttl: its cache could not be changed."
         ));
     }
 }
 
 /// The printed lines hold no secret, so they are not enough for a private cache.
-fn note_token(context: &Context, cache: &CacheName, url: &str) {
+fn note_token(ui: &Ui, cache: &CacheName, url: &str) {
     let host = host_of(url).unwrap_or_default();
-    context.ui.note(format_args!(
+    ui.note(format_args!(
         "\"{cache}\" is private, so Nix also needs a token in its netrc-file. Once these lines are in force, this writes one: {}",
-        context.use_for_all(cache)
+        use_for_all(ui, cache)
     ));
-    context.ui.note(format_args!(
+    ui.note(format_args!(
         "Or set netrc-file to a secret file of your own, with the line: machine {host} password TOKEN"
     ));
 }

@@ -1,10 +1,8 @@
-//! Directs a command to the node of a login, and tells how root reaches the same node.
+//! Directs a command to the node of a login.
 
-use std::env;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use attic_store::CacheName;
 use rustix::process::geteuid;
 
 use crate::args::login::LoginChoice;
@@ -14,8 +12,6 @@ use crate::exit::{CliError, Result};
 use crate::logins::{Login, LoginName, Logins, StoredLogin};
 use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
-use crate::shell::quote;
-use crate::ui::login::LoginAdvice;
 
 impl Context {
     pub(crate) fn choose_login(&mut self, choice: LoginChoice) -> Result<()> {
@@ -49,17 +45,7 @@ impl Context {
             name: name.clone(),
             ca_file: self.args.ca_file.clone(),
         });
-        self.take_login(&Logins::read(&dir)?.remove(&name)?)?;
-        let base = dir.parent().unwrap_or(&dir);
-        self.ui.login = Some(LoginAdvice {
-            name: name.to_string(),
-            as_root: format!(
-                "sudo env XDG_CONFIG_HOME={} {}",
-                quoted(base),
-                program_for_root()
-            ),
-        });
-        Ok(())
+        self.take_login(&Logins::read(&dir)?.remove(&name)?)
     }
 
     /// Below sudo, the invoking user's logins count where root has none of that name.
@@ -111,49 +97,8 @@ impl Context {
         context.take_login(login)?;
         context.client_with(context.login_token.clone())
     }
-
-    /// The command with which root has all users' Nix use this cache of this node.
-    pub(crate) fn use_for_all(&self, cache: &CacheName) -> String {
-        let mut files = vec![("--token-file", self.args.token_file.clone())];
-        let mut words = Vec::new();
-        if let Some(login) = &self.ui.login {
-            words.push(login.use_for_all(cache));
-        } else {
-            words.push("sudo".to_owned());
-            words
-                .extend(token_in_environment().map(|_| format!("--preserve-env={TOKEN_VARIABLE}")));
-            words.push(format!("{} use {cache} --system", program_for_root()));
-            words.extend(
-                self.args
-                    .endpoint
-                    .iter()
-                    .map(|url| format!("--endpoint {}", quote(url))),
-            );
-            files.push(("--ca-file", self.args.ca_file.clone()));
-            if !self.is_for_service() {
-                let dir = self.config().ok().map(|config| config.data_dir);
-                files.push(("--data-dir", dir.filter(|dir| dir.exists())));
-            }
-        }
-        for (option, file) in files {
-            words.extend(file.map(|file| format!("{option} {}", quoted(&file))));
-        }
-        words.join(" ")
-    }
 }
 
 fn dir_of(user: &str) -> Option<PathBuf> {
     Some(home_of(user)?.join(".config/attic-node"))
-}
-
-/// sudo replaces the user's `PATH`.
-fn program_for_root() -> String {
-    match env::current_exe() {
-        Ok(program) if !program.starts_with("/usr/bin") => quoted(&program),
-        Ok(_) | Err(_) => "attic-node".to_owned(),
-    }
-}
-
-fn quoted(path: &Path) -> String {
-    quote(&path.to_string_lossy())
 }

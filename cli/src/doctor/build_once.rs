@@ -67,7 +67,7 @@ pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
     let title = "Members do not wait for this machine, as they do not get its builds";
     let remedy = match offer.cannot_sign {
         Some(_) => {
-            "That is as it should be for a member that only reads. Otherwise an administrator runs `attic-node member set NODE --write CACHE`."
+            "That is as it should be for a member that only reads. Otherwise an administrator runs `sudo attic-node member set NODE --write CACHE`."
         }
         None if service::is_from_module() => {
             "Run `sudo attic-node share on --builds`, or set `services.attic-node.push`."

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use attic_node_core::api::advice::Place;
 use attic_node_core::sys::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use tokio::task::spawn_blocking;
@@ -11,7 +12,7 @@ use crate::client::Client;
 use crate::context::user_nix_conf;
 use crate::doctor::overrides;
 use crate::exit::Result;
-use crate::machine::conf::{Scope, SystemConf, restart_command, sudo, sudo_user};
+use crate::machine::conf::{Scope, SystemConf, restart_command, sudo_user};
 use crate::machine::{daemon, service};
 use crate::nix::effect::{Effect, Settings, effect};
 use crate::nix_conf::{Substituter, is_same_cache};
@@ -100,13 +101,7 @@ pub(crate) async fn check_effect(
                 "\"{cache}\" is in {path}, but Nix does not substitute from it: its daemon ignores such settings of users \
                  who are not among its trusted-users"
             ));
-            let remedy = match (&ui.login, SystemConf::find()) {
-                (Some(login), SystemConf::File(_)) => login.use_for_all(cache),
-                (Some(_), SystemConf::Managed) => {
-                    format!("`attic-node use {cache} --nixos` prints a module")
-                }
-                (None, _) => for_all_users(cache, substituter),
-            };
+            let remedy = for_all_users(ui, cache);
             ui.hint(format_args!("set it for all users: {remedy}"));
         }
         Effect::Outdated => {
@@ -137,18 +132,19 @@ fn override_hint() -> &'static str {
 }
 
 /// Instructions for adding the substituter system-wide.
-fn for_all_users(cache: &CacheName, substituter: &Substituter) -> String {
-    if let Some(command) = service::missing_include() {
-        return command;
+fn for_all_users(ui: &Ui, cache: &CacheName) -> String {
+    if ui.shell().place == Place::Service && service::is_from_module() {
+        return service::missing_include().unwrap_or_else(|| service::follow_advice(cache, true));
     }
     match SystemConf::find() {
-        _ if service::is_from_module() => service::follow_advice(cache, true),
         SystemConf::Managed => format!(
-            "attic-node use {cache} --nixos prints a module for the configuration of this machine"
+            "`attic-node use {cache} --nixos` prints a module for the configuration of this machine"
         ),
-        SystemConf::File(_) if Path::new(service::CONFIG).exists() => {
-            format!("{}attic-node use {cache} --system", sudo())
-        }
-        SystemConf::File(conf) => conf.command(&substituter.nix_conf_lines()),
+        SystemConf::File(_) => use_for_all(ui, cache),
     }
+}
+
+/// The command with which root has all users' Nix use the cache.
+pub(crate) fn use_for_all(ui: &Ui, cache: &CacheName) -> String {
+    ui.command(format_args!("use {cache} --system"))
 }

@@ -228,7 +228,7 @@ pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Res
         )
     } else {
         format!(
-            "Nix needs a token for a private cache: `attic-node use {name}` stores one; add sudo and --system with a Nix daemon."
+            "Nix needs a token for a private cache: `attic-node use {name}` stores one, or with a Nix daemon, `attic-node use {name} --system`."
         )
     };
     let title = format!("Nix did not substitute a test path from \"{name}\"");
@@ -259,7 +259,7 @@ fn set_up(cache: &CacheView) -> String {
             "Add the module that `attic-node use {name} --nixos` prints to the system's configuration."
         ),
         SystemConf::File(_) if daemon::is_there() => {
-            format!("Run `sudo attic-node use {name} --system`.")
+            format!("Run `attic-node use {name} --system`.")
         }
         SystemConf::File(_) => format!("Run `attic-node use {name}`."),
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, mem};
 
+use attic_node_core::api::advice::{Place, Shell};
 use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use attic_node_core::api::insight::Severity::{Error, Notice};
 use attic_node_core::api::insight::{Problem, Severity};
@@ -31,6 +32,7 @@ use crate::show::own_builds;
 
 /// The node as Nix sees it, and as this user may question it.
 pub(crate) struct Search<'a> {
+    pub(crate) shell: &'a Shell,
     pub(crate) client: &'a Client,
     pub(crate) viewer: &'a Client,
     pub(crate) is_admin: bool,
@@ -91,6 +93,7 @@ impl<'a> Search<'a> {
             && problems.iter().all(|problem| problem.severity != Error)
         {
             let comparison = Comparison {
+                shell: self.shell,
                 client: self.client,
                 settings,
                 needs: &needs,
@@ -188,9 +191,12 @@ impl<'a> Search<'a> {
                     return Ok((vec![place], problems));
                 }
                 let queued = self.only_here(path, Error).await;
-                match self.excluded_from_push(path).await?.or(queued) {
-                    Some(problem) => problems.push(problem),
-                    None => problems.extend(self.why_missing(path, diagnoses).await),
+                if let Some(problem) = self.excluded_from_push(path).await?.or(queued) {
+                    problems.push(problem);
+                } else if let Some(problem) = self.not_offered_now(path.name(), &diagnoses).await {
+                    problems.push(problem);
+                } else {
+                    problems.extend(why_not_offered(path, &diagnoses));
                 }
                 problems.extend(history::namesakes(self.viewer, self.caches, path).await);
                 return Ok((Vec::new(), problems));
@@ -399,63 +405,60 @@ impl<'a> Search<'a> {
         Ok(Some(Error.of(title, why, remedy)))
     }
 
-    async fn why_missing(&self, path: &StorePath, diagnoses: Vec<Diagnosis>) -> Vec<Problem> {
+    /// Why this machine does not offer `what`, although its owner has turned sharing on.
+    async fn not_offered_now(&self, what: &str, diagnoses: &[Diagnosis]) -> Option<Problem> {
         let is_withheld = diagnoses.iter().any(|diagnosis| {
             matches!(
                 diagnosis.own_store,
                 StoreOffer::NotShared | StoreOffer::LocalBuild
             )
         });
-        if is_withheld && let Ok(sharing) = self.viewer.sharing().await {
-            let title = format!(
-                "This machine has {}, but does not offer it now",
-                path.name()
-            );
-            match sharing.offer.state {
-                ShareState::Paused { .. } => {
-                    let remedy =
-                        "Run `attic-node share resume`, or push it with `attic-node push`.";
-                    return vec![Error.of(title, "sharing is paused", remedy)];
-                }
-                ShareState::PausedByHook => {
-                    let remedy = "Wait until that ends, or push it with `attic-node push`.";
-                    return vec![Error.of(
-                        title,
-                        "`nix-store.pause-when` has paused sharing",
-                        remedy,
-                    )];
-                }
-                ShareState::On if sharing.offer.builds == Some(true) => {
-                    let limited = self
-                        .caches
-                        .iter()
-                        .find(|cache| !cache.require_signed_by.is_empty());
-                    if let Some(cache) = limited
-                        && sharing.offer.cannot_sign.is_none()
-                    {
-                        let why = format!(
-                            "\"{}\" takes only builds with a signature that it requires",
-                            cache.name
-                        );
-                        let remedy = format!(
-                            "Sign it with `nix store sign`, and a key that `attic-node cache info {}` names.",
-                            cache.name
-                        );
-                        return vec![Error.of(title, why, remedy)];
-                    }
-                    let why = if self.caches.iter().any(|cache| cache.shared) {
-                        "builds are shared through a cache that you may not read"
-                    } else {
-                        "builds are offered only in a cluster, which `attic-node cluster init` makes"
-                    };
-                    let why = sharing.offer.cannot_sign.unwrap_or(why.to_owned());
-                    let remedy = "Push it with `attic-node push CACHE PATH`.";
-                    return vec![Error.of(title, why, remedy)];
-                }
-                ShareState::Undecided | ShareState::Off | ShareState::On => {}
-            }
+        if !is_withheld {
+            return None;
         }
-        why_not_offered(path, &diagnoses)
+        let offer = self.viewer.sharing().await.ok()?.offer;
+        let title = format!("This machine has {what}, but does not offer it now");
+        match offer.state {
+            ShareState::Paused { .. } => {
+                let remedy = "Run `attic-node share resume`, or push it with `attic-node push`.";
+                Some(Error.of(title, "sharing is paused", remedy))
+            }
+            ShareState::PausedByHook => {
+                let why = "`nix-store.pause-when` has paused sharing";
+                let remedy = "Wait until that ends, or push it with `attic-node push`.";
+                Some(Error.of(title, why, remedy))
+            }
+            ShareState::On if offer.builds == Some(true) => {
+                let (why, remedy) = self.why_build_is_withheld(offer.cannot_sign);
+                Some(Error.of(title, why, remedy))
+            }
+            ShareState::Undecided | ShareState::Off | ShareState::On => None,
+        }
+    }
+
+    /// The cause and its remedy, on a machine that shares its builds.
+    fn why_build_is_withheld(&self, cannot_sign: Option<String>) -> (String, String) {
+        let push = "Push it with `attic-node push CACHE PATH`.".to_owned();
+        if let Some(why) = cannot_sign {
+            return (why, push);
+        }
+        let mut caches = self.caches.iter();
+        if let Some(CacheView { name, .. }) =
+            caches.find(|cache| !cache.require_signed_by.is_empty())
+        {
+            return (
+                format!("\"{name}\" takes only builds with a signature that it requires"),
+                format!(
+                    "Sign it with `nix store sign`, and a key that `attic-node cache info {name}` names."
+                ),
+            );
+        }
+        let why = if self.caches.iter().any(|cache| cache.shared) {
+            "builds are shared through a cache that you may not read"
+        } else {
+            "builds are offered only in a cluster, which `attic-node cluster init` makes"
+        };
+        (why.to_owned(), push)
     }
 
     async fn untrusted(&self, cache: &CacheView, info: &PathInfo) -> Option<Problem> {
@@ -531,7 +534,11 @@ impl<'a> Search<'a> {
                             diagnosis.own_store = StoreOffer::Absent;
                         }
                     }
-                    let causes = causes(&format!("its reference {}", path.name()), &diagnoses);
+                    let what = format!("its reference {}", path.name());
+                    let causes = match self.not_offered_now(&what, &diagnoses).await {
+                        Some(problem) => vec![problem],
+                        None => causes(&what, &diagnoses),
+                    };
                     if causes.is_empty() {
                         elsewhere.push(path.to_string());
                     }
@@ -619,7 +626,7 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
                 }
                 // A build is offered through one cache only.
                 StoreOffer::LocalBuild if is_offered_by(member, diagnoses) => None,
-                offer => withheld(member, &format!("On {member}"), what, offer),
+                offer => withheld_by_member(member, what, offer),
             });
         }
         if !diagnosis.unreachable_holders.is_empty() {
@@ -712,6 +719,19 @@ fn withheld_here(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
         problems.extend(problem.filter(|problem| !problems.contains(problem)));
     }
     problems
+}
+
+fn withheld_by_member(member: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
+    let mut problem = withheld(member, &format!("On {member}"), what, offer)?;
+    // A member does not tell whether it shares no builds, or only not this one with this node.
+    if *offer == StoreOffer::LocalBuild {
+        problem.detail = "it was built there, and builds are not shared with this node".to_owned();
+        problem.remedy = format!(
+            "On {member}, push it with `attic-node push CACHE PATH`. If it shares no builds yet, `attic-node share on --builds` helps too."
+        );
+    }
+    problem.remedy = Shell::new(Place::Service).fit(&problem.remedy);
+    Some(problem)
 }
 
 fn withheld(machine: &str, lead: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {

@@ -1,6 +1,7 @@
 //! The checks of `doctor`, with which `install` also ends.
 
 use attic_node_core::api::CacheView;
+use attic_node_core::api::advice::{Place, Shell};
 use attic_node_core::api::insight::{Problem, Severity};
 use attic_store::cache_name::CacheName;
 use serde::Serialize;
@@ -19,7 +20,7 @@ use crate::machine::{build_hook, service};
 use crate::nix::effect::Settings;
 use crate::ui::Ui;
 
-#[derive(Default, Serialize)]
+#[derive(Clone, Default, Serialize)]
 pub(crate) struct Report {
     #[serde(skip)]
     pub(crate) is_of_path: bool,
@@ -33,12 +34,17 @@ pub(crate) struct Report {
 
 impl Report {
     /// Without a name, checks the caches that Nix is set to use, or else all.
-    pub(crate) async fn make(client: &Client, name: Option<&CacheName>, dry_run: bool) -> Report {
+    pub(crate) async fn make(
+        shell: &Shell,
+        client: &Client,
+        name: Option<&CacheName>,
+        dry_run: bool,
+    ) -> Report {
         let mut report = Report::default();
         let about = match client.about_with_clocks().await {
             Ok(about) => about,
             Err(error) => {
-                report.problems.push(unreachable(client, error));
+                report.problems.push(unreachable(shell, client, error));
                 return report;
             }
         };
@@ -74,7 +80,7 @@ impl Report {
             report.problems.push(Severity::Error.of(title, "", remedy));
         }
         if !dry_run && report.outcome().is_ok() {
-            report.prove(client, &caches).await;
+            report.prove(shell, client, &caches).await;
         }
         if !dry_run && client.is_of_machine() && build_hook::is_on() {
             match build_once::check_hook() {
@@ -106,12 +112,13 @@ impl Report {
 
     /// Checks the node and Nix's settings, and then looks for each path that is wanted.
     pub(crate) async fn of_paths(
+        shell: &Shell,
         client: &Client,
         viewer: &Client,
         subjects: &[Wanted],
         dry_run: bool,
     ) -> Result<Report> {
-        let mut report = Report::make(client, None, true).await;
+        let mut report = Report::make(shell, client, None, true).await;
         report.is_of_path = true;
         report
             .problems
@@ -143,6 +150,7 @@ impl Report {
             .collect();
         caches.sort_by_key(|cache| !used.contains(cache));
         let search = Search {
+            shell,
             client,
             viewer,
             is_admin: about.admin,
@@ -165,9 +173,9 @@ impl Report {
         }
     }
 
-    async fn prove(&mut self, client: &Client, caches: &[&CacheView]) {
+    async fn prove(&mut self, shell: &Shell, client: &Client, caches: &[&CacheView]) {
         for cache in caches {
-            match prove(client, cache).await {
+            match prove(shell, client, cache).await {
                 Ok(path) => self.passed.push(format!(
                     "Nix substitutes from \"{}\": it fetched {path}",
                     cache.name
@@ -180,21 +188,27 @@ impl Report {
     pub(crate) fn print(&self, ui: &Ui) -> Result<()> {
         ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
         // First, since joining changes the caches that the problems below are about.
-        let join = if service::is_from_module() {
-            "sudo attic-node join"
-        } else if service::is_installed() {
-            "sudo attic-node install"
-        } else {
-            "attic-node join"
-        };
-        let remedy =
-            format!("Join one with `{join} TICKET`, or start one with `attic-node invite`.");
-        let alone = Severity::Notice.of("The node is in no cluster", "", ui.advice(&remedy));
         if self.in_cluster == Some(false) && !self.is_for_tenant {
-            ui.lines(describe(&alone))?;
+            let is_installed = ui.shell().place == Place::Service && !service::is_from_module();
+            let join = if is_installed { "install" } else { "join" };
+            let remedy = ui.advice(&format!(
+                "Join one with `attic-node {join} TICKET`, or start one with `attic-node invite`."
+            ));
+            ui.lines(describe(&Severity::Notice.of(
+                "The node is in no cluster",
+                "",
+                remedy,
+            )))?;
         }
-        let lines = self.problems.iter().flat_map(describe);
-        ui.lines(lines.map(|line| ui.advice(&line)))
+        let mut problems = self.problems.clone();
+        ui.shell().fit_problems(&mut problems);
+        ui.lines(problems.iter().flat_map(describe))
+    }
+
+    pub(crate) fn print_json(&self, ui: &Ui) -> Result<()> {
+        let mut report = self.clone();
+        ui.shell().fit_problems(&mut report.problems);
+        ui.json(&report)
     }
 
     pub(crate) fn outcome(&self) -> Result<()> {

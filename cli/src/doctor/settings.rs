@@ -68,7 +68,7 @@ fn remedy(scope: &Scope, node: &NodeCaches) -> String {
         Scope::System(_) if service::is_installed() && !service::is_from_module() => {
             "Run `sudo attic-node install`.".to_owned()
         }
-        Scope::System(_) => format!("Run `sudo attic-node {verb} {cache} --system`."),
+        Scope::System(_) => format!("Run `attic-node {verb} {cache} --system`."),
         Scope::Included(_) | Scope::Generated => {
             "Restart the service attic-node-follow, and see its log.".to_owned()
         }

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use attic_node_core::api::CacheView;
+use attic_node_core::api::advice::Shell;
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
 use attic_store::{PathInfo, Signature, StoreDir, StorePath, TrustedKeys};
@@ -31,6 +32,7 @@ pub(super) struct Needs<'a> {
 }
 
 pub(super) struct Comparison<'a> {
+    pub(super) shell: &'a Shell,
     pub(super) client: &'a Client,
     pub(super) settings: &'a Settings,
     pub(super) needs: &'a Needs<'a>,
@@ -89,7 +91,7 @@ impl Comparison<'_> {
         for (cache, _) in &self.needs.served {
             if !cache.public
                 && tried.insert(&cache.name)
-                && let Err(problem) = prove(self.client, cache).await
+                && let Err(problem) = prove(self.shell, self.client, cache).await
             {
                 return Some(problem);
             }
@@ -156,7 +158,7 @@ impl Comparison<'_> {
         }
         if !unknown.is_empty() {
             let names: Vec<String> = unknown.iter().take(NAMED_MAX).map(full).collect();
-            let remedy = "Push them with `attic-node push` on a machine that has them.";
+            let remedy = "Push them with `sudo attic-node push` on a machine that has them.";
             return Ok(Some(Error.of(
                 "No substituter has some of its references",
                 names.join(", "),

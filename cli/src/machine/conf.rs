@@ -126,7 +126,7 @@ pub(crate) fn restart_command() -> Option<String> {
 }
 
 /// The prefix this user needs to run a command as root.
-pub(crate) fn sudo() -> &'static str {
+fn sudo() -> &'static str {
     if geteuid().is_root() { "" } else { "sudo " }
 }
 

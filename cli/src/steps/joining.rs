@@ -176,10 +176,7 @@ fn show_redeemed(ui: &Ui, name: &str, redeemed: &RedeemReply) {
             ui.warn(format_args!(
                 "it keeps its rights, which differ from this ticket's: {why}"
             ));
-            let command = ui.command("member set NODE --write CACHE");
-            ui.hint(format_args!(
-                "an administrator changes them with: {command}"
-            ));
+            ui.hint("an administrator changes them with `sudo attic-node member set NODE --write CACHE`");
         }
     }
 }

@@ -1,54 +1,150 @@
-//! Fits the commands in a remedy to the machine on which they are typed.
+//! Words the commands in a remedy for the shell in which they are typed.
 //!
-//! The admin token of the service is closed to ordinary users, so there some commands need `sudo`.
-//! Make a command with [`Shell::command`]. A message that crosses the API is text, and marks its
-//! commands with backticks for [`Shell::fit`].
+//! Make a command with [`Shell::command`]. A message that is made elsewhere, as by the node, marks
+//! its commands with backticks for [`Shell::fit`]:
+//!
+//! - `attic-node …` is for this machine, and for the node that the message is about.
+//! - `sudo attic-node …` is for another machine, or for a service. It gets none of this shell's options.
 
-/// Who types the commands.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Shell {
-    /// The owner of the node.
-    #[default]
-    Owner,
-    /// Any user of a machine on which the node is the service.
-    BesideService,
+use crate::api::insight::Problem;
+
+/// How a user runs the program, and reaches one node with it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shell {
+    /// The node.
+    pub place: Place,
+    /// The options that select the node, each after a space.
+    pub options: String,
+    /// The words that run the program as root.
+    pub root_program: String,
+    /// Like `options`, for root, who has another home and other variables.
+    pub root_options: String,
+}
+
+/// Where a node runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// It is this machine's service, whose admin token only root can read.
+    Service,
+    /// The user runs it on this machine.
+    ByHand,
+    /// At an address that the user has named.
+    Endpoint,
+    /// At the address of the login with this name.
+    Login(String),
 }
 
 impl Shell {
+    /// A shell that needs no options.
+    pub fn new(place: Place) -> Shell {
+        Shell {
+            place,
+            options: String::new(),
+            root_program: format!("sudo {PROGRAM}"),
+            root_options: String::new(),
+        }
+    }
+
     /// The command line that runs the program with `arguments`.
-    pub fn command(self, arguments: &str) -> String {
-        if self == Shell::BesideService && needs_root(arguments) {
-            format!("sudo {PROGRAM}{arguments}")
+    pub fn command(&self, arguments: &str) -> String {
+        let (program, options) = if self.needs_root(arguments) {
+            (self.root_program.as_str(), &self.root_options)
         } else {
-            format!("{PROGRAM}{arguments}")
+            (PROGRAM, &self.options)
+        };
+        // All after `--` belongs to another program.
+        let (own, foreign) = arguments.split_at(arguments.find(" -- ").unwrap_or(arguments.len()));
+        let own = match &self.place {
+            _ if names_node(own) || !takes_node(own) => None,
+            Place::Endpoint if is_any(own, ["up"]) => None,
+            Place::Login(name) => with_login(own, name),
+            Place::Service | Place::ByHand | Place::Endpoint => Some(own.to_owned()),
+        };
+        match own {
+            Some(own) => format!("{program} {own}{options}{foreign}"),
+            None => format!("{program} {arguments}"),
         }
     }
 
     /// `text` with the commands in backticks as they are typed here.
-    pub fn fit(self, text: &str) -> String {
+    pub fn fit(&self, text: &str) -> String {
         let mut spans: Vec<String> = text.split('`').map(str::to_owned).collect();
         for span in spans.iter_mut().skip(1) {
-            if let Some(arguments) = span.strip_prefix(PROGRAM) {
+            if let Some(arguments) = span.strip_prefix("attic-node ") {
                 *span = self.command(arguments);
+            } else if let Some(arguments) = span.strip_prefix("sudo attic-node ")
+                && self.place == Place::ByHand
+            {
+                // The best guess is that the other machine runs its node as this one does.
+                *span = Shell::new(Place::ByHand).command(arguments);
             }
         }
         spans.join("`")
     }
+
+    /// Applies [`Shell::fit`] to the texts of each problem.
+    pub fn fit_problems(&self, problems: &mut [Problem]) {
+        for problem in problems {
+            problem.detail = self.fit(&problem.detail);
+            problem.remedy = self.fit(&problem.remedy);
+        }
+    }
+
+    fn needs_root(&self, arguments: &str) -> bool {
+        is_any(arguments, MACHINE_COMMANDS)
+            || has_option(arguments, "--system")
+            || (self.place == Place::Service && is_any(arguments, ADMIN_COMMANDS))
+    }
 }
 
-fn needs_root(arguments: &str) -> bool {
-    ROOT_COMMANDS
+/// `None` if the command cannot name a login.
+fn with_login(arguments: &str, name: &str) -> Option<String> {
+    if ["cache list", "doctor"].contains(&arguments) {
+        return Some(format!("{arguments} {name}:"));
+    }
+    CACHE_COMMANDS.iter().find_map(|command| {
+        let rest = arguments.strip_prefix(command)?.strip_prefix(' ')?;
+        let cache = rest.split(' ').next()?;
+        let is_cache = cache.starts_with(char::is_alphanumeric) && !cache.contains([':', '/']);
+        is_cache.then(|| format!("{command} {name}:{rest}"))
+    })
+}
+
+fn takes_node(arguments: &str) -> bool {
+    !is_any(arguments, MACHINE_COMMANDS) && !is_any(arguments, ["ci finish", "login"])
+}
+
+/// True of a command that was fitted before, too.
+fn names_node(arguments: &str) -> bool {
+    [
+        "--config",
+        "--data-dir",
+        "--endpoint",
+        "--token-file",
+        "--ca-file",
+    ]
+    .iter()
+    .any(|option| has_option(arguments, option))
+}
+
+fn has_option(arguments: &str, option: &str) -> bool {
+    arguments.split(' ').any(|word| word == option)
+}
+
+fn is_any<const N: usize>(arguments: &str, commands: [&str; N]) -> bool {
+    commands
         .iter()
         .filter_map(|command| arguments.strip_prefix(command))
         .any(|rest| !rest.starts_with(char::is_alphanumeric))
 }
 
-const PROGRAM: &str = "attic-node ";
-/// Without `exec`, which would build as root; its error names the token that it needs.
-const ROOT_COMMANDS: &[&str] = &[
+const PROGRAM: &str = "attic-node";
+/// These change the machine, whichever node the user talks to.
+const MACHINE_COMMANDS: [&str; 4] = ["build-once off", "build-once on", "install", "uninstall"];
+/// These need the admin token. `exec` is left out, as it would build as root; its error names the
+/// token that it needs.
+const ADMIN_COMMANDS: [&str; 35] = [
     "admin",
-    "build-once off",
-    "build-once on",
     "cache configure",
     "cache create",
     "cache destroy",
@@ -57,7 +153,6 @@ const ROOT_COMMANDS: &[&str] = &[
     "du",
     "gc",
     "import",
-    "install",
     "invite",
     "join",
     "key import",
@@ -69,6 +164,7 @@ const ROOT_COMMANDS: &[&str] = &[
     "pin",
     "push",
     "quarantine",
+    "queue flush",
     "queue list",
     "revoke",
     "rm",
@@ -82,42 +178,149 @@ const ROOT_COMMANDS: &[&str] = &[
     "token inspect",
     "token list",
     "token revoke",
-    "uninstall",
     "verify",
+];
+/// The first argument of these is a cache.
+const CACHE_COMMANDS: [&str; 25] = [
+    "cache configure",
+    "cache create",
+    "cache destroy",
+    "cache info",
+    "ci start",
+    "doctor",
+    "du",
+    "exec",
+    "key import",
+    "key retire",
+    "key rotate",
+    "key show",
+    "ls",
+    "pin add",
+    "pin list",
+    "pin rm",
+    "pin rollback",
+    "push",
+    "quarantine",
+    "queue flush",
+    "queue run",
+    "rm",
+    "unuse",
+    "use",
+    "watch-store",
 ];
 
 #[cfg(test)]
 mod tests {
-    use super::Shell;
+    use super::{Place, Shell};
 
-    #[test]
-    fn only_commands_that_need_root_get_sudo_and_only_beside_the_service() {
-        assert_eq!(
-            Shell::BesideService.command("share on"),
-            "sudo attic-node share on"
-        );
-        assert_eq!(
-            Shell::BesideService.command("share status"),
-            "attic-node share status"
-        );
-        assert_eq!(Shell::BesideService.command("pinch"), "attic-node pinch");
-        assert_eq!(Shell::Owner.command("share on"), "attic-node share on");
+    fn shell(place: Place, options: &str) -> Shell {
+        Shell {
+            place,
+            options: options.to_owned(),
+            root_program: "sudo /opt/an".to_owned(),
+            root_options: options.to_owned(),
+        }
+    }
+
+    /// Each row has a command as a message names it, and as it is shown.
+    #[track_caller]
+    fn check(shell: &Shell, rows: &[(&str, &str)]) {
+        for (written, shown) in rows {
+            let fitted = shell.fit(&format!("Run `{written}`."));
+            assert_eq!(fitted, format!("Run `{shown}`."));
+            if !written.starts_with("sudo") {
+                assert_eq!(shell.fit(&fitted), fitted);
+            }
+        }
     }
 
     #[test]
-    fn a_message_is_fitted_only_inside_its_backticks_and_only_once() {
-        for fitted in [
-            "Run `sudo attic-node leave`, and see `attic-node status`.",
-            "`attic-node share status`, `sudo attic-node share on`",
+    fn beside_the_service_only_commands_that_need_root_get_sudo() {
+        check(
+            &Shell::new(Place::Service),
+            &[
+                ("attic-node share on", "sudo attic-node share on"),
+                ("attic-node share status", "attic-node share status"),
+                ("attic-node pinch", "attic-node pinch"),
+                ("attic-node use a", "attic-node use a"),
+                (
+                    "attic-node use a --system",
+                    "sudo attic-node use a --system",
+                ),
+                ("sudo attic-node invite", "sudo attic-node invite"),
+            ],
+        );
+    }
+
+    #[test]
+    fn a_node_run_by_hand_is_named_only_in_commands_for_it() {
+        check(
+            &shell(Place::ByHand, " --data-dir /d"),
+            &[
+                ("attic-node leave", "attic-node leave --data-dir /d"),
+                ("attic-node up", "attic-node up --data-dir /d"),
+                (
+                    "attic-node exec a -- make",
+                    "attic-node exec a --data-dir /d -- make",
+                ),
+                (
+                    "attic-node use a --system",
+                    "sudo /opt/an use a --system --data-dir /d",
+                ),
+                (
+                    "attic-node unuse a --endpoint URL",
+                    "attic-node unuse a --endpoint URL",
+                ),
+                ("attic-node install", "sudo /opt/an install"),
+                ("attic-node login", "attic-node login"),
+                ("sudo attic-node invite", "attic-node invite"),
+                ("sudo attic-node install T", "sudo attic-node install T"),
+            ],
+        );
+    }
+
+    #[test]
+    fn an_endpoint_is_repeated() {
+        check(
+            &shell(Place::Endpoint, " --endpoint U"),
+            &[
+                (
+                    "attic-node cache list",
+                    "attic-node cache list --endpoint U",
+                ),
+                ("attic-node up", "attic-node up"),
+                ("sudo attic-node gc", "sudo attic-node gc"),
+            ],
+        );
+    }
+
+    #[test]
+    fn a_login_is_named_before_the_cache() {
+        check(
+            &shell(Place::Login("work".to_owned()), ""),
+            &[
+                ("attic-node key rotate a", "attic-node key rotate work:a"),
+                (
+                    "attic-node use a --system",
+                    "sudo /opt/an use work:a --system",
+                ),
+                ("attic-node cache list", "attic-node cache list work:"),
+                ("attic-node push other:a ./x", "attic-node push other:a ./x"),
+                ("attic-node doctor ./result", "attic-node doctor ./result"),
+                ("attic-node push", "attic-node push"),
+            ],
+        );
+    }
+
+    #[test]
+    fn other_text_stays_as_it_is() {
+        for text in [
             "ExecStart=/usr/bin/attic-node gc",
             "`ATTIC_NODE_TOKEN=TOKEN attic-node push main`",
             "failed: attic-node push is not a path",
         ] {
-            assert_eq!(
-                Shell::BesideService.fit(&fitted.replace("sudo ", "")),
-                fitted
-            );
-            assert_eq!(Shell::BesideService.fit(fitted), fitted);
+            assert_eq!(shell(Place::ByHand, " --data-dir /d").fit(text), text);
+            assert_eq!(Shell::new(Place::Service).fit(text), text);
         }
     }
 }

@@ -25,7 +25,7 @@ pub(crate) enum PublishError {
     /// This node lacks the cache's key, and the path has no cache signature.
     #[error(
         "this node does not have the key of cache {0}: it has not come yet, or an \
-         administrator has to run `attic-node member set NODE --write {0}`"
+         administrator has to run `sudo attic-node member set NODE --write {0}`"
     )]
     NoKey(CacheName),
     /// This node is out of the cluster that has the cache.

@@ -22,6 +22,7 @@ mod manual;
 mod network;
 mod next_substituter;
 mod push;
+mod remedies;
 mod sharing;
 mod substitute;
 mod support;

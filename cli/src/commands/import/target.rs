@@ -105,7 +105,7 @@ impl Import<'_> {
         } else {
             self.ui.warn(format_args!(
                 "the import makes cache {name} private, as it is in attic: a Nix that uses it then \
-                 needs a token, which `sudo attic-node use {name} --system` sets up"
+                 needs a token, which `attic-node use {name} --system` sets up"
             ));
             return Ok(());
         };

@@ -38,7 +38,7 @@ pub(super) async fn check(
                 )));
             }
             return Err(CliError::Incomplete(format!(
-                "nothing was changed, since {option} needs the right to write \"{cache}\": leave the option out, or use a ticket from `attic-node invite --write {cache}`"
+                "nothing was changed, since {option} needs the right to write \"{cache}\": leave the option out, or use a ticket from `sudo attic-node invite --write {cache}`"
             )));
         }
     }

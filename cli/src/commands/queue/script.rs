@@ -72,7 +72,11 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
         };
         ui.hint(format_args!("Nix does not call it yet: {remedy}"));
     }
-    ui.note("Push queued paths continuously with: attic-node queue run CACHE");
+    let run = format!("queue run CACHE{}", args.queue.for_shell());
+    ui.note(format_args!(
+        "Push queued paths continuously with: {}",
+        ui.command(run)
+    ));
     Ok(())
 }
 

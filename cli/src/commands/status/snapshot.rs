@@ -44,10 +44,7 @@ impl Snapshot {
         if !context.names_endpoint() {
             status.problems.extend(doctor::build_once::misconfigured());
         }
-        for problem in &mut status.problems {
-            problem.detail = context.ui.advice(&problem.detail);
-            problem.remedy = context.ui.advice(&problem.remedy);
-        }
+        context.ui.shell().fit_problems(&mut status.problems);
         status.problems.sort_by_key(|problem| problem.severity);
         // A dry run reads the whole index, so it is not repeated each time.
         if let Some(before) = before.filter(|before| {

@@ -290,7 +290,7 @@ pub(crate) enum JoinError {
     #[error("no member has connected")]
     NotDialed,
     #[error(
-        "a member has connected, but only the node that printed this ticket admits with it: name this machine in `mesh.bootstrap` there, or use a ticket from `attic-node invite --open`"
+        "a member has connected, but only the node that printed this ticket admits with it: name this machine in `mesh.bootstrap` there, or use a ticket from `sudo attic-node invite --open`"
     )]
     DialedByOther,
     #[error(transparent)]

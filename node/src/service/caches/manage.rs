@@ -383,7 +383,7 @@ pub(crate) fn shared_to_write(
         return Err(Failure::new(ErrorKind::Busy, message));
     }
     let message = format!(
-        "this node may not write {name} in its cluster: an administrator allows that with `attic-node member set {} --write {name}`",
+        "this node may not write {name} in its cluster: an administrator allows that with `sudo attic-node member set {} --write {name}`",
         cluster.context.me
     );
     Err(Failure::new(ErrorKind::Forbidden, message))

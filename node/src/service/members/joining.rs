@@ -242,10 +242,10 @@ fn join_failure(error: JoinError) -> Failure {
 }
 
 const NEEDS_OPEN_TICKET: &str = "Only the node that printed this ticket admits with it. From another \
-    network, use a ticket from `attic-node invite --open`, or from an administrator within reach";
+    network, use a ticket from `sudo attic-node invite --open`, or from an administrator within reach";
 const NEEDS_PUBLIC_MEMBER: &str = "From another network, use a ticket that was printed after a member \
     with a public address had joined";
 const NEEDS_OPEN_PORT: &str = "The ticket names a public address. Check that this machine is online, that the member \
     is on, and that no firewall blocks its TCP port, by default 7746. A web proxy does not pass the members' traffic";
 const BY_ENDPOINT: &str = "Where only https gets through, do not join: set ATTIC_NODE_ENDPOINT to a member's \
-    URL, and ATTIC_NODE_TOKEN to a token from `attic-node token create`";
+    URL, and ATTIC_NODE_TOKEN to a token from `sudo attic-node token create`";

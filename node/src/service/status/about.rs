@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use url::Url;
 
-use crate::api::advice::Shell;
+use crate::api::advice::{Place, Shell};
 use crate::api::failure::Failure;
 use crate::api::insight::{About, ReadableCache};
 use crate::auth::Caller;
@@ -28,16 +28,14 @@ pub(crate) async fn about(
     let local = &services.local;
     let admin = *caller == Caller::Admin;
     let mut problems = overview::node(services, freshness).await.problems;
-    // Only a node that runs for other users than its own has that socket.
-    let service = local.config.http.guest_socket.is_some();
-    for problem in &mut problems {
-        if !admin {
+    let service = local.config.is_of_service();
+    if !admin {
+        for problem in &mut problems {
             problem.detail.clear();
         }
-        if service {
-            problem.detail = Shell::BesideService.fit(&problem.detail);
-            problem.remedy = Shell::BesideService.fit(&problem.remedy);
-        }
+    }
+    if service {
+        Shell::new(Place::Service).fit_problems(&mut problems);
     }
     let caches = local.caches.snapshot();
     let caches = caches.values().map(|cache| ReadableCache {

@@ -176,12 +176,17 @@ fn lapsing(cluster: &ClusterStatus) -> Option<Problem> {
 }
 
 fn single_admin(cluster: &ClusterStatus, peers: &[PeerView]) -> Option<Problem> {
-    let admin = match peers.iter().find(|peer| peer.admin && !peer.pending) {
-        Some(peer) => peer.name.clone().unwrap_or_else(|| peer.node.to_string()),
-        None => "this machine".to_owned(),
+    let (admin, remedy) = match peers.iter().find(|peer| peer.admin && !peer.pending) {
+        Some(peer) => (
+            peer.name.clone().unwrap_or_else(|| peer.node.to_string()),
+            "On the administrator, run `sudo attic-node cluster backup FILE`, or `sudo attic-node admin add NODE`.",
+        ),
+        None => (
+            "this machine".to_owned(),
+            "On the administrator, run `attic-node cluster backup FILE`, or `attic-node admin add NODE`.",
+        ),
     };
     let title = "The cluster has one administrator and no backup";
-    let remedy = "On the administrator, run `attic-node cluster backup FILE`, or `attic-node admin add NODE`.";
     (cluster.admins == 1 && !cluster.has_backup).then(|| Notice.of(title, admin, remedy))
 }
 
@@ -258,13 +263,13 @@ fn keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
 fn unrecorded(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "The cluster has lost the records of paths that this member keeps";
     let detail = format!("{} paths, which get no copies", cluster.unrecorded_paths);
-    let remedy = "Push them again, or let this member announce them: on an administrator, run `attic-node member set NODE --write CACHE`.";
+    let remedy = "Push them again, or let this member announce them: on an administrator, run `sudo attic-node member set NODE --write CACHE`.";
     (cluster.unrecorded_paths > 0).then(|| Warning.of(title, detail, remedy))
 }
 
 fn handover(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "This member cannot make room, because the members that have room may only read";
-    let remedy = "On an administrator, run `attic-node member set NODE --write CACHE` for one of them, or raise `store.size-cap` here.";
+    let remedy = "On an administrator, run `sudo attic-node member set NODE --write CACHE` for one of them, or raise `store.size-cap` here.";
     cluster
         .handover_lacks_writer
         .then(|| Warning.of(title, "", remedy))
@@ -341,7 +346,7 @@ fn bucket(status: &Status) -> Option<Problem> {
         let title = "The bucket is not used, because this node is in no cluster";
         Some(Warning.of(title, "", "Run `attic-node cluster init`, or join one."))
     } else if bucket.is_other {
-        let remedy = "Correct `[s3]`, and restart the node. To move to this bucket instead, run `attic-node s3 adopt` on an administrator.";
+        let remedy = "Correct `[s3]`, and restart the node. To move to this bucket instead, run `sudo attic-node s3 adopt` on an administrator.";
         Some(Warning.of(
             "The bucket in `[s3]` does not have the cluster's objects",
             cause,
@@ -367,7 +372,7 @@ fn bucket(status: &Status) -> Option<Problem> {
     } else if bucket.trouble.is_some() || bucket.failing_since.is_some() {
         Some(Warning.of("Requests to the bucket fail", cause, check))
     } else {
-        let remedy = "Run `attic-node s3 gc` on a keeper.";
+        let remedy = "Run `sudo attic-node s3 gc` on a keeper.";
         (bucket.damaged > 0).then(|| Warning.of("Packs in the bucket are damaged", "", remedy))
     }
 }
@@ -378,7 +383,7 @@ fn waiting_for_member(bucket: &BucketView) -> Option<Problem> {
         "{} waiting; only keepers write the bucket",
         bucket.waiting_for_member
     );
-    let remedy = "To push from anywhere, run `attic-node member set NODE --role keeper` on an administrator, while this node is connected to it.";
+    let remedy = "To push from anywhere, run `sudo attic-node member set NODE --role keeper` on an administrator, while this node is connected to it.";
     (bucket.waiting_for_member > 0).then(|| Notice.of(title, detail, remedy))
 }
 

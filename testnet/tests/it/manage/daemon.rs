@@ -76,10 +76,18 @@ fn use_reports_whether_the_daemon_applies_the_setting() {
     let mut lines = untrusted.stderr.lines();
     let hint = lines.find_map(|line| line.strip_prefix("hint: set it for all users: "));
     let hint = hint.unwrap_or_else(|| panic!("no hint: {untrusted}"));
-    // Drop the rest of the hint, which would restart the host's daemon.
-    let add = hint.split(" && ").next().unwrap_or(hint);
-    let add = add.split("; then ").next().unwrap_or(add);
-    program::run(Command::new("sh").args(["-c", add])).succeeds();
+    assert_eq!(
+        untrusted.stderr.matches("--system").count(),
+        1,
+        "{untrusted}"
+    );
+    // A dry run, since the command would restart the host's daemon.
+    let mut shell = Command::new("sh");
+    let dry_run = format!("{} --dry-run", hint.trim_start_matches("sudo "));
+    program::run(daemon.reach(shell.args(["-c", &dry_run]))).prints(&node.public_key("main"));
+    let conf = daemon.dir.path().join("nix.conf");
+    let lines = node.run_ok(&["use", "main", "--print"]).stdout;
+    fs::write(&conf, fs::read_to_string(&conf).unwrap() + &lines).unwrap();
     let outdated = use_main(&daemon)
         .exits_with(1)
         .prints("its daemon was started before that was set");

@@ -65,6 +65,20 @@ fn remedies_notes_hints_and_examples_work_on_an_installed_machine() {
 }
 
 #[test]
+fn the_remedy_of_use_works_for_a_node_that_a_user_runs_by_hand() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok(
+        "systemd-run --uid alice -p Type=notify attic-node up --config /dev/null --data-dir /home/alice/node",
+    );
+    let run = |verb: &str| machine.user(&format!("attic-node --data-dir node {verb}"));
+    let refused = run("use main").exits_with(1);
+    assert_eq!(refused.stderr.matches("sudo").count(), 1, "{refused}");
+    follow(&machine, &refused, "use main --system");
+    run("doctor").succeeds();
+}
+
+#[test]
 fn a_token_for_pushing_sees_what_a_guest_sees_and_no_more() {
     let mut lab = Lab::new();
     let machine = lab.machine();

@@ -1,0 +1,93 @@
+//! Finds the words with which this user, and root, reach the node of a command again.
+
+use std::env;
+use std::ffi::OsStr;
+
+use attic_node_core::api::advice::{Place, Shell};
+use rustix::process::geteuid;
+
+use crate::context::{Context, TOKEN_VARIABLE, token_in_environment};
+use crate::machine::conf::sudo_user;
+use crate::shell::{file_option, quote, quote_path};
+
+impl Context {
+    pub(crate) fn shell(&self) -> Shell {
+        let token_file = file_option("--token-file", self.args.token_file.as_deref());
+        if let Some(login) = &self.stored_login {
+            let base = login.dir.parent().unwrap_or(&login.dir);
+            let options = token_file + &file_option("--ca-file", login.ca_file.as_deref());
+            let variable = format!("XDG_CONFIG_HOME={}", quote_path(base));
+            return Shell {
+                place: Place::Login(login.name.to_string()),
+                options: options.clone(),
+                root_program: format!("sudo env {variable} {}", program_for_root()),
+                root_options: options,
+            };
+        }
+        if self.is_for_service() {
+            return Shell::new(Place::Service);
+        }
+        Shell {
+            place: if self.names_endpoint() {
+                Place::Endpoint
+            } else {
+                Place::ByHand
+            },
+            options: self.options_for_user() + &token_file,
+            root_program: format!("{}{}", sudo_with_token(), program_for_root()),
+            root_options: self.options_for_root() + &token_file,
+        }
+    }
+
+    /// The options of this command, without those that come from variables of the user's shell.
+    fn options_for_user(&self) -> String {
+        let args = &self.args;
+        let mut options = String::new();
+        if !is_variable("ATTIC_NODE_ENDPOINT", args.endpoint.as_deref()) {
+            options += &self.endpoint_option();
+        }
+        if !is_variable("ATTIC_NODE_CA_FILE", args.ca_file.as_deref()) {
+            options += &file_option("--ca-file", args.ca_file.as_deref());
+        }
+        options += &file_option("--config", args.config.as_deref());
+        options + &file_option("--data-dir", args.data_dir.as_deref())
+    }
+
+    /// The data directory has the node's address and token, so root needs no configuration.
+    fn options_for_root(&self) -> String {
+        let dir = self.config().ok().map(|config| config.data_dir);
+        let dir = dir.filter(|dir| !self.names_endpoint() || dir.exists());
+        self.endpoint_option()
+            + &file_option("--ca-file", self.args.ca_file.as_deref())
+            + &file_option("--data-dir", dir.as_deref())
+    }
+
+    fn endpoint_option(&self) -> String {
+        let url = self.args.endpoint.as_deref();
+        url.map(|url| format!(" --endpoint {}", quote(url)))
+            .unwrap_or_default()
+    }
+}
+
+fn is_variable(name: &str, value: Option<impl AsRef<OsStr>>) -> bool {
+    env::var_os(name).as_deref() == value.as_ref().map(AsRef::as_ref)
+}
+
+/// Empty in a shell of root, whose machine may lack sudo.
+fn sudo_with_token() -> String {
+    if geteuid().is_root() && sudo_user().is_none() {
+        String::new()
+    } else if token_in_environment().is_some() {
+        format!("sudo --preserve-env={TOKEN_VARIABLE} ")
+    } else {
+        "sudo ".to_owned()
+    }
+}
+
+/// sudo replaces the user's `PATH`.
+fn program_for_root() -> String {
+    match env::current_exe() {
+        Ok(program) if !program.starts_with("/usr/bin") => quote_path(&program),
+        Ok(_) | Err(_) => "attic-node".to_owned(),
+    }
+}
