@@ -97,7 +97,8 @@ Set up an office:
   # on each laptop, with the ticket that invite has printed
   sudo attic-node install TICKET --share-store --push main --build-once --size-cap 50GiB
 Members then learn which programs the others have, and can read all that they
-build. Anybody who can use Nix on one member can run code on all the others.";
+build, with the sources that a build refers to. Anybody who can use Nix on one
+member can run code on all the others.";
 
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[ListedVerb])] = &[

@@ -28,6 +28,7 @@ mod substitute;
 mod support;
 mod temp_dir;
 mod tenants;
+mod trial;
 mod unattended;
 mod upstream;
 mod workstation;

@@ -86,7 +86,7 @@ const office = () => card("Set up an office",
   prose("The other machines get each new build, and the packages that cache.nixos.org has signed. " +
     "Builds are there while their laptop is off, and expire after 30 days without use."),
   snippet(RECIPE),
-  prose("Members then learn which programs the others have, and can read all that they build. Anybody who can use Nix on one member can run code on all the others."));
+  prose("Members then learn which programs the others have, and can read all that they build, with the sources that a build refers to. Anybody who can use Nix on one member can run code on all the others."));
 
 /**
  * A tenant's cache is offered only to her, and on its own page.
