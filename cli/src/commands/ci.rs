@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use attic_node_core::nix_store::holds::Pusher;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -16,7 +15,6 @@ use crate::sending::observer;
 use crate::signals::Signals;
 use crate::ui::Ui;
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::pusher::BatchPusher;
 use crate::unattended::unhooked::Unhooked;
 use crate::unattended::worker::push_forever;
 
@@ -45,17 +43,8 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     };
     let context = job.context(ui);
     let args = job.send_args();
-    let mut pusher = BatchPusher::new(
-        &context,
-        &job.cache,
-        &args,
-        Pusher::Job,
-        observer(ui, false, false),
-    )?;
-    pusher.judge.reservations = Some(dir.reservations());
-    pusher.judge.job_start = job.mark;
+    let mut pusher = job.batch_pusher(&context, &args, observer(ui, false, false))?;
     let run = job.run();
-    pusher.excluded = Some(run.excluded.clone());
     let unhooked = job.mark.map(|start| Unhooked {
         run: run.clone(),
         store: pusher.judge.store.clone(),

@@ -13,18 +13,23 @@ use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use attic_node_core::nix_store::holds::Pusher;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use crate::args::GlobalArgs;
 use crate::args::flags::SendArgs;
+use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::nix::built::Mark;
 use crate::path_filter::FilterArgs;
+use crate::push::Observer;
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::process::Background;
+use crate::unattended::pusher::BatchPusher;
 use crate::unattended::run::Run;
 use crate::unattended::runner::Identity;
 
@@ -128,6 +133,20 @@ impl Job {
             filter: self.filter.clone(),
             ..SendArgs::default()
         }
+    }
+
+    /// `context` and `args` are the job's own.
+    pub(crate) fn batch_pusher<'a>(
+        &'a self,
+        context: &'a Context,
+        args: &'a SendArgs,
+        observer: Arc<dyn Observer>,
+    ) -> Result<BatchPusher<'a>> {
+        let mut pusher = BatchPusher::new(context, &self.cache, args, Pusher::Job, observer)?;
+        pusher.judge.reservations = Some(self.dir.reservations());
+        pusher.judge.job_start = self.mark;
+        pusher.excluded = Some(self.run().excluded);
+        Ok(pusher)
     }
 
     pub(crate) fn has_node(&self) -> bool {

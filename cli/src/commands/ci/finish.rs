@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
-use attic_node_core::nix_store::holds::Pusher;
 use tokio::time::{sleep, timeout};
 
 use super::{identity, settings};
@@ -20,7 +19,6 @@ use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::unattended::job::Job;
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::pusher::BatchPusher;
 use crate::unattended::runner::Identity;
 use crate::unattended::unhooked::Unhooked;
 
@@ -113,17 +111,8 @@ async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
     }
     let context = job.context(ui);
     let args = job.send_args();
-    let mut pusher = BatchPusher::new(
-        &context,
-        &job.cache,
-        &args,
-        Pusher::Job,
-        observer(ui, false, true),
-    )?;
-    pusher.judge.reservations = Some(job.dir.reservations());
-    pusher.judge.job_start = job.mark;
+    let mut pusher = job.batch_pusher(&context, &args, observer(ui, false, true))?;
     let run = job.run();
-    pusher.excluded = Some(run.excluded.clone());
     if let Some(start) = job.mark {
         let store = pusher.judge.store.clone();
         Unhooked {

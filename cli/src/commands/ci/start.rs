@@ -4,7 +4,6 @@ use std::{env, fs};
 
 use attic_node_core::api::cluster::ticket_may_write;
 use attic_node_core::api::{JoinRequest, ticket_cluster};
-use attic_node_core::nix_store::holds::Pusher;
 
 use super::{finish, identity, settings};
 use crate::args::unattended::CiStartArgs;
@@ -22,7 +21,6 @@ use crate::steps::private_builds::warn_of_shared_builds;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::Job;
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::pusher::BatchPusher;
 use crate::unattended::run::Run;
 use crate::unattended::runner::Identity;
 
@@ -252,13 +250,7 @@ async fn check_push(ui: &Ui, job: &Job) -> Result<()> {
 async fn inherit(ui: &Ui, job: &Job) -> Result<()> {
     let context = job.context(ui);
     let args = job.send_args();
-    let pusher = BatchPusher::new(
-        &context,
-        &job.cache,
-        &args,
-        Pusher::Job,
-        observer(ui, false, false),
-    )?;
+    let pusher = job.batch_pusher(&context, &args, observer(ui, false, false))?;
     job.run().inherit(ui, &pusher).await
 }
 
