@@ -38,6 +38,7 @@ pub mod database;
 pub mod derivation;
 pub mod dump;
 mod entry;
+mod file_places;
 pub(crate) mod filter;
 mod gaps;
 pub mod holds;

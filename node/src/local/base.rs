@@ -85,6 +85,14 @@ impl Base {
         }
     }
 
+    /// The region of this base for a piece of a newer version. Only a Nix store knows the names of files.
+    pub(crate) fn piece_region(&self, newer: &Checked, number: u64) -> Option<Region> {
+        match &self.place {
+            BasePlace::NixStore(checked) => newer.region_in(checked, number),
+            BasePlace::Store(_) => None,
+        }
+    }
+
     /// The region of this base for each chunk of a newer version.
     pub(crate) fn regions(&self, chunks: &[ManifestEntry]) -> Vec<Region> {
         match &self.place {

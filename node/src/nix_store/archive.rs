@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +12,7 @@ use attic_store::frame::check;
 use attic_store::{NarHash, Sha256};
 
 use crate::nix_store::dump::{DumpError, dump_framing};
+use crate::nix_store::file_places::FilePlaces;
 
 /// Members exchange a NAR in pieces of this length; only the last is shorter.
 pub(crate) const PIECE_LEN: u64 = 512 << 10;
@@ -23,6 +25,7 @@ pub(crate) fn piece_range(number: u64, nar_size: u64) -> Range<u64> {
 /// Takes some 300 bytes for each file, and none for its contents.
 #[derive(Default)]
 pub(super) struct Archive {
+    root: PathBuf,
     /// Each part with its place in the NAR, without gaps.
     parts: Vec<(Range<u64>, Part)>,
     /// A checksum of each piece once the whole is hashed, since a file may decay later.
@@ -38,7 +41,10 @@ enum Part {
 impl Archive {
     /// Lists the files below `root`, and reads none. `nar_size` is as for [`dump_framing`].
     pub(super) fn list(root: &Path, nar_size: Option<u64>) -> Result<Archive, DumpError> {
-        let archive = RefCell::new(Archive::default());
+        let archive = RefCell::new(Archive {
+            root: root.to_owned(),
+            ..Archive::default()
+        });
         dump_framing(
             root,
             nar_size,
@@ -89,6 +95,16 @@ impl Archive {
         self.parts.len() * PART_WEIGHT + self.checks.as_deref().map_or(0, size_of_val)
     }
 
+    pub(super) fn file_places(&self) -> FilePlaces {
+        FilePlaces::new(self.parts.iter().filter_map(|(place, part)| match part {
+            Part::Framing(_) => None,
+            Part::Contents(file) => {
+                let below_root = file.strip_prefix(&self.root).ok()?;
+                Some((below_root.as_os_str().as_bytes(), place.clone()))
+            }
+        }))
+    }
+
     pub(super) fn pieces(&self) -> Range<u64> {
         0..self.len.div_ceil(PIECE_LEN)
     }
@@ -126,7 +142,8 @@ impl Archive {
     }
 }
 
-const PART_WEIGHT: usize = 160;
+/// With its share of the [`FilePlaces`].
+const PART_WEIGHT: usize = 200;
 
 #[cfg(test)]
 mod tests {

@@ -10,13 +10,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use attic_store::chunker::{Chunker, ChunkerParams};
+use attic_store::delta::{Region, scaled_region};
 use attic_store::{ChunkId, PathInfo, StorePath, StorePathHash};
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
-use crate::nix_store::archive::Archive;
+use crate::nix_store::archive::{Archive, piece_range};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::dump::DumpError;
+use crate::nix_store::file_places::FilePlaces;
 use crate::sys::data_dir::{Secrecy, read_file, replace_file};
 use crate::sys::log::chain;
 use crate::sys::recent::{Bounds, Recent};
@@ -36,6 +38,7 @@ pub(crate) struct Checked {
     pub(crate) info: PathInfo,
     archive: Archive,
     chunks: OnceLock<HashMap<ChunkId, ChunkSpan>>,
+    files: OnceLock<FilePlaces>,
 }
 
 /// Where a chunk first occurs in the NAR.
@@ -59,6 +62,7 @@ impl Checked {
             info: info.clone(),
             archive,
             chunks: OnceLock::new(),
+            files: OnceLock::new(),
         }))
     }
 
@@ -79,6 +83,20 @@ impl Checked {
     pub(crate) fn offset_of(&self, id: &ChunkId) -> Option<u64> {
         let place = self.place(id)?;
         (!place.is_repeated).then_some(place.range.start)
+    }
+
+    /// The region of an older version that has the files of a piece. `None` if it has none of them.
+    pub(crate) fn region_in(&self, base: &Checked, number: u64) -> Option<Region> {
+        let piece = piece_range(number, self.archive.len);
+        let len = piece.end - piece.start;
+        let start = self.files().start_in(base.files(), piece)?;
+        // The place is in the base already, so this only adds the margins.
+        let size = base.archive.len;
+        Some(scaled_region(start..start + len, size, size))
+    }
+
+    fn files(&self) -> &FilePlaces {
+        self.files.get_or_init(|| self.archive.file_places())
     }
 
     /// A range within the NAR. The caller checks the bytes.

@@ -66,7 +66,8 @@ impl DeltaEncoder {
         self.open_bases.lock().drop_expired(Instant::now());
     }
 
-    fn open(&self, grant: Grant) -> Result<Arc<Base>, NoBase> {
+    /// Blocks.
+    pub(super) fn open(&self, grant: Grant) -> Result<Arc<Base>, NoBase> {
         if let Some(known) = self.open_bases.lock().find(&grant, Instant::now()) {
             return known.clone().ok_or(NoBase::Unusable);
         }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::provider::DeltaOffer;
+use attic_store::delta::Region;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -138,6 +139,7 @@ struct PieceRequest {
     number: u64,
     check: Check,
     offer: Option<DeltaOffer>,
+    takes_any_region: bool,
 }
 
 /// A piece that was read for a member.
@@ -146,6 +148,8 @@ struct Piece {
     plain: Bytes,
     passed: Check,
     is_of_small_nar: bool,
+    /// The region of the offered base that has the same files.
+    region: Option<Region>,
 }
 
 impl NixStoreProvider {
@@ -210,12 +214,14 @@ impl NixStoreProvider {
                 piece,
                 base,
                 check,
+                takes_any_region,
             } => {
                 let request = PieceRequest {
                     grant: (from, cache, hash),
                     nar,
                     number: piece,
                     check,
+                    takes_any_region,
                     offer: base.map(|(base, region)| DeltaOffer {
                         peer: from,
                         base,
@@ -266,7 +272,7 @@ impl NixStoreProvider {
 
     async fn piece_reply(self: &Arc<Self>, request: PieceRequest) -> StoreReply {
         let provider = Arc::clone(self);
-        let Some(offer) = request.offer else {
+        let Some(mut offer) = request.offer else {
             let asked_at = Instant::now();
             return blocking(move || match provider.read_piece(&request) {
                 Ok(piece) => provider.compressed(piece, asked_at),
@@ -279,10 +285,14 @@ impl NixStoreProvider {
             Err(reply) => return reply,
         };
         let (_, cache, _) = request.grant;
+        offer.region = piece.region.unwrap_or(offer.region);
         let plain = piece.plain.clone();
         let delta = Arc::clone(&self.deltas).encode(cache, offer, plain.len(), move || Some(plain));
         match delta.await {
-            Ok(Some(delta)) => StoreReply::Delta(delta),
+            Ok(Some(delta)) => match piece.region {
+                Some(region) => StoreReply::PlacedDelta(region, delta),
+                None => StoreReply::Delta(delta),
+            },
             Err(NoBase::Later) => StoreReply::Later,
             Ok(None) | Err(NoBase::Unusable) => {
                 let provider = Arc::clone(self);
@@ -308,13 +318,24 @@ impl NixStoreProvider {
     /// The error is the reply. Blocks.
     fn read_piece(&self, request: &PieceRequest) -> Result<Piece, StoreReply> {
         let checked = self.open(request.grant, request.nar, request.check)?;
+        let (member, cache, _) = request.grant;
+        let mut region = None;
+        if request.takes_any_region
+            && let Some(offer) = request.offer
+        {
+            match self.deltas.open((member, cache, offer.base)) {
+                Ok(base) => region = base.piece_region(&checked, request.number),
+                Err(NoBase::Later) => return Err(StoreReply::Later),
+                Err(NoBase::Unusable) => {}
+            }
+        }
         let plain = self.local.nix_store.piece(&checked, request.number);
-        let (member, _, _) = request.grant;
         Ok(Piece {
             member,
             plain: plain.ok_or(StoreReply::Nothing)?.into(),
             passed: checked.passed(),
             is_of_small_nar: checked.info.nar_size <= SMALL_LEN_MAX,
+            region,
         })
     }
 

@@ -59,6 +59,7 @@ fn query() -> impl Strategy<Value = Query> {
                 nar,
                 piece: number,
                 check: Check::Size,
+                takes_any_region: false,
                 base: None,
             }),
             Query::Store(StoreQuery::Nar {
@@ -67,6 +68,7 @@ fn query() -> impl Strategy<Value = Query> {
                 nar,
                 piece: number,
                 check: Check::Hash,
+                takes_any_region: true,
                 base: Some((
                     BaseName { path: hash, nar },
                     Region {
@@ -93,6 +95,10 @@ fn reply() -> impl Strategy<Value = Reply> {
             Reply::Paths(vec![Some(frame.clone()), None]),
             Reply::Store(StoreReply::Bytes(frame.clone())),
             Reply::Store(StoreReply::Delta(frame.clone())),
+            Reply::Store(StoreReply::PlacedDelta(
+                Region { offset: 1, len: 2 },
+                frame.clone(),
+            )),
             Reply::Store(StoreReply::Explanation(StoreOffer::UnknownKeys(vec![
                 text.clone(),
             ]))),
@@ -219,6 +225,7 @@ fn a_query_for_a_piece_is_understood_across_versions() {
         nar,
         piece: 7,
         check: Check::Hash,
+        takes_any_region: false,
         base,
     };
     let released = Released::Nar(cache, hash, nar, 7);

@@ -471,6 +471,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             nar,
             piece: 0,
             check: Check::Size,
+            takes_any_region: false,
             base: None,
         }),
         Query::Store(StoreQuery::Nar {
@@ -479,6 +480,7 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             nar,
             piece: 0,
             check: Check::Hash,
+            takes_any_region: true,
             base: Some((
                 secret.as_base(),
                 Region {

@@ -35,6 +35,9 @@ pub(crate) enum StoreQuery {
         /// [`Check::Size`] allows [`StoreReply::Unhashed`].
         #[serde(default, deserialize_with = "or_default")]
         check: Check,
+        /// Allows [`StoreReply::PlacedDelta`].
+        #[serde(default, deserialize_with = "or_default")]
+        takes_any_region: bool,
     },
     /// Whether a path is offered, and why not.
     Explain { cache: CacheId, hash: StorePathHash },
@@ -66,15 +69,18 @@ pub(crate) enum StoreReply {
     /// A piece of a path that its owner has not hashed, as one zstd frame.
     Unhashed(Bytes),
     Intact,
+    /// A piece of a NAR, as a delta against a region that the owner has chosen.
+    PlacedDelta(Region, Bytes),
 }
 
 impl StoreReply {
     /// The bytes of a piece, if this answers [`StoreQuery::Nar`] with one.
     pub(crate) fn frame(&self) -> Option<&Bytes> {
         match self {
-            StoreReply::Bytes(frame) | StoreReply::Delta(frame) | StoreReply::Unhashed(frame) => {
-                Some(frame)
-            }
+            StoreReply::Bytes(frame)
+            | StoreReply::Delta(frame)
+            | StoreReply::PlacedDelta(_, frame)
+            | StoreReply::Unhashed(frame) => Some(frame),
             StoreReply::Nothing
             | StoreReply::Later
             | StoreReply::Intact

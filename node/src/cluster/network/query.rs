@@ -370,6 +370,7 @@ mod tests {
     use attic_p2p::ids::BuildId;
     use attic_p2p::network::ADDRESS_LEN_MAX;
     use attic_p2p::record::NarTag;
+    use attic_store::delta::Region;
     use data_encoding::HEXLOWER;
 
     use super::*;
@@ -526,6 +527,7 @@ mod tests {
             piece: 5,
             base: None,
             check: Check::Hash,
+            takes_any_region: true,
         };
         let paths = StoreQuery::Paths {
             cache,
@@ -545,7 +547,10 @@ mod tests {
                 Query::Store(StoreQuery::Path { cache, hash }),
                 format!("0d03{one}{two}"),
             ),
-            (Query::Store(piece), format!("0d04{one}{two}{three}050001")),
+            (
+                Query::Store(piece),
+                format!("0d04{one}{two}{three}05000101"),
+            ),
             (
                 Query::Store(StoreQuery::Explain { cache, hash }),
                 format!("0d05{one}{two}"),
@@ -573,6 +578,7 @@ mod tests {
             assert_eq!(Query::decode(&query.encode()), Some(query));
         }
         let explanation = StoreReply::Explanation(StoreOffer::NotShared);
+        let placed = StoreReply::PlacedDelta(Region { offset: 1, len: 2 }, ab().into());
         for (reply, golden) in [
             (Reply::Blob(Some(ab().into())), "0c01026162"),
             (Reply::Store(StoreReply::Nothing), "0d00"),
@@ -586,6 +592,7 @@ mod tests {
                 "0d06026162",
             ),
             (Reply::Store(StoreReply::Intact), "0d07"),
+            (Reply::Store(placed), "0d080102026162"),
             (Reply::ClusterKey(Some(SecretText(ab()))), "0e01026162"),
             (Reply::IsAdmin(true), "0f01"),
             (Reply::Redeem(Ok(true)), "100001"),

@@ -166,7 +166,7 @@ impl StoreLink {
         if let Some(bytes) = reply.frame() {
             let answer = Answer {
                 len: bytes.len() as u64,
-                is_delta: matches!(reply, StoreReply::Delta(_)),
+                is_delta: matches!(reply, StoreReply::Delta(_) | StoreReply::PlacedDelta(..)),
                 asked_at,
             };
             self.exchange.traffic().received(self.node, answer.len);

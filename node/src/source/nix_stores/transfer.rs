@@ -335,7 +335,7 @@ impl PieceFetcher {
         permits.collect::<FuturesUnordered<_>>().next().await
     }
 
-    /// Returns the member, the region that it was told, and its reply.
+    /// Returns the member, the region that a delta would be against, and the reply.
     async fn ask(
         &self,
         peer: Arc<MemberStore>,
@@ -369,12 +369,18 @@ impl PieceFetcher {
             piece,
             base,
             check: self.unhashed.check_for(&peer),
+            takes_any_region: true,
         };
         let mut reply = peer.link.fetch_piece(query, permit).await;
         if matches!(reply, Some(StoreReply::Unhashed(_))) && !self.unhashed.admit(&peer).await {
             reply = Some(StoreReply::Nothing);
         }
-        (peer, base.map(|(_, region)| region), reply)
+        match reply {
+            Some(StoreReply::PlacedDelta(region, delta)) if base.is_some() => {
+                (peer, Some(region), Some(StoreReply::Delta(delta)))
+            }
+            reply => (peer, base.map(|(_, region)| region), reply),
+        }
     }
 
     fn put_last(&self, node: NodeId) {

@@ -1,9 +1,10 @@
 //! A new version comes from a member's Nix store as deltas against one in this machine's.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 use testnet::sharing::SharingCluster;
+use testnet::sys::temp_dir;
 
 use super::{LONG_DEADLINE, noise};
 
@@ -70,6 +71,30 @@ fn a_shared_store_is_a_base_and_a_damaged_one_costs_only_time() {
     file.unwrap().write_all_at(b"decay", 1001).unwrap();
     assert!(update.fetch(&third) < 0.95);
     update.sharing.stores[1].run_ok("nix-store", &["--verify-path", &third]);
+}
+
+#[test]
+fn the_old_bytes_of_a_file_are_found_after_the_package_has_grown() {
+    let update = Update::new();
+    let sharing = &update.sharing;
+    let dir = temp_dir();
+    let install = |owners: &[usize], version: u8, added_len: usize| {
+        let root = dir.path().join(format!("tool-1.{version}"));
+        fs::create_dir(&root).unwrap();
+        fs::write(root.join("added"), vec![0; added_len]).unwrap();
+        fs::write(root.join(format!("lib-1.{version}.so")), &update.contents).unwrap();
+        let mut path = String::new();
+        for &owner in owners {
+            path = sharing.stores[owner].add(&[&root]).remove(0);
+            sharing.stores[owner].sign(&path, &sharing.key);
+        }
+        sharing.await_offer(1, 1, &path);
+        path
+    };
+    install(&[0, 1], 1, 1);
+    sharing.await_status(1, |status| status.offer.paths == 1);
+    let grown = install(&[0], 2, LEN / 2);
+    assert!(update.fetch(&grown) > 0.98);
 }
 
 #[test]

@@ -1,0 +1,110 @@
+//! Finds the place of a piece in an older version of its NAR, by the names of its files. Pure.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
+
+/// The files of one NAR that have contents.
+pub(super) struct FilePlaces {
+    /// In the order of the NAR.
+    files: Vec<(FileKey, Range<u64>)>,
+    by_key: HashMap<FileKey, usize>,
+}
+
+/// Names a file in all versions of a package.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct FileKey {
+    /// A hash of its path without digits, since many names have the version in them.
+    name: u64,
+    /// The number of earlier files with that hash.
+    rank: u32,
+}
+
+impl FilePlaces {
+    /// Takes the path of each file below the root, and the place of its contents.
+    pub(super) fn new<'a>(files: impl Iterator<Item = (&'a [u8], Range<u64>)>) -> FilePlaces {
+        let mut places = FilePlaces {
+            files: Vec::new(),
+            by_key: HashMap::new(),
+        };
+        let mut counts = HashMap::<u64, u32>::new();
+        for (path, place) in files.filter(|(_, place)| !place.is_empty()) {
+            let mut hasher = DefaultHasher::new();
+            for byte in path.iter().filter(|byte| !byte.is_ascii_digit()) {
+                byte.hash(&mut hasher);
+            }
+            let name = hasher.finish();
+            let count = counts.entry(name).or_default();
+            let key = FileKey { name, rank: *count };
+            *count += 1;
+            places.by_key.insert(key, places.files.len());
+            places.files.push((key, place));
+        }
+        places
+    }
+
+    /// Where `piece` would begin in `base`. `None` if the base has none of its files.
+    ///
+    /// Of the files that both have, the one with the most bytes in the piece decides.
+    pub(super) fn start_in(&self, base: &FilePlaces, piece: Range<u64>) -> Option<u64> {
+        let overlap = |file: &Range<u64>| file.start.max(piece.start)..file.end.min(piece.end);
+        let first = self
+            .files
+            .partition_point(|(_, file)| file.end <= piece.start);
+        let (new, old) = self.files[first..]
+            .iter()
+            .take_while(|(_, file)| file.start < piece.end)
+            .filter_map(|(key, file)| Some((file, &base.files[*base.by_key.get(key)?].1)))
+            .max_by_key(|(file, _)| len(&overlap(file)))?;
+        let middle = overlap(new).start.midpoint(overlap(new).end);
+        let in_old = u128::from(middle - new.start) * u128::from(len(old)) / u128::from(len(new));
+        Some((old.start + in_old as u64).saturating_sub(middle - piece.start))
+    }
+}
+
+fn len(range: &Range<u64>) -> u64 {
+    range.end - range.start
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Files with these lengths, without gaps.
+    fn places(files: &[(&str, u64)]) -> FilePlaces {
+        let mut end = 0;
+        FilePlaces::new(files.iter().map(|(name, len)| {
+            end += len;
+            (name.as_bytes(), end - len..end)
+        }))
+    }
+
+    #[test]
+    fn a_piece_is_found_by_its_files_whatever_has_grown_before_it() {
+        let old = places(&[
+            ("bin", 100),
+            ("1.sql", 50),
+            ("2.sql", 50),
+            ("lib-1.9.so", 400),
+        ]);
+        let new = places(&[
+            ("added", 1000),
+            ("bin", 200),
+            ("empty", 0),
+            ("1.sql", 50),
+            ("2.sql", 50),
+            ("lib-1.10.so", 400),
+        ]);
+        for (piece, expected) in [
+            (0..100, None),
+            (950..1020, Some(0)),
+            (1140..1160, Some(65)),
+            (1250..1300, Some(150)),
+            (1290..1400, Some(190)),
+            (1600..1800, Some(500)),
+            (1700..1800, None),
+        ] {
+            assert_eq!(new.start_in(&old, piece.clone()), expected, "{piece:?}");
+        }
+    }
+}
