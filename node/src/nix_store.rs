@@ -331,7 +331,7 @@ impl NixStore {
                 "there is no cache {name} to sign builds: name one in nix-store.local-builds-cache"
             )),
             Some(cache) if cache.secret.is_none() => Err(format!(
-                "this node may not write {name}, whose key signs builds: an administrator allows that with `attic-node member set NODE --write {name}`"
+                "this node may not write {name}, whose key signs builds: an administrator allows that with `sudo attic-node member set NODE --write {name}`"
             )),
             Some(_) => Ok(()),
         }

@@ -162,7 +162,7 @@ async fn set_up(
     };
     if job.has_node() && !cache.shared {
         return Err(CliError::Incomplete(format!(
-            "the cluster has no cache \"{}\" that the ticket may read: see `attic-node cache list` on a member, and share a private cache with `attic-node cache configure --share`",
+            "the cluster has no cache \"{}\" that the ticket may read: see `sudo attic-node cache list` on a member, and share a private cache with `sudo attic-node cache configure --share`",
             job.cache
         )));
     }
@@ -214,7 +214,7 @@ async fn join(ui: &Ui, job: &Job, ticket: String, may_only_read: bool) -> Result
     let mut may_push = Ok(());
     if !ticket_may_write(&ticket, cache) {
         may_push = Err(CliError::Incomplete(format!(
-            "the ticket may not write \"{cache}\"; one from `attic-node invite --write {cache} --open` may"
+            "the ticket may not write \"{cache}\"; one from `sudo attic-node invite --write {cache} --open` may"
         )));
         if !may_only_read {
             return Ok(may_push);
@@ -256,6 +256,6 @@ async fn inherit(ui: &Ui, job: &Job) -> Result<()> {
 
 /// In seconds. An older job no longer keeps others from the machine.
 const JOB_AGE_MAX: u64 = 24 * 60 * 60;
-const NO_DESTINATION: &str = "set either ATTIC_NODE_TICKET, to a ticket from `attic-node invite --write CACHE --open`, or --endpoint, to the URL of a node";
+const NO_DESTINATION: &str = "set either ATTIC_NODE_TICKET, to a ticket from `sudo attic-node invite --write CACHE --open`, or --endpoint, to the URL of a node";
 const TWO_DESTINATIONS: &str = "this job has both a ticket and an endpoint: set either ATTIC_NODE_TICKET or ATTIC_NODE_ENDPOINT (--endpoint) for `ci start`";
 const BUSY: &str = "a job has started on this machine, and has not ended with `attic-node ci finish`: for jobs that run at once, use `attic-node exec`";

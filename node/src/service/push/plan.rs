@@ -426,7 +426,7 @@ fn full_because(services: &Services, cache: &CacheName) -> Option<String> {
         return None;
     }
     Some(format!(
-        "the members that have room may only read: an administrator changes that with `attic-node member set NODE --write {cache}`"
+        "the members that have room may only read: an administrator changes that with `sudo attic-node member set NODE --write {cache}`"
     ))
 }
 

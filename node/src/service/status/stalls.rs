@@ -21,6 +21,7 @@ use crate::sys::nix_conf::installed::{Lost, RECORD};
 use crate::sys::nix_conf::system_conf_dir;
 use crate::sys::push_queue::dropped::Dropped;
 use crate::sys::push_queue::{QueueHealth, QueueStall, roots};
+use crate::sys::service_manager::restart_command;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
@@ -188,8 +189,8 @@ fn unpushed(
         };
         return Some(severity.of(title, waiting, hindrance.remedy()));
     }
-    let restart =
-        format!("{RESTART_PUSHER} for the service, or else `attic-node queue run CACHE`.");
+    let restart = restart_command("attic-node-push");
+    let restart = format!("`{restart}` for the service, or else `attic-node queue run CACHE`.");
     Some(match queue.stall.as_ref()? {
         QueueStall::Failing(cause) => Warning.of(
             "Builds are not pushed, because their pushes fail",
@@ -285,8 +286,3 @@ fn log_waits(cluster: &Cluster) -> Vec<(LogWait, u64)> {
 }
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-const RESTART_PUSHER: &str = if cfg!(target_os = "macos") {
-    "`sudo launchctl kickstart -k system/attic-node-push`"
-} else {
-    "`sudo systemctl restart attic-node-push`"
-};
