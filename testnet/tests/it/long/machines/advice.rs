@@ -174,7 +174,7 @@ fn the_remedy_for_a_private_path_in_the_queue_works() {
     let path = build(&machine, "held-back");
     machine.root_ok(&format!(
         "attic-node install --push main; attic-node cache create team --private
-        attic-node push team {path}; OUT_PATHS={path} attic-node hook"
+        attic-node push team {path}; attic-node rm team {path}; OUT_PATHS={path} attic-node hook"
     ));
     for command in ["attic-node queue list", "attic-node status"] {
         until("the path to be held back", || {
