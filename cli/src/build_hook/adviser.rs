@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::args::GlobalArgs;
 use crate::build_hook::fetch::Fetches;
 use crate::build_hook::protocol::Request;
-use crate::build_hook::running::Running;
+use crate::build_hook::running::{Claim, Running};
 use crate::build_hook::slots::{Slots, can_build};
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
@@ -127,23 +127,36 @@ impl Adviser {
             });
         }
 
+        let claim = self.when_to_claim(request, &outputs);
         let advice = self.command().and_then(|command| {
             let request = BuildRequest {
                 command,
                 outputs: outputs.clone(),
-                would_start,
+                would_start: would_start && claim == Claim::Now,
                 events: std::mem::take(&mut self.events),
             };
             self.call(async |client| client.build_advice(&request).await.ok())
         });
         let mut answer = advice.map(|advice| self.follow(advice, &outputs));
         if would_start && answer.as_ref().is_none_or(|answer| !answer.must_wait) {
-            self.running.add(&request.derivation, outputs);
+            self.running.add(&request.derivation, outputs, claim);
         } else if let Some(answer) = &mut answer {
             // Nix would wait just as long for a build user, and then build without asking again.
             answer.must_wait |= has_slot;
         }
         answer
+    }
+
+    /// Small local builds can take the free slot again and again. The count of them may be too high,
+    /// which risks a duplicate build, so it matters only once Nix has passed this build over.
+    fn when_to_claim(&self, request: &Request, outputs: &Outputs) -> Claim {
+        if !self.running.was_passed_over(&request.derivation) {
+            return Claim::Now;
+        }
+        match self.running.count_ahead(self.id, outputs) {
+            Some(ahead) if ahead < self.slots.jobs => Claim::Now,
+            Some(_) | None => Claim::OnceBegun,
+        }
     }
 
     /// The answer came too late, and Nix may be building.

@@ -132,3 +132,41 @@ fn pushed_builds_are_waited_for_and_withheld_ones_are_not() {
     );
     assert_eq!(held.map(|command| printed(command.wait())), ["anna"; 3]);
 }
+
+with_each_nix!(a_build_behind_small_local_ones_is_claimed_when_it_begins);
+
+fn a_build_behind_small_local_ones_is_claimed_when_it_begins(boot: Boot) {
+    let mut lab = Lab::new();
+    let [anna, ben] = office(&mut lab, boot, ["anna", "ben"], "--share-builds");
+    // The files sort before the libraries, and are slow for as long as `/etc/busy` exists.
+    let file = derivation(
+        "file-${toString number}",
+        "[ ! -e /etc/busy ] || /bin/sleep 0.1; echo > $out",
+    )
+    .replace(
+        " }",
+        " preferLocalBuild = true; allowSubstitutes = false; }",
+    );
+    let wanted = derivation("library-a", "/bin/sleep 1; /bin/cat /etc/who > $out");
+    let other = slow("library-b");
+    let system = format!("[ ({wanted}) ({other}) ] ++ builtins.genList (number: {file}) 200");
+    anna.root_ok("touch /etc/busy /etc/hold");
+    let script = format!("nix-build --max-jobs 2 --no-out-link -E '{system}'");
+    let building = program::start(&mut anna.command("alice", &script));
+    building.wait_for_stderr("-file-11.drv'...");
+
+    assert_eq!(printed(start(&ben, &wanted).wait()), "ben");
+
+    anna.root_ok("rm /etc/busy");
+    until("the claim of the other library", || {
+        status(&ben)
+            .under_way
+            .iter()
+            .any(|build| build.seconds >= 2)
+    });
+    let waiting = start(&ben, &other);
+    waiting.wait_for_stderr("waiting for library-b");
+    anna.root_ok("rm /etc/hold");
+    assert_eq!(printed(waiting.wait()), "anna");
+    assert_eq!(builds(&building.wait().succeeds()), 201);
+}
