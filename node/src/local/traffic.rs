@@ -124,6 +124,14 @@ impl TrafficFile {
         days.entry(now / DAY_SECONDS).or_default().add(more);
     }
 
+    /// Call this when a build's time has become known after it was counted.
+    pub(crate) fn remove_untimed_build(&self) {
+        let days = &mut self.history.lock().days;
+        if let Some(day) = days.values_mut().rfind(|day| day.untimed_builds > 0) {
+            day.untimed_builds -= 1;
+        }
+    }
+
     /// The sum of the day that `now` is in, and the six before it.
     pub(crate) fn savings(&self, now: u64) -> Savings {
         let history = self.history.lock();

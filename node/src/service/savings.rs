@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::ids::BuildId;
-use attic_store::{NarHash, PathInfo, StoreError, StorePathHash, TrustedKeys};
+use attic_store::{NarHash, PathInfo, StoreError, StorePath, StorePathHash, TrustedKeys};
 
 use crate::api::health::Savings;
 use crate::api::path_filter::UpstreamKeys;
@@ -44,48 +44,53 @@ impl Fetch {
         }
         spawn(async move {
             let services = Arc::clone(&self.services);
-            if let Ok(Some(savings)) = services.blocking(move |_| self.savings()).await {
-                services.local.traffic.add_savings(&savings, unix_now());
-            }
+            // A fetch that cannot be looked up goes uncounted.
+            let _ = services.blocking(move |_| self.count()).await;
         });
     }
 
     /// Blocks.
-    fn savings(self) -> Result<Option<Savings>, StoreError> {
-        let is_new = |hash: &StorePathHash| {
-            self.services
-                .fetches
-                .count(self.client, *hash, Instant::now())
-        };
+    fn count(self) -> Result<(), StoreError> {
+        let Services { fetches, local, .. } = &*self.services;
         let candidates = self.candidates()?;
-        let Some(hash) = candidates.iter().find(|hash| is_new(hash)) else {
-            return Ok(None);
-        };
-        let info = match &self.info {
-            Some(info) if info.path.hash() == hash => Some(info.clone()),
-            Some(_) | None => self.services.info(&self.cache, hash)?,
-        };
-        let Some(info) =
-            info.filter(|info| info.nar_hash == self.nar && info.path.name() != samples::NAME)
-        else {
-            return Ok(None);
+        let fetched = candidates
+            .iter()
+            .find(|info| fetches.count(self.client, *info.path.hash(), Instant::now()));
+        let Some(fetched) = fetched else {
+            return Ok(());
         };
         let mut savings = Savings::default();
         if self.outside.is_none() {
-            savings.bytes = info.nar_size;
+            savings.bytes = fetched.nar_size;
+        }
+        if fetched.deriver.is_none() || self.is_of_upstream(fetched) {
+            local.traffic.add_savings(&savings, unix_now());
+            return Ok(());
         }
 
-        if let Some(deriver) = &info.deriver
-            && !self.is_of_upstream(&info)
-            && is_new(deriver.hash())
-        {
+        // Held to the end, since Nix fetches the outputs of a build at the same time.
+        let mut builds = fetches.builds.lock();
+        let derivers = candidates.iter().filter_map(deriver_of).copied().collect();
+        let (build, is_new) = builds.note(self.client, self.nar, derivers, Instant::now());
+        let output = build.deriver().and_then(|deriver| {
+            candidates
+                .iter()
+                .find(|info| deriver_of(info) == Some(deriver))
+        });
+        let seconds = match output {
+            Some(output) if !build.is_timed => self.build_seconds(output)?,
+            Some(_) | None => None,
+        };
+        build.is_timed |= seconds.is_some();
+        savings.build_seconds = seconds.unwrap_or(0);
+        if is_new {
             savings.builds = 1;
-            match self.build_seconds(&info)?.filter(|_| candidates.len() == 1) {
-                Some(seconds) => savings.build_seconds = seconds,
-                None => savings.untimed_builds = 1,
-            }
+            savings.untimed_builds = u64::from(seconds.is_none());
+        } else if seconds.is_some() {
+            local.traffic.remove_untimed_build();
         }
-        Ok(Some(savings))
+        local.traffic.add_savings(&savings, unix_now());
+        Ok(())
     }
 
     /// Whether Nix could have fetched the path elsewhere, and would not have built it.
@@ -107,18 +112,24 @@ impl Fetch {
                 .is_some()
     }
 
-    /// The paths that the client may have fetched. All checks with an empty output have the same NAR:
-    /// each fetch of it counts for another of them, and the time of its build is unknown.
-    fn candidates(&self) -> Result<Vec<StorePathHash>, StoreError> {
+    /// The paths that the client may have fetched. If several have the NAR, each fetch of it counts
+    /// for another of them.
+    fn candidates(&self) -> Result<Vec<PathInfo>, StoreError> {
         let at_source = self.info.as_ref().map(|info| *info.path.hash());
-        match self.named.or(at_source) {
-            Some(hash) => Ok(vec![hash]),
-            None => self.services.local.store.paths_with_nar(
-                &self.cache.name,
-                &self.nar,
-                CANDIDATES_MAX,
-            ),
+        let store = &self.services.local.store;
+        let hashes = match self.named.or(at_source) {
+            Some(hash) => vec![hash],
+            None => store.paths_with_nar(&self.cache.name, &self.nar, CANDIDATES_MAX)?,
+        };
+        let mut infos = Vec::new();
+        for hash in &hashes {
+            infos.extend(match &self.info {
+                Some(info) if info.path.hash() == hash => Some(info.clone()),
+                Some(_) | None => self.services.info(&self.cache, hash)?,
+            });
         }
+        infos.retain(|info| info.nar_hash == self.nar && info.path.name() != samples::NAME);
+        Ok(infos)
     }
 
     fn build_seconds(&self, info: &PathInfo) -> Result<Option<u64>, StoreError> {
@@ -135,6 +146,10 @@ impl Fetch {
         };
         Ok(pushed.map(u64::from).or_else(claimed))
     }
+}
+
+fn deriver_of(info: &PathInfo) -> Option<&StorePathHash> {
+    info.deriver.as_ref().map(StorePath::hash)
 }
 
 const CANDIDATES_MAX: usize = 256;

@@ -101,6 +101,39 @@ fn builds_with_the_same_output_each_count_as_saved() {
 }
 
 #[test]
+fn a_manual_that_did_not_change_hides_no_build_time() {
+    let node = TestNode::start();
+    let dir = temp_dir();
+    let builder = nix_with_hook(dir.path(), &node.data_dir().join("queue"));
+    let versions = format!(
+        r#"builtins.concatMap (version: (derivation {{
+             name = "tool"; system = builtins.currentSystem; builder = "/bin/sh"; outputs = [ "out" "man" ];
+             args = [ "-c" "/bin/sleep 1; echo ${{version}} {} > $out; echo manual > $man" ];
+           }}).all) [ "1" "2" "3" ]"#,
+        dir.path().display()
+    );
+    let (manuals, programs): (Vec<_>, Vec<_>) = builder
+        .build(&versions)
+        .into_iter()
+        .partition(|path| path.ends_with("-man"));
+    node.run_ok(&["queue", "flush", "main", "--wait"]);
+    let savings = || node.status().savings.expect("a current node");
+
+    let nix = NixClient::fresh(&node, "main");
+    for order in [[&manuals[0], &programs[0]], [&programs[1], &manuals[1]]] {
+        let before = savings();
+        for path in order {
+            let bytes = savings().bytes;
+            nix.realise(&[path]).succeeds();
+            until("the fetch to count", || savings().bytes > bytes);
+        }
+        let after = savings();
+        assert_eq!((after.builds, after.untimed_builds), (before.builds + 1, 0));
+        assert!(after.build_seconds > before.build_seconds, "{after:?}");
+    }
+}
+
+#[test]
 fn built_paths_are_queued_and_flushed() {
     let node = TestNode::start();
     let dir = temp_dir();

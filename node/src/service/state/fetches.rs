@@ -1,5 +1,6 @@
 //! Remembers Nix's latest fetches, so that its retries and ranges count as one.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -14,8 +15,9 @@ pub(crate) type ClientIp = Option<IpAddr>;
 pub(crate) struct Fetches {
     /// The NARs whose first byte a client has asked for.
     begun: Mutex<Recent<(ClientIp, NarHash), ()>>,
-    /// The paths and derivations that were counted. A derivation may have several outputs.
+    /// The paths that were counted.
     counted: Mutex<Recent<(ClientIp, StorePathHash), ()>>,
+    pub(crate) builds: Mutex<SavedBuilds>,
 }
 
 impl Fetches {
@@ -23,6 +25,7 @@ impl Fetches {
         Fetches {
             begun: Mutex::new(recent(REMEMBERED_FOR, LEN_MAX)),
             counted: Mutex::new(recent(REMEMBERED_FOR, LEN_MAX)),
+            builds: Mutex::default(),
         }
     }
 
@@ -37,7 +40,7 @@ impl Fetches {
         is_whole
     }
 
-    /// Returns false if this path or derivation was counted for the client a moment ago.
+    /// Returns false if this path was counted for the client a moment ago.
     pub(crate) fn count(&self, client: ClientIp, hash: StorePathHash, now: Instant) -> bool {
         let mut counted = self.counted.lock();
         let is_new = counted.find(&(client, hash), now).is_none();
@@ -45,6 +48,63 @@ impl Fetches {
             counted.keep((client, hash), (), 1, now);
         }
         is_new
+    }
+}
+
+/// The builds that were counted, the oldest first. A build may have several outputs.
+#[derive(Default)]
+pub(crate) struct SavedBuilds(VecDeque<SavedBuild>);
+
+pub(crate) struct SavedBuild {
+    client: ClientIp,
+    at: Instant,
+    /// It is one of these derivations. A NAR does not tell which, if several have built it.
+    derivers: BTreeSet<StorePathHash>,
+    /// The outputs that were fetched.
+    nars: BTreeSet<NarHash>,
+    pub(crate) is_timed: bool,
+}
+
+impl SavedBuilds {
+    /// Notes a fetch of an output of one of the `derivers`. Returns its build, and whether that is new.
+    pub(crate) fn note(
+        &mut self,
+        client: ClientIp,
+        nar: NarHash,
+        derivers: BTreeSet<StorePathHash>,
+        now: Instant,
+    ) -> (&mut SavedBuild, bool) {
+        self.0.retain(|build| now - build.at < REMEMBERED_FOR);
+        // All checks with an empty output have one NAR, and each fetch of it saves another build.
+        let known = self.0.iter().rposition(|build| {
+            build.client == client
+                && (derivers.len() == 1 || !build.nars.contains(&nar))
+                && !build.derivers.is_disjoint(&derivers)
+        });
+        if let Some(place) = known {
+            let build = &mut self.0[place];
+            build.derivers.retain(|deriver| derivers.contains(deriver));
+            build.nars.insert(nar);
+            return (build, false);
+        }
+        if self.0.len() >= LEN_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(SavedBuild {
+            client,
+            at: now,
+            derivers,
+            nars: BTreeSet::from([nar]),
+            is_timed: false,
+        });
+        (self.0.back_mut().expect("it was just added"), true)
+    }
+}
+
+impl SavedBuild {
+    /// `None` while it could be any of several.
+    pub(crate) fn deriver(&self) -> Option<&StorePathHash> {
+        self.derivers.first().filter(|_| self.derivers.len() == 1)
     }
 }
 
@@ -71,5 +131,37 @@ mod tests {
         assert!(fetches.count(None, path, now));
         assert!(!fetches.count(None, path, now), "a retry");
         assert!(fetches.count(None, path, now + REMEMBERED_FOR));
+    }
+
+    #[test]
+    fn the_outputs_of_a_build_count_once_in_either_order() {
+        // Each fetch has its NAR and the derivations that have built that. 0 is an unknown one.
+        let check = |fetches: &[(&str, &[u8])], expected: &[u8]| {
+            for is_reversed in [false, true] {
+                let mut fetches = fetches.to_vec();
+                if is_reversed {
+                    fetches.reverse();
+                }
+                let mut builds = SavedBuilds::default();
+                for (nar, derivers) in &fetches {
+                    let derivers = derivers.iter().map(|&n| StorePathHash::from_bytes([n; 20]));
+                    let nar = NarHash::of(nar.as_bytes());
+                    builds.note(None, nar, derivers.collect(), Instant::now());
+                }
+                let number =
+                    |build: &SavedBuild| build.deriver().map_or(0, |hash| hash.as_bytes()[0]);
+                let mut counted: Vec<u8> = builds.0.iter().map(number).collect();
+                counted.sort_unstable();
+                assert_eq!(counted, expected, "{fetches:?}");
+            }
+        };
+        check(&[("man", &[1, 2, 3]), ("out", &[3])], &[3]);
+        check(&[("man", &[1, 2]), ("doc", &[2, 3])], &[2]);
+        check(&[("man", &[1, 2]), ("doc", &[1, 2])], &[0]);
+        check(&[("man", &[1, 2]), ("other", &[3])], &[0, 3]);
+        check(&[("empty", &[1, 2]), ("empty", &[1, 2])], &[0, 0]);
+        check(&[("empty", &[1]), ("empty", &[1])], &[1]);
+        let man = ("man", &[1, 2][..]);
+        check(&[man, ("old", &[1]), man, ("new", &[2])], &[1, 2]);
     }
 }
