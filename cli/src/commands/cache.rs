@@ -49,6 +49,9 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
         warn_of_dropped_upstream(ui, &view);
     }
     warn_of_older_writers(ui, &view);
+    if !args.local {
+        tell_of_node_settings(ui, &args.settings, &view);
+    }
     if args.json.json {
         return ui.json(&view);
     }
@@ -126,6 +129,7 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
         warn_of_dropped_upstream(ui, &view);
     }
     warn_of_older_writers(ui, &view);
+    tell_of_node_settings(ui, &args.settings, &view);
     if args.json.json {
         return ui.json(&view);
     }
@@ -157,6 +161,35 @@ fn warn_of_older_writers(ui: &Ui, view: &CacheView) {
         view.older_writers.join(", ")
     ));
     ui.hint("upgrade them, or take their right to write with `attic-node member set`");
+}
+
+/// Names the given settings that a cluster does not pass on. A node that is alone is told too,
+/// since a server is usually set up before the others are invited.
+fn tell_of_node_settings(ui: &Ui, settings: &CacheSettings, view: &CacheView) {
+    let options = [
+        ("--skip-signed-by", !settings.skip_signed_by.is_empty()),
+        ("--cache-everything", settings.cache_everything.is_some()),
+        ("--quota", settings.quota.is_some()),
+    ];
+    let given: Vec<&str> = options
+        .into_iter()
+        .filter_map(|(option, is_given)| is_given.then_some(option))
+        .collect();
+    if given.is_empty() {
+        return;
+    }
+    let given = given.join(", ");
+    if view.shared {
+        ui.warn(format_args!("set only on this node: {given}"));
+        ui.hint(format_args!(
+            "give the same to `attic-node cache configure {}` on each member that should have it",
+            view.founded_as.as_ref().unwrap_or(&view.name)
+        ));
+    } else {
+        ui.note(format_args!(
+            "Set only on this node, even if the cache is shared later: {given}"
+        ));
+    }
 }
 
 async fn destroy(

@@ -437,3 +437,27 @@ fn a_public_default_and_a_dropped_upstream_key_are_mentioned() {
         .prints("lacks the key of cache.nixos.org");
     assert!(!node.run_ok(&skip).stderr.contains("warning"));
 }
+
+#[test]
+fn the_settings_that_no_other_member_gets_are_named() {
+    let node = TestNode::start();
+    let run = |line: &str| node.run_ok(&line.split(' ').collect::<Vec<_>>());
+    run("cache configure main --quota 1GiB").prints("even if the cache is shared later: --quota");
+
+    run("invite");
+    let key = node.public_key("main");
+    run(&format!(
+        "cache configure main --retention-period 30d --skip-signed-by {key}"
+    ))
+    .prints("set only on this node: --skip-signed-by\n")
+    .prints("cache configure main` on each member");
+    run("cache create tools --cache-everything --quota 1GiB --priority 9 --json")
+        .prints("set only on this node: --cache-everything, --quota\n");
+    for line in [
+        "cache configure tools --priority 8 --keep-references=false",
+        "cache create scratch --local --quota 1GiB",
+    ] {
+        let outcome = run(line);
+        assert!(!outcome.stderr.contains("only on this node"), "{outcome}");
+    }
+}
