@@ -23,6 +23,7 @@ mod doctor;
 mod generated;
 mod install;
 mod jobs;
+mod nixos_cache;
 mod offline;
 mod one_owner;
 mod packages;
@@ -33,6 +34,7 @@ mod stolen;
 mod team;
 mod token;
 mod tutorial;
+mod workweek;
 
 /// A network without internet, whose machines find the program and its package in `/mnt`.
 struct Lab {

@@ -1,46 +1,11 @@
 //! `install` takes cache.nixos.org out of Nix only if Nix cannot reach it.
 
-use std::fs;
-use std::net::TcpStream;
-use std::process::Command;
-
 use testnet::machine::Machine;
-use testnet::program::{self, Running, until};
 
+use super::nixos_cache::NixosCache;
 use super::{Lab, printed};
 
 const MOVE: &str = "which Nix cannot reach";
-
-/// Serves https on a new host, which takes the place of cache.nixos.org for `machine`.
-fn mock_cache(lab: &mut Lab, machine: &Machine) -> Running {
-    let host = lab.network.add_host();
-    let certify = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 \
-                   -subj /CN=cache.nixos.org -keyout key.pem -out cert.pem";
-    program::run(
-        Command::new("sh")
-            .args(["-c", certify])
-            .current_dir(&lab.files),
-    )
-    .succeeds();
-    fs::write(
-        lab.files.path().join("nix-cache-info"),
-        "StoreDir: /nix/store\n",
-    )
-    .unwrap();
-    let conf = "daemon off; master_process off; pid pid; events {} http { access_log off; \
-                server { listen 443 ssl; ssl_certificate cert.pem; ssl_certificate_key key.pem; root .; } }";
-    fs::write(lab.files.path().join("nginx.conf"), conf).unwrap();
-    let mut nginx = lab.network.place(host).command("nginx");
-    nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]);
-    let server = program::start(nginx.arg(lab.files.path()));
-    let place = lab.network.place(host);
-    let address = lab.network.address(host);
-    until("nginx to listen", || {
-        place.enter(|| TcpStream::connect((address, 443)).is_ok())
-    });
-    machine.root_ok(&format!("echo {address} cache.nixos.org >> /etc/hosts"));
-    server
-}
 
 #[test]
 fn a_machine_that_reaches_cache_nixos_org_keeps_it() {
@@ -63,10 +28,11 @@ fn assert_kept_if_reachable(lab: &mut Lab, machine: &Machine) {
     machine.root_ok("attic-node install").prints(MOVE);
     assert!(!has_it());
 
-    let _server = mock_cache(lab, machine);
+    let cache = NixosCache::serve(lab);
+    cache.resolve_on(machine);
     let untrusted = machine.root_ok("attic-node install --dry-run");
     untrusted.prints("let Nix ask cache.nixos.org itself");
-    machine.root_ok("mkdir -p /etc/ssl/certs; cp /mnt/cert.pem /etc/ssl/certs/ca-certificates.crt");
+    machine.root_ok(NixosCache::TRUST);
     machine.root_ok("attic-node install");
     assert!(has_it());
     machine.root_ok("! grep upstream /etc/attic-node/config.toml");

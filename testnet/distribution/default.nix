@@ -1,0 +1,112 @@
+# A small distribution with the shape of nixpkgs, for tests. Its tools are those of the Debian machine.
+# Another `release` changes `stdenv`, and so every path that is built.
+{
+  system ? builtins.currentSystem,
+  release ? 1,
+}:
+rec {
+  # The upstream signs it. It refers to sources that a machine adds itself as it evaluates, and so
+  # has without a signature. One is no script, and changes with the release.
+  stdenv = derivation {
+    name = "stdenv";
+    inherit system release;
+    builder = "/bin/bash";
+    PATH = "/usr/bin:/bin";
+    hooks = builtins.genList (
+      number:
+      builtins.path {
+        name = "hook-${toString number}.sh";
+        path = ./hook.sh;
+      }
+    ) 13;
+    flags = builtins.path {
+      name = "compiler-flags-${toString release}";
+      path = ./compiler-flags;
+    };
+    args = [
+      "-ec"
+      ''
+        mkdir $out
+        echo "export PATH=$PATH release=$release flags=$flags" > $out/setup
+        printf 'source %s\n' $hooks >> $out/setup
+      ''
+    ];
+  };
+
+  # No signed path refers to the two scripts, which every derivation has as sources.
+  mkDerivation =
+    attributes:
+    derivation (
+      {
+        inherit system stdenv;
+        builder = "/bin/bash";
+        outputs = [ "out" ];
+        args = [
+          "-e"
+          ./load-stdenv.sh
+          ./build.sh
+        ];
+      }
+      // attributes
+    );
+
+  # Most derivations are of this kind. Nix fetches one only if a fetched path refers to it.
+  runLocally =
+    name: command: attributes:
+    mkDerivation (
+      attributes
+      // {
+        inherit name command;
+        preferLocalBuild = true;
+        allowSubstitutes = false;
+      }
+    );
+
+  writeText = name: text: runLocally name ''printf %s "$text" > $out'' { inherit text; };
+
+  # Every machine builds it, although the upstream has it. No path refers to it.
+  linkPackages = writeText "link-packages.pl" ''
+    mkdir $ENV{out} or die $!;
+    symlink $_, "$ENV{out}/" . substr $_, 44 or die $! for split ' ', $ENV{paths};
+  '';
+
+  buildEnv = name: paths: runLocally name "perl ${linkPackages}" { inherit paths; };
+
+  mkShell =
+    name: tools:
+    mkDerivation {
+      inherit name tools;
+      command = "exit 1";
+    };
+
+  # As with a flake registry, a system refers to the whole source of the distribution.
+  mkSystem =
+    name: packages:
+    buildEnv name (
+      packages
+      ++ [
+        (writeText "${name}-hostname" name)
+        (writeText "${name}-registry" "${./.}")
+      ]
+    );
+
+  compiler = mkDerivation { name = "compiler"; };
+
+  libtext = mkDerivation {
+    name = "libtext";
+    outputs = [
+      "out"
+      "dev"
+      "man"
+    ];
+    tools = [ compiler ];
+  };
+
+  # What the upstream builds and signs.
+  channel = [
+    stdenv
+    linkPackages
+    compiler
+  ]
+  ++ libtext.all;
+}

@@ -1,0 +1,3 @@
+# Runs a script with the variables of `stdenv`.
+source "$stdenv/setup"
+source "$1"
