@@ -6,6 +6,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
+use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ pub(crate) struct Tcp {
     listeners: tcp::tokio::Transport,
     addresses: LocalAddresses,
     punch_port: Option<PunchPort>,
+    congestion_control: Option<Arc<str>>,
 }
 
 type Connection = Tap<Tap<tcp::tokio::TcpStream, SocketLimit>, AddressLoss>;
@@ -59,11 +61,16 @@ impl PunchPort {
 }
 
 impl Tcp {
-    pub(crate) fn new(addresses: LocalAddresses, punch_port: Option<PunchPort>) -> Tcp {
+    pub(crate) fn new(
+        addresses: LocalAddresses,
+        punch_port: Option<PunchPort>,
+        congestion_control: Option<Arc<str>>,
+    ) -> Tcp {
         Tcp {
             listeners: tcp::tokio::Transport::default(),
             addresses,
             punch_port,
+            congestion_control,
         }
     }
 }
@@ -97,7 +104,8 @@ impl Transport for Tcp {
             PortUse::Reuse => self.punch_port.as_ref().map(|port| port.number),
             PortUse::New => None,
         };
-        Ok(connect(remote, port, self.addresses.clone()).boxed())
+        let congestion_control = self.congestion_control.clone();
+        Ok(connect(remote, port, self.addresses.clone(), congestion_control).boxed())
     }
 
     fn poll(
@@ -106,9 +114,10 @@ impl Transport for Tcp {
     ) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
         let event = std::task::ready!(Pin::new(&mut self.listeners).poll(cx));
         let addresses = self.addresses.clone();
+        let congestion_control = self.congestion_control.clone();
         Poll::Ready(event.map_upgrade(|accepted| {
             accepted
-                .and_then(async move |stream| prepare(stream.0, &addresses))
+                .and_then(async move |stream| prepare(stream.0, &addresses, congestion_control))
                 .boxed()
         }))
     }
@@ -124,6 +133,7 @@ async fn connect(
     remote: SocketAddr,
     port: Option<u16>,
     addresses: LocalAddresses,
+    congestion_control: Option<Arc<str>>,
 ) -> io::Result<Connection> {
     let stream = match start_connecting(remote, port) {
         // An earlier connection still has this pair of ports.
@@ -137,7 +147,7 @@ async fn connect(
     }
     match stream.take_error()? {
         Some(error) => Err(error),
-        None => prepare(stream, &addresses),
+        None => prepare(stream, &addresses, congestion_control),
     }
 }
 
@@ -159,10 +169,22 @@ fn start_connecting(remote: SocketAddr, port: Option<u16>) -> io::Result<TcpStre
     }
 }
 
-fn prepare(stream: TcpStream, addresses: &LocalAddresses) -> io::Result<Connection> {
+fn prepare(
+    stream: TcpStream,
+    addresses: &LocalAddresses,
+    congestion_control: Option<Arc<str>>,
+) -> io::Result<Connection> {
     stream.set_nodelay(true)?;
     if let Err(error) = notice_silence(&SockRef::from(&stream)) {
         tracing::debug!(%error, "cannot set TCP keepalive");
+    }
+    if let Some(name) = congestion_control
+        && let Err(error) = set_congestion_control(&SockRef::from(&stream), &name)
+    {
+        static LOGGED: Once = Once::new();
+        LOGGED.call_once(|| {
+            tracing::info!(%name, %error, "cannot choose this congestion control: the system's is used");
+        });
     }
     let loss = addresses.loss_of(stream.local_addr()?);
     Ok(loss.tap(SocketLimit::default().tap(tcp::tokio::TcpStream(stream))))
@@ -177,6 +199,16 @@ fn notice_silence(socket: &Socket) -> io::Result<()> {
             .with_time(PROBE_AFTER)
             .with_interval(PROBE_EVERY),
     )
+}
+
+#[cfg(target_os = "linux")]
+fn set_congestion_control(socket: &Socket, name: &str) -> io::Result<()> {
+    socket.set_tcp_congestion(name.as_bytes())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn set_congestion_control(_socket: &Socket, _name: &str) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
@@ -222,6 +254,7 @@ mod tests {
                 listener.local_addr().unwrap(),
                 Some(port.number),
                 LocalAddresses::default(),
+                None,
             )
             .await;
             let (accepted, from) = listener.accept().await.unwrap();

@@ -83,7 +83,9 @@ in
 
     systemd.services.attic-node = {
       description = "Peer-to-peer Nix binary cache";
-      after = [ "network.target" ];
+      # The node may choose BBR, but not load its module. It also starts if that fails.
+      after = [ "network.target" "modprobe@tcp_bbr.service" ];
+      wants = [ "modprobe@tcp_bbr.service" ];
       wantedBy = [ "multi-user.target" ];
       startLimitIntervalSec = 0;
       unitConfig = lib.optionalAttrs isMoved { RequiresMountsFor = quotedDir; };

@@ -98,10 +98,12 @@ lib.runTests {
     (texts (unit.serviceConfig // {
       Description = unit.description;
       After = unit.after;
+      # Here the follower asks to be wanted.
+      Wants = [ "attic-node-follow.service" ] ++ unit.wants;
       WantedBy = unit.wantedBy;
       StartLimitIntervalSec = unit.startLimitIntervalSec;
     }))
-    (removeAttrs (settingsOf ../attic-node.service) [ "Wants" ]);
+    (settingsOf ../attic-node.service);
   testFollowerEqualsDebians = is
     (texts (follower.serviceConfig // { Description = follower.description; After = follower.after; PartOf = follower.partOf; StartLimitIntervalSec = follower.startLimitIntervalSec; }))
     (settingsOf ../attic-node-follow.service // { ExecStart = "/usr/bin/attic-node follow --file ${followed} '--cache=main'"; });

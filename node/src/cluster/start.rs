@@ -254,6 +254,7 @@ fn network_options(config: &ClusterConfig, topic: &Topic, is_temporary: bool) ->
         relays: parse_all(&config.relays),
         hole_punching: config.hole_punching,
         autonat: config.autonat,
+        congestion_control: config.congestion_control.as_deref().map(Arc::from),
         topics: vec![topic.clone()],
         agent: agent(config.name.as_deref()),
         seed: u64::from_le_bytes(random()),

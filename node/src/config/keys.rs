@@ -210,6 +210,10 @@ sections! {
         /// Most bytes of NARs a second sent to other nodes, at least 64 KiB. Relayed connections of
         /// others do not count. Unset means no limit.
         upload_rate_max: Option<u64> = Unset("20 MB") => optional(value::upload_rate);
+        /// TCP congestion control for what this node sends to other nodes, by its name in Linux;
+        /// "system" means the system's default. That is also used if the system lacks or refuses
+        /// the named one. BBR keeps a lossy line busy, but may take more than its share of a line.
+        congestion_control: Option<String> = Text("bbr") => one(value::congestion_control);
     } derives is_listen_set: bool;
 
     struct NixStoreConfig in "nix-store" {

@@ -204,6 +204,19 @@ pub(crate) fn copy_policy(text: &str) -> Parsed<CopyPolicy> {
     }
 }
 
+/// Reads the name of a TCP congestion control algorithm; `None` for the system's.
+pub(crate) fn congestion_control(text: &str) -> Parsed<Option<String>> {
+    let name = text.trim();
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
+    let fits = (1..=ALGORITHM_LEN_MAX).contains(&name.len()) && name.chars().all(is_allowed);
+    let wanted = r#"an algorithm in lower case, such as "bbr" or "cubic", or "system""#;
+    require(
+        (name != "system").then(|| name.to_owned()),
+        fits && !SWITCHES.contains(&name),
+        wanted,
+    )
+}
+
 pub(crate) fn cache_name(text: &str) -> Parsed<CacheName> {
     Ok(text.trim().parse().or(Err(
         "the name of a cache: up to 50 letters, digits, -, _ or +, with a letter or digit first",
@@ -463,7 +476,9 @@ fn split_digits(text: &str) -> (&str, &str) {
 const FRACTION_DIGITS_MAX: usize = 18;
 /// In milliseconds.
 const DAY: u64 = 86_400_000;
-/// Words a user may mean as a switch rather than a socket path.
+/// Linux's `TCP_CA_NAME_MAX`, without the NUL.
+const ALGORITHM_LEN_MAX: usize = 15;
+/// Words a user may mean as a switch rather than a path or a name.
 const SWITCHES: [&str; 8] = ["on", "off", "true", "false", "yes", "no", "none", "null"];
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
@@ -537,6 +552,15 @@ mod tests {
         assert_eq!(socket("~/s", Some(Path::new("/home/a"))), at("/home/a/s"));
         for text in ["", "true", "False", "OFF", "none", "$XDG_RUNTIME_DIR/s"] {
             assert!(socket(text, None).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn congestion_control_is_one_name_or_the_systems() {
+        assert_eq!(congestion_control(" bbr"), Ok(Some("bbr".to_owned())));
+        assert_eq!(congestion_control("system"), Ok(None));
+        for text in ["", "BBR", "off", "bbr cubic", "bbr\0", "sixteen_letters_"] {
+            assert!(congestion_control(text).is_err(), "{text}");
         }
     }
 

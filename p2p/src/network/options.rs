@@ -34,6 +34,9 @@ pub struct NetworkOptions {
     pub hole_punching: bool,
     /// Whether to ask peers which of our addresses they can reach, and to find out for them.
     pub autonat: bool,
+    /// The congestion control of TCP connections, such as `bbr`. Without one, or if the system
+    /// refuses it, they have the system's.
+    pub congestion_control: Option<Arc<str>>,
     /// Gossip topics, at most [`TOPICS_MAX`]. Other topics are not forwarded.
     pub topics: Vec<Topic>,
     /// Name and version shown to peers; if empty, those of this program.

@@ -144,7 +144,8 @@ impl Supervisor {
                 .ok();
         }
         self.state.punch_port = port.as_ref().map(|port| port.number);
-        Tcp::new(self.state.local_addresses.clone(), port)
+        let congestion_control = self.state.options.congestion_control.clone();
+        Tcp::new(self.state.local_addresses.clone(), port, congestion_control)
     }
 
     fn build(&mut self) -> Result<Generation, StartError> {

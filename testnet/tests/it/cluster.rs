@@ -6,6 +6,7 @@ mod backup;
 pub(crate) mod claims;
 mod clones;
 mod commands;
+mod congestion_control;
 mod damage;
 mod debug_links;
 mod declared;
