@@ -2,7 +2,7 @@
 //!
 //! The order is in [`Resolver::sources`]. A narinfo is looked up in several sources at once, as Nix
 //! waits for every miss. A NAR is tried in one after the other. An upstream goes before far
-//! members if it delivers sooner.
+//! members if it delivers sooner, and so does a public cache that Nix asks itself.
 //!
 //! A busy node lets a client wait for its turn, and then answers [`ResolvedNar::Busy`]. It never
 //! reports a miss for that reason, since Nix would build the path.
@@ -15,6 +15,7 @@ use attic_store::{PathInfo, StorePathHash};
 use futures::future::{Either, select};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::instrument;
+use url::Url;
 
 use crate::caches::Cache;
 use crate::caches::samples::Samples;
@@ -168,6 +169,16 @@ impl Resolver {
             path.nar = upstream.nar;
         }
         Some(path)
+    }
+
+    /// The public cache to which a path is left, if the Nix of this machine asks for its narinfo. A
+    /// request for its NAR is always served.
+    pub(crate) async fn left_to(&self, cache: &Arc<Cache>, path: &RemotePath) -> Option<Url> {
+        self.cluster
+            .get()?
+            .far_members
+            .public_cache(cache, path)
+            .await
     }
 
     async fn bypass(&self, cache: &Arc<Cache>, path: &RemotePath) -> Option<RemotePath> {

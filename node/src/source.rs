@@ -30,6 +30,7 @@ pub(crate) mod far_members;
 pub(crate) mod nix_stores;
 pub(crate) mod own_store;
 pub(crate) mod peers;
+pub(crate) mod public_caches;
 pub(crate) mod samples;
 pub(crate) mod upstream;
 

@@ -203,6 +203,7 @@ impl<'a> Search<'a> {
             }
         };
         if !served.is_in_own_store
+            && served.left_to.is_none()
             && let Err(error) = self.client.probe_nar(&cache.name, path.hash()).await
         {
             let title = format!(
@@ -217,6 +218,7 @@ impl<'a> Search<'a> {
         derivation = derivation.or_else(|| served.info.deriver.clone());
         let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
         problems.extend(self.untrusted(cache, &served.info).await);
+        problems.extend(self.not_asked(&served));
         let needed = served.info.references.iter().cloned().collect();
         problems.extend(self.missing_references(path, needed, needs).await?);
         if let Some(settings) = self.settings
@@ -234,16 +236,18 @@ impl<'a> Search<'a> {
             problems.extend(history::namesakes(self.viewer, self.caches, path).await);
         } else if !is_here(path) {
             needs.roots.push(path.clone());
-            needs.served.push((cache, served.info.clone()));
+            needs.add(cache, &served);
         } else if problems.iter().all(|problem| problem.severity != Error) {
             problems.extend(self.here_already(path));
         }
-        let place = format!(
-            "\"{}\" serves {} from {}",
-            cache.name,
-            path.name(),
-            served.from
-        );
+        let name = path.name();
+        let place = match &served.left_to {
+            Some(url) => format!(
+                "\"{}\" leaves {name} to {url}, since only members at other sites have it",
+                cache.name
+            ),
+            None => format!("\"{}\" serves {name} from {}", cache.name, served.from),
+        };
         let mut facts = vec![place];
         // A tenant is not told who has pushed.
         if !(self.client.is_of_login() && served.pushers.is_empty()) {
@@ -322,6 +326,7 @@ impl<'a> Search<'a> {
             info: narinfo.info,
             pushers: Vec::new(),
             was_pushed_here_first: false,
+            left_to: None,
         })
     }
 
@@ -485,6 +490,19 @@ impl<'a> Search<'a> {
         Some(Error.of(title, signers.join(", "), remedy))
     }
 
+    /// The node goes by the system's nix.conf, and this user may have other settings.
+    fn not_asked(&self, served: &Served) -> Option<Problem> {
+        let url = served.left_to.as_ref()?;
+        if self.settings?.has_substituter(url) {
+            return None;
+        }
+        let name = served.info.path.name();
+        let title = format!("Nix does not ask {url}, to which the node leaves {name}");
+        let remedy =
+            "Add it to your `substituters`, or remove it from those in the system's nix.conf.";
+        Some(Error.of(title, "", remedy))
+    }
+
     /// Nix substitutes a path only if it can get all of its closure.
     async fn missing_references(
         &self,
@@ -507,13 +525,14 @@ impl<'a> Search<'a> {
                 needs.unserved.push(path.clone());
             }
             match found {
-                Ok((cache, Served { info, .. })) => {
-                    todo.extend(info.references.iter().cloned());
+                Ok((cache, served)) => {
+                    todo.extend(served.info.references.iter().cloned());
                     if !is_here(&path) {
                         if problems.len() < NAMED_MAX {
-                            problems.extend(self.untrusted(cache, &info).await);
+                            problems.extend(self.untrusted(cache, &served.info).await);
+                            problems.extend(self.not_asked(&served));
                         }
-                        needs.served.push((cache, info));
+                        needs.add(cache, &served);
                     }
                 }
                 Err(diagnoses) if self.offering_cache(&diagnoses).is_some() => {

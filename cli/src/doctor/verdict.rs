@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::advice::Shell;
+use attic_node_core::api::diagnosis::Served;
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
 use attic_store::{PathInfo, Signature, StoreDir, StorePath, TrustedKeys};
@@ -29,6 +30,15 @@ pub(super) struct Needs<'a> {
     pub(super) served: Vec<(&'a CacheView, PathInfo)>,
     /// References that must come from another substituter.
     pub(super) unserved: Vec<StorePath>,
+}
+
+impl<'a> Needs<'a> {
+    /// For a path that the node leaves to a public cache, Nix is meant to get a miss.
+    pub(super) fn add(&mut self, cache: &'a CacheView, served: &Served) {
+        if served.left_to.is_none() {
+            self.served.push((cache, served.info.clone()));
+        }
+    }
 }
 
 pub(super) struct Comparison<'a> {

@@ -59,6 +59,9 @@ pub struct Served {
     /// Whether the first of them is the node that answers.
     #[serde(default)]
     pub was_pushed_here_first: bool,
+    /// The URL of the public cache to which the node leaves the path when its machine's Nix asks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_to: Option<String>,
 }
 
 /// Whether a Nix store offers a path, and why not.

@@ -282,6 +282,7 @@ sections! {
     struct PullThroughConfig in "pull-through" {
         /// How long to wait for upstreams to find a path before Nix gets a 404. The lookup
         /// continues in the background. Retries at an overloaded upstream add up to 5 seconds.
+        /// A public cache has as long to confirm a path that would be left to it.
         deadline: Duration = Text("2s") => one(value::deadline);
         /// How long to remember that no upstream has a path; a push of the path clears this. An
         /// upstream that sent a wrong NAR, or none, is skipped for that NAR equally long, up to 10
@@ -290,8 +291,8 @@ sections! {
         /// NARs fetched from upstreams at once; more wait. Each takes some MiB of memory, and what
         /// its compression needs: 256 MiB of xz at the very most.
         downloads_max: usize = Text("32") => count(1, 256);
-        /// HTTP proxy for upstreams, OpenID Connect and `import`, or "off". Unset means https_proxy, http_proxy or all_proxy of
-        /// the environment.
+        /// HTTP proxy for upstreams, public caches, OpenID Connect and `import`, or "off". Unset
+        /// means https_proxy, http_proxy or all_proxy of the environment.
         proxy: Option<String> = Unset("http://proxy.example.org:3128") => optional(value::proxy);
         /// Hosts, domains and networks that are reached without that proxy, besides those in the
         /// variable no_proxy.

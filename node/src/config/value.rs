@@ -292,11 +292,20 @@ pub(crate) fn server_url(text: &str) -> Parsed<String> {
     require(text.trim_end_matches('/').to_owned(), fits, wanted)
 }
 
-fn is_http(url: &Url) -> bool {
+pub(crate) fn is_http(url: &Url) -> bool {
     matches!(url.scheme(), "http" | "https") && url.has_host()
 }
 
-fn has_credentials(url: &Url) -> bool {
+pub(crate) fn is_loopback(url: &Url) -> bool {
+    match url.host() {
+        Some(Host::Ipv4(ip)) => ip.is_loopback(),
+        Some(Host::Ipv6(ip)) => ip.is_loopback(),
+        Some(Host::Domain(name)) => name == "localhost",
+        None => false,
+    }
+}
+
+pub(crate) fn has_credentials(url: &Url) -> bool {
     !url.username().is_empty() || url.password().is_some()
 }
 
@@ -318,14 +327,8 @@ pub(crate) fn public_url(text: &str) -> Parsed<Url> {
 pub(crate) fn issuer(text: &str) -> Parsed<String> {
     let text = text.trim();
     let url = Url::parse(text).ok().filter(Url::has_host);
-    let is_here = |url: &Url| match url.host() {
-        Some(Host::Ipv4(ip)) => ip.is_loopback(),
-        Some(Host::Ipv6(ip)) => ip.is_loopback(),
-        Some(Host::Domain(name)) => name == "localhost",
-        None => false,
-    };
     let good =
-        url.filter(|url| url.scheme() == "https" || (url.scheme() == "http" && is_here(url)));
+        url.filter(|url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url)));
     good.map(|_| text.to_owned())
         .ok_or_else(|| "an https URL, \"https://token.actions.githubusercontent.com\"".to_owned())
 }

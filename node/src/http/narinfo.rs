@@ -104,7 +104,7 @@ async fn from_store(
     Some(found(server, cache, &hash, &*rendered?, &head.headers))
 }
 
-/// Serves the narinfo of a path that a source has.
+/// Serves the narinfo of a path that a source has, unless the path is left to a public cache.
 async fn from_source(
     server: &Arc<Server>,
     cache: &Arc<Cache>,
@@ -117,7 +117,8 @@ async fn from_source(
         OwnPaths::Served if may_push() => OwnPaths::Hidden,
         own => own,
     };
-    let path = server.services.resolver.path(cache, *hash, own).await?;
+    let resolver = &server.services.resolver;
+    let path = resolver.path(cache, *hash, own).await?;
     if let Some(cluster) = server.services.cluster.get() {
         cluster.owners.retention.note_read(cache, *hash);
     }
@@ -128,6 +129,11 @@ async fn from_source(
     } else {
         None
     };
+    // The settings of any other client are unknown, so it may have no public cache.
+    let is_own_nix = nix.is_some() && own_paths(head) == OwnPaths::Hidden;
+    if is_own_nix && resolver.left_to(cache, &path).await.is_some() {
+        return None;
+    }
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd = reads_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
     let narinfo = match path.nar.spec().file {

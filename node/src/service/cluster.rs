@@ -59,6 +59,7 @@ use crate::source::cluster_path::ClusterPaths;
 use crate::source::far_members::FarMembers;
 use crate::source::nix_stores::{MemberStoreWatcher, NixStores};
 use crate::source::peers::PeerSource;
+use crate::source::public_caches::PublicCaches;
 use crate::source::upstream::delegate::Delegates;
 use crate::sys::task::blocking;
 
@@ -437,6 +438,7 @@ fn sources(
             context: context.clone(),
             exchange: exchange.clone(),
             upstreams: Arc::clone(&resolver.upstreams),
+            public_caches: PublicCaches::new(Arc::clone(local)),
         },
     };
     (Arc::new(sources), progress)

@@ -1,4 +1,5 @@
-//! Finds the NARs that an upstream delivers sooner than the far or paused members that have them.
+//! Finds the paths that an upstream, or a public cache that Nix asks itself, delivers sooner than the
+//! far or paused members that have them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::link_speed::RATE_UNKNOWN;
 use tokio::time::timeout;
+use url::Url;
 
 use crate::caches::Cache;
 use crate::cluster::directory::provenance::is_upstream;
@@ -14,12 +16,14 @@ use crate::cluster::network::context::ClusterContext;
 use crate::download::spec::NarEncoding;
 use crate::exchange::Exchange;
 use crate::source::RemotePath;
+use crate::source::public_caches::PublicCaches;
 use crate::source::upstream::Upstreams;
 
 pub(crate) struct FarMembers {
     pub(crate) context: ClusterContext,
     pub(crate) exchange: Exchange,
     pub(crate) upstreams: Arc<Upstreams>,
+    pub(crate) public_caches: PublicCaches,
 }
 
 impl FarMembers {
@@ -46,6 +50,26 @@ impl FarMembers {
         }
         let lookup = self.upstreams.path_sooner_than(cache, &path.info, time);
         timeout(time.min(LOOKUP_MAX), lookup).await.ok()?
+    }
+
+    /// The public cache to which this machine's Nix should go for a path, since all of it would come
+    /// from other sites over links that are not known to be fast. Cancel safe.
+    pub(crate) async fn public_cache(&self, cache: &Arc<Cache>, path: &RemotePath) -> Option<Url> {
+        let members = path.nar.members();
+        if members.is_empty() || !members.iter().all(|node| self.is_far_and_slow(node)) {
+            return None;
+        }
+        let public = self.public_caches.signer(cache, &path.info).await?;
+        if !path.nar.comes_whole().await {
+            return None;
+        }
+        let is_there = self.public_caches.confirms(&public, &path.info).await;
+        is_there.then_some(public.url)
+    }
+
+    fn is_far_and_slow(&self, node: &NodeId) -> bool {
+        matches!(self.context.tier(node), Some(Tier::Site | Tier::Wan))
+            && self.exchange.is_slow(node)
     }
 
     /// How long `len` bytes take from a member; `None` if it is near.

@@ -410,6 +410,14 @@ impl RemoteNar for NixStoreNar {
         self.members.iter().map(|member| member.link.node).collect()
     }
 
+    /// Neighbours do not trade the pieces of such a NAR.
+    fn comes_whole(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let base = self.bases.find(self.id, &self.info, &self.members).await;
+            base.is_none()
+        })
+    }
+
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
         let view = self.view.clone();
         let id = self.id;

@@ -34,7 +34,7 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) mod delegate;
 mod failover;
-mod health;
+pub(super) mod health;
 mod lookup;
 mod narinfo;
 mod server;

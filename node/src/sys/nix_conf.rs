@@ -3,6 +3,7 @@
 //! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in
 //! `users.cc`.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -64,6 +65,13 @@ pub fn user_files() -> Vec<PathBuf> {
 
 /// The lines that set one of `names`, in the order in which Nix applies them.
 pub fn assignments(names: &[&str]) -> Vec<Assignment> {
+    let mut all = all_assignments();
+    all.retain(|found| names.contains(&found.name.as_str()));
+    all
+}
+
+/// All lines that this user's Nix applies, in their order.
+pub(crate) fn all_assignments() -> Vec<Assignment> {
     let mut all = Vec::new();
     read(&system_conf_dir().join("nix.conf"), 0, &mut all);
     for file in user_files().iter().rev() {
@@ -71,8 +79,31 @@ pub fn assignments(names: &[&str]) -> Vec<Assignment> {
     }
     let variable = env::var("NIX_CONFIG").unwrap_or_default();
     parse(variable.as_bytes(), None, 0, &mut all);
-    all.retain(|found| names.contains(&found.name.as_str()));
     all
+}
+
+/// The lines that apply to all users; see [`assignments_in`].
+pub(crate) fn system_assignments() -> Option<Vec<Assignment>> {
+    assignments_in(&system_conf_dir().join("nix.conf"))
+}
+
+/// The lines of a file and of those that it includes. `None` if it is missing, or if this user cannot
+/// read one of them.
+pub(crate) fn assignments_in(file: &Path) -> Option<Vec<Assignment>> {
+    let mut all = Vec::new();
+    (file.exists() && read(file, 0, &mut all)).then_some(all)
+}
+
+/// The value that `lines` leave a setting with, which has these names and this default.
+pub(crate) fn words<'a>(lines: &'a [Assignment], names: &[&str], default: &'a str) -> Vec<&'a str> {
+    let mut words = vec![default];
+    for line in lines.iter().filter(|line| names.contains(&&*line.name)) {
+        if !line.is_extra {
+            words.clear();
+        }
+        words.extend(line.value.iter().map(String::as_str));
+    }
+    words
 }
 
 /// The keys that any line has this user's Nix trust. `root` is `/`, or where a container has its host's files.
@@ -88,17 +119,23 @@ pub fn trusted_keys(root: &Path) -> Vec<PublicKey> {
         .collect()
 }
 
-fn read(file: &Path, depth: usize, all: &mut Vec<Assignment>) {
-    if depth <= INCLUDE_DEPTH_MAX {
-        parse(&fs::read(file).unwrap_or_default(), Some(file), depth, all);
+/// Returns whether all lines could be read. A missing file has none.
+fn read(file: &Path, depth: usize, all: &mut Vec<Assignment>) -> bool {
+    if depth > INCLUDE_DEPTH_MAX {
+        return false;
+    }
+    match fs::read(file) {
+        Ok(text) => parse(&text, Some(file), depth, all),
+        Err(error) => error.kind() == ErrorKind::NotFound,
     }
 }
 
-fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignment>) {
+fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignment>) -> bool {
+    let mut is_complete = true;
     for (index, line) in lines(text).enumerate() {
         if let Some(included) = line.included() {
             let dir = file.and_then(Path::parent).unwrap_or(Path::new(""));
-            read(&dir.join(included), depth + 1, all);
+            is_complete &= read(&dir.join(included), depth + 1, all);
         } else if let Some((name, value)) = line.setting() {
             let place = file.map(|file| format!("{}:{}", file.display(), index + 1));
             all.push(Assignment {
@@ -109,8 +146,27 @@ fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignmen
             });
         }
     }
+    is_complete
 }
 
-const KEY_SETTINGS: [&str; 2] = ["trusted-public-keys", "binary-cache-public-keys"];
+pub(crate) const KEY_SETTINGS: [&str; 2] = ["trusted-public-keys", "binary-cache-public-keys"];
 /// Ends a circle of includes.
 const INCLUDE_DEPTH_MAX: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_unknown_without_the_file_or_with_an_unreadable_include() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("nix.conf");
+        assert!(assignments_in(&file).is_none());
+        fs::write(&file, "a = 1\n!include more\nextra-a = 2\n").unwrap();
+        let lines = assignments_in(&file).unwrap();
+        assert_eq!(words(&lines, &["a"], "0"), ["1", "2"]);
+        // Not even root can read a directory as a file.
+        fs::create_dir(dir.path().join("more")).unwrap();
+        assert!(assignments_in(&file).is_none());
+    }
+}

@@ -9,6 +9,7 @@ use testnet::sharing::SharingCluster;
 mod choice;
 mod guests;
 mod lookups;
+mod public_cache;
 mod search;
 mod transfer;
 mod updates;

@@ -50,9 +50,14 @@ pub(crate) async fn diagnose(
             info: row.info,
             pushers: Vec::new(),
             was_pushed_here_first: false,
+            left_to: None,
         }),
         None => {
             let found = services.resolver.path(&cache, hash, own).await;
+            let left_to = match (&found, own) {
+                (Some(path), OwnPaths::Hidden) => services.resolver.left_to(&cache, path).await,
+                (None, _) | (_, OwnPaths::Served) => None,
+            };
             found.map(|path| Served {
                 from: in_words(path.origin).to_owned(),
                 is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
@@ -60,6 +65,7 @@ pub(crate) async fn diagnose(
                 info: path.info,
                 pushers: Vec::new(),
                 was_pushed_here_first: false,
+                left_to: left_to.map(String::from),
             })
         }
     };

@@ -57,13 +57,24 @@ impl PieceBases {
         self.fetched.lock().keep(key, family, 1, Instant::now());
     }
 
+    /// Opens the base that `find` chooses.
+    pub(super) async fn open(
+        self: &Arc<Self>,
+        cache: CacheId,
+        info: &PathInfo,
+        members: &[Arc<MemberStore>],
+    ) -> Option<DeltaDecoder> {
+        let chosen = self.find(cache, info, members).await?;
+        DeltaDecoder::open(&self.context.local, chosen).await
+    }
+
     /// `None` unless a member on a slow link has an older version that is here too.
     pub(super) async fn find(
         self: &Arc<Self>,
         cache: CacheId,
         info: &PathInfo,
         members: &[Arc<MemberStore>],
-    ) -> Option<DeltaDecoder> {
+    ) -> Option<Candidate> {
         let mut members = members.to_vec();
         members.retain(|member| self.exchange.is_slow(&member.link.node));
         if members.is_empty() {
@@ -71,8 +82,7 @@ impl PieceBases {
         }
         let bases = Arc::clone(self);
         let info = info.clone();
-        let chosen = blocking(move || bases.choose(cache, &info, &members)).await?;
-        DeltaDecoder::open(&self.context.local, chosen).await
+        blocking(move || bases.choose(cache, &info, &members)).await
     }
 
     /// Blocks.

@@ -92,7 +92,7 @@ impl PieceTransfer {
         let mut decoder = None;
         let mut check = Check::Hash;
         if self.fetcher.is_none() {
-            decoder = self.bases.find(self.cache, &self.info, &self.members).await;
+            decoder = self.bases.open(self.cache, &self.info, &self.members).await;
             if decoder.is_none() && !is_suspect {
                 check = self.first_check;
             }
