@@ -111,7 +111,7 @@ pub enum Quarantined {
 pub struct Decision {
     /// What happens to it.
     pub verdict: Verdict,
-    /// The private and quarantined paths that it was built with.
+    /// The quarantined and private paths that it was built with, up to 32.
     pub bad_inputs: Vec<usize>,
 }
 
@@ -217,33 +217,47 @@ impl Graph<'_> {
     }
 
     fn hold_back(&mut self) {
-        let hold = |cause, needed, is_input| Verdict::HoldBack {
-            cause,
-            needed,
-            is_input,
-        };
         let mut held = VecDeque::new();
-        let mut built_with = VecDeque::new();
         for (place, path) in self.paths.iter().enumerate() {
-            if let Some(cause) = path.cause(self.push) {
-                held.push_back((place, hold(cause, place, false)));
-            }
-            let Some(cause) = path.cause_as_input(self.push) else {
-                continue;
-            };
-            let parts = reach([place], |part| {
-                self.referrers[part].iter().chain(&self.users[part])
+            held.extend(
+                path.cause(self.push)
+                    .map(|cause| (place, hold(cause, place, false))),
+            );
+        }
+        self.spread(held);
+        let built_with = self.find_bad_inputs();
+        self.spread(built_with);
+    }
+
+    /// Fills in [`Decision::bad_inputs`], and returns the holds that follow from them.
+    fn find_bad_inputs(&mut self) -> VecDeque<(usize, Verdict)> {
+        let mut bad: Vec<(usize, HoldCause)> = (0..self.paths.len())
+            .filter_map(|place| Some((place, self.paths[place].cause_as_input(self.push)?)))
+            .collect();
+        bad.sort_by_key(|(_, cause)| *cause != HoldCause::Quarantined);
+        let mut holds = VecDeque::new();
+        // How many bad inputs each path has passed on.
+        let mut counts = vec![0; self.paths.len()];
+        for (input, cause) in bad {
+            let parts = reach([input], |part| {
+                let next = self.referrers[part].iter().chain(&self.users[part]);
+                next.filter(|next| counts[**next] < BAD_INPUTS_MAX)
             });
             let builds: BTreeSet<_> = parts.iter().flat_map(|part| &self.users[*part]).collect();
             for build in builds {
-                self.decisions[*build].bad_inputs.push(place);
+                let bad_inputs = &mut self.decisions[*build].bad_inputs;
+                if bad_inputs.len() < BAD_INPUTS_MAX {
+                    bad_inputs.push(input);
+                }
                 if cause == HoldCause::Quarantined || self.push.pusher != Pusher::Job {
-                    built_with.push_back((*build, hold(cause, place, true)));
+                    holds.push_back((*build, hold(cause, input, true)));
                 }
             }
+            for part in parts {
+                counts[part] += 1;
+            }
         }
-        self.spread(held);
-        self.spread(built_with);
+        holds
     }
 
     /// Gives each path its verdict unless it has one, and then does so for its referrers.
@@ -352,6 +366,14 @@ impl Facts {
     }
 }
 
+fn hold(cause: HoldCause, needed: usize, is_input: bool) -> Verdict {
+    Verdict::HoldBack {
+        cause,
+        needed,
+        is_input,
+    }
+}
+
 /// The `starts`, and all places that `next` leads to from them.
 fn reach<'a, Next: Iterator<Item = &'a usize>>(
     starts: impl IntoIterator<Item = usize>,
@@ -366,3 +388,6 @@ fn reach<'a, Next: Iterator<Item = &'a usize>>(
     }
     reached
 }
+
+/// Keeps the time and the queue's file linear if thousands of builds share thousands of private inputs.
+const BAD_INPUTS_MAX: usize = 32;

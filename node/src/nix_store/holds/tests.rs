@@ -212,6 +212,18 @@ fn excluded_and_reserved_builds_are_no_failure() {
     ]);
 }
 
+#[test]
+fn a_quarantined_input_is_found_among_any_number_of_private_ones() {
+    let mut situation = "app queued +tool".to_owned();
+    let mut tool = "tool".to_owned();
+    for number in 0..3 * BAD_INPUTS_MAX {
+        situation += &format!("; lib{number} held");
+        tool += &format!(" +lib{number}");
+    }
+    situation += &format!("; {tool} +bad; bad quarantined");
+    assert_eq!(outcome(Job, &situation), "app Quarantined(+bad)");
+}
+
 #[track_caller]
 fn check(rows: &[(Pusher, &str, &str)]) {
     for (pusher, situation, expected) in rows {
