@@ -208,10 +208,7 @@ impl CliError {
             return Some(hint);
         }
         let hint: &str = match self {
-            Self::MayNotPush(cache, _) => &format!(
-                "on the node's machine, `sudo attic-node token create --sub NAME --validity 1y --push {cache}` prints a token that \
-                 may; pass it with --token-file or ATTIC_NODE_TOKEN. Or use sudo, or name the node's data directory with --data-dir"
-            ),
+            Self::MayNotPush(cache, _) => &push_right_hint(cache, shell),
             Self::Client(error) | Self::Push(PushError::Client(error)) => {
                 &client_hint(error, shell)?
             }
@@ -219,6 +216,9 @@ impl CliError {
             Self::Login(error @ ClientError::Redirected { .. }) => &client_hint(error, shell)?,
             Self::Login(error) if error.is(ErrorKind::Unauthorized) => {
                 "the token does not reach the node: a proxy at this address drops the header Authorization"
+            }
+            Self::Login(error) if error.is(ErrorKind::Misdirected) => {
+                "use the node's IP address, or ask its owner to add that name to http.allowed-hosts"
             }
             Self::Login(_) => "check the address and the whole token with the node's owner",
             Self::NeedsRoot => {
@@ -247,6 +247,7 @@ impl CliError {
             Self::Queue(QueueError::Owner(_, id)) => {
                 &format!("run as that user: sudo -u '#{id}' …")
             }
+            Self::Queue(QueueError::Io(_, _, source)) => queue_hint(source, shell)?,
             Self::Queue(QueueError::Full(_)) => {
                 &format!("push the queue with: {}", shell.command("queue run CACHE"))
             }
@@ -383,7 +384,38 @@ fn no_node_hint(shell: &Shell, otherwise: &str) -> String {
         let start = start_command(SERVICE);
         return format!("start the service with `{start}`, or set it up with `attic-node install`");
     }
-    format!("start a node with: {}, or {otherwise}", shell.command("up"))
+    let hint = format!("start a node with: {}, or {otherwise}", shell.command("up"));
+    if shell.options.is_empty() {
+        return hint;
+    }
+    // Nix's settings name the port that the node had.
+    format!("{hint}; if the node had a --listen, repeat that")
+}
+
+fn push_right_hint(cache: &CacheName, shell: &Shell) -> String {
+    let token = format!(
+        "`sudo attic-node token create --sub NAME --validity 1y --push {cache}` prints a token that may; pass it \
+         with --token-file or ATTIC_NODE_TOKEN"
+    );
+    if shell.place == Place::Service {
+        return format!("use sudo, or a token: {token}");
+    }
+    format!(
+        "on the node's machine, {token}. Or use sudo, or name the node's data directory with --data-dir"
+    )
+}
+
+fn queue_hint(error: &io::Error, shell: &Shell) -> Option<&'static str> {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied if shell.place == Place::Service => {
+            Some("the service pushes this queue by itself; to list or flush it, use sudo")
+        }
+        io::ErrorKind::PermissionDenied => {
+            Some("run as the owner of the queue, or name another with --queue")
+        }
+        io::ErrorKind::NotFound => Some("set a queue up with `attic-node queue hook FILE`"),
+        _ => None,
+    }
 }
 
 fn peers_hint(shell: &Shell) -> String {
@@ -443,7 +475,7 @@ const VERSION_HINT: &str = "use the same version of attic-node on both sides";
 const CERTIFICATE_HINT: &str =
     "use the host name of the certificate; name a private certificate authority with --ca-file";
 const SERVICE_HINT: &str = "this is the directory of the service, which `sudo attic-node install` starts; \
-    for a node of your own, create an empty ~/.config/attic-node/config.toml";
+    for a node of your own, run `attic-node up --config /dev/null --data-dir DIR --listen 127.0.0.1:0`";
 const REMOTE_HINT: &str = "check the address, and that the node runs; by default it serves only its own machine: see docs/guides/configuration.md";
 const MANAGED_HINT: &str = "this file is made from a configuration: change that; `attic-node use CACHE --print` and --nixos \
                             print the lines for it";

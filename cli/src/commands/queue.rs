@@ -227,6 +227,10 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &Pushed) ->
     }
     match (wanted, missed) {
         (0, _) => ui.note("🤷 Nothing is queued."),
+        (_, 0) if excluded > 0 => ui.note(format!(
+            "✅ All done! ({} queued, {excluded} left out)",
+            count(wanted, "path")
+        )),
         (_, 0) => ui.note(format!("✅ All done! ({} queued)", count(wanted, "path"))),
         (_, failed) => {
             return Err(CliError::NotPushed {

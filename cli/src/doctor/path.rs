@@ -119,6 +119,8 @@ impl<'a> Search<'a> {
             {
                 let remedy = if builds.count(&[OnlyHere::HeldBack]) > 0 {
                     "`attic-node queue list` shows why, and the way out."
+                } else if builds.count(&[OnlyHere::Queued]) > 0 {
+                    "`attic-node status` tells when it is. If its push fails, `attic-node queue list` shows why."
                 } else {
                     "`attic-node status` tells when it is."
                 };
@@ -618,7 +620,13 @@ fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
             .map(|name| format!("{name} could not be asked"));
         let distinct: BTreeSet<_> = closed.chain(unasked).collect();
         let doubts = Vec::from_iter(distinct).join("; ");
-        let remedy = "Somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.";
+        let mut remedy = "Somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.".to_owned();
+        if diagnoses
+            .iter()
+            .any(|diagnosis| !diagnosis.unasked.is_empty())
+        {
+            remedy.insert_str(0, "A member that is off may have it: turn that on first. ");
+        }
         let title = format!("Nobody offers {}", path.name());
         problems.insert(0, Error.of(title, doubts, remedy));
     }

@@ -26,6 +26,7 @@ fn remedies_notes_hints_and_examples_work_on_an_installed_machine() {
     let mut lab = Lab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --share-store; attic-node share pause");
+    let path = build(&machine, "mine");
     follow(
         &machine,
         &machine.user("attic-node doctor"),
@@ -47,6 +48,25 @@ fn remedies_notes_hints_and_examples_work_on_an_installed_machine() {
         &machine.root("attic-node ls absent"),
         "cache list",
     );
+    for verb in [
+        "queue list",
+        "queue flush main",
+        &format!("push main {path}"),
+    ] {
+        let refused = machine.user(&format!("attic-node {verb}")).fails();
+        assert!(refused.stderr.contains("use sudo"), "{refused}");
+        assert!(!refused.stderr.contains("--data-dir"), "{refused}");
+    }
+    let refused = machine.user("attic-node up").fails().stderr;
+    let up = refused
+        .split('`')
+        .rfind(|part| part.contains(" up "))
+        .unwrap();
+    machine
+        .user(&format!(
+            "{up} & until attic-node status --data-dir DIR; do kill -0 $!; sleep 0.1; done; kill $!; wait $!"
+        ))
+        .succeeds();
     for verb in [
         "ls",
         "du",
