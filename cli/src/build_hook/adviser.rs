@@ -23,6 +23,7 @@ use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::format::elapsed;
 use crate::machine::caches::url_in_use;
+use crate::machine::hook;
 use crate::machine::unit::{push_filter, pushed_cache};
 use crate::nix::effect::Settings;
 use crate::ui::Ui;
@@ -272,6 +273,10 @@ impl Adviser {
                     && self.settings.has_key(&cache.public_key)
             };
             let filter = push_filter();
+            let mut pushes_to = pushed_cache(&self.settings);
+            if hook::is_exclusive(&self.settings) {
+                pushes_to = None;
+            }
             self.command = Some(NixCommand {
                 id: self.id,
                 caches: caches
@@ -279,7 +284,7 @@ impl Adviser {
                     .filter(is_used)
                     .map(|cache| cache.name)
                     .collect(),
-                pushes_to: pushed_cache(&self.settings),
+                pushes_to,
                 push_exclude: filter.exclude,
                 push_size_max: filter.size_max,
             });

@@ -193,6 +193,12 @@ pub(crate) fn in_use(settings: &Settings) -> Option<&str> {
     settings.get(SETTING).filter(|path| is_ours(path))
 }
 
+/// Whether the hook that Nix runs with these settings keeps the builds from the service.
+pub(crate) fn is_exclusive(settings: &Settings) -> bool {
+    let script = configured(settings).and_then(|path| fs::read_to_string(path).ok());
+    script.is_some_and(|script| script.contains(RESERVED))
+}
+
 fn is_ours(script: &str) -> bool {
     fs::read_to_string(script).is_ok_and(|text| text.contains(SIGNATURE))
 }

@@ -23,7 +23,7 @@ use crate::nix_store::holds::{Privacy, Quarantined, Verdict};
 use crate::nix_store::inputs::Input;
 use crate::nix_store::rebuilt::Quarantine;
 use crate::sys::push_queue::reservations::ExecReservations;
-use crate::sys::push_queue::{has_stopped_worker, holds_back};
+use crate::sys::push_queue::{has_stopped_worker, may_push_any};
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
@@ -306,12 +306,16 @@ impl OwnBuilds {
         };
         let is_built = own.outputs.iter().all(is_offered);
         let may_run = own.may_run();
+        // A path leaves the queue after it has entered the cache.
+        let is_on_its_way = || {
+            may_push_any(&local.data.queue(), &own.outputs) || own.outputs.iter().all(is_offered)
+        };
         let may_be_pushed = || {
             own.is_pushed
                 && own.is_withheld != Some(true)
                 && quiet < PUSHED_WITHIN
                 && !has_stopped_worker(&local.data.queue())
-                && (quiet < RENEWED_WITHIN || !holds_back(&local.data.queue(), &own.outputs))
+                && (quiet < RENEWED_WITHIN || is_on_its_way())
                 && self.can_be_pushed(build, own)
         };
         if is_built {

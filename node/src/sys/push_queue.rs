@@ -155,10 +155,10 @@ pub(crate) fn is_about_to_be_pushed(dir: &Path, path: &StorePath) -> bool {
     })
 }
 
-/// Whether one of the paths was held back at its last attempt. Blocks.
-pub(crate) fn holds_back(dir: &Path, paths: &[StorePath]) -> bool {
+/// Whether one of the paths is in the queue, and not held back. Blocks.
+pub(crate) fn may_push_any(dir: &Path, paths: &[StorePath]) -> bool {
     has_record(dir, |record| {
-        paths.contains(&record.path) && HoldCause::of(&record.entry).is_some()
+        paths.contains(&record.path) && HoldCause::of(&record.entry).is_none()
     })
 }
 

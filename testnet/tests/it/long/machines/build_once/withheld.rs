@@ -8,7 +8,7 @@ use crate::long::machines::{Lab, derivation, printed};
 const HOLD: &str = "echo begun >&2; while [ -e /etc/hold ]; do /bin/sleep 0.1; done";
 
 #[test]
-fn a_build_from_a_private_input_and_a_shell_with_a_tree_are_built_by_each() {
+fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
     let mut lab = Lab::new();
     let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], "--push main");
     let library = derivation("library", "echo > $out");
@@ -42,10 +42,16 @@ fn a_build_from_a_private_input_and_a_shell_with_a_tree_are_built_by_each() {
     let entering = program::start(&mut anna.command("alice", &enter));
     entering.wait_for_stderr("begun");
     ben.user(&enter).succeeds();
+    let private = derivation("private", &format!("{HOLD}; /bin/cat /etc/who > $out"));
+    let exec = format!("attic-node exec team -- nix-build --no-out-link -E '{private}'");
+    let executing = program::start(&mut anna.command("root", &exec));
+    executing.wait_for_stderr("begun");
+    assert_eq!(printed(start(&ben, &private).wait()), "ben");
     until("the claims to end", || status(&anna).under_way.is_empty());
     anna.root_ok("rm /etc/hold");
     building.wait().succeeds();
     entering.wait().succeeds();
+    executing.wait().succeeds();
 
     let (building, waiting) = start_waiting(&anna, &ben, "public");
     anna.root_ok("rm /etc/hold");
