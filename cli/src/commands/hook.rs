@@ -3,6 +3,7 @@
 //! Nix waits for its hook and stops building if the hook fails, so this command does minimal work
 //! and always exits with 0.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -121,7 +122,11 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
         None => add_to_queue(&queue, &batch, &store),
     })?;
     // Only root may write below `gcroots`. Nix spares the outputs until its hook has returned.
-    for path in batch.keys() {
+    let rooted = match args.gcroots {
+        Some(_) => batch.keys().collect(),
+        None => with_derivations(&batch),
+    };
+    for path in rooted {
         let link = std::path::absolute(queue.root_of(path)).unwrap_or_default();
         let is_in_store = || {
             store
@@ -140,16 +145,22 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
     Ok(())
 }
 
+/// A build is judged by its derivation, which Nix collects under `keep-derivations = false`.
+fn with_derivations(batch: &Batch) -> BTreeSet<&StorePath> {
+    let derivations = batch.values().flat_map(|entry| &entry.derivation);
+    batch.keys().chain(derivations).collect()
+}
+
 /// The links come first, or a quick worker would leave them behind.
 fn add_to_queue(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), HookError> {
     queue.create()?;
-    for path in batch.keys() {
+    for path in with_derivations(batch) {
         queue.link(store.store_dir.as_str().as_ref(), path);
     }
     let added = queue.add(batch);
     if added.is_err() {
         queue.count_dropped(DropCause::QueueFull, batch.len());
-        for path in batch.keys() {
+        for path in with_derivations(batch) {
             queue.remove_root(path);
         }
     }

@@ -11,8 +11,16 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
     let store = LocalStore::assumed();
     let parse = |path: &str| StorePath::parse_full(&store.store_dir, path).ok();
     let text = store.derivation(derivation)?;
-    let mut sources = sources(&text).filter_map(parse);
-    if !records_shell(&text) || !sources.any(|source| store.is_directory(&source)) {
+    if !records_shell(&text) {
+        return None;
+    }
+    let sources = store
+        .closure(&sources(&text).filter_map(parse).collect())
+        .ok()?;
+    if !sources
+        .iter()
+        .any(|source| store.is_directory(&source.info.path))
+    {
         return None;
     }
     let mut tools = Vec::new();

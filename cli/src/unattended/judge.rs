@@ -206,10 +206,18 @@ impl Judge<'_> {
             ),
             HoldCause::Unknown => NOBODY_CAN_TELL.to_owned(),
         };
-        if is_input && needed.valid.is_some() {
-            let input = push(&needed.path);
-            remedy +=
-                &format!("; to free all builds from that input, publish the input with {input}");
+        if is_input && let Some(valid) = &needed.valid {
+            let upstream = upstream_keys(&judgement.reply);
+            let mut input = valid.info.path.full(&self.store.store_dir);
+            if upstream
+                .signer(&valid.info, &self.store.store_dir)
+                .is_some()
+            {
+                input += " --no-closure --ignore-upstream-cache-filter";
+            }
+            remedy += &format!(
+                "; to free all builds from that input, publish the input with `attic-node push {cache} {input}`"
+            );
         }
         let reason = cause.reason(path, &needed.path, is_input);
         Some(format!("{reason}, and {remedy}"))
@@ -226,7 +234,7 @@ impl Judgement {
         match omission {
             Omission::Excluded => Some(explain(&self.exclusions[path], StorePath::to_string)),
             Omission::Tree(tree) => Some(format!(
-                "it would publish {}, a source directory of this machine that a shell refers to",
+                "it records a shell that refers to {}, a source directory of this machine",
                 self.inputs.all[tree].path
             )),
             Omission::Private => Some("it belongs to a private cache".to_owned()),

@@ -174,7 +174,7 @@ fn settle(
     batch: Batch,
     outcome: Outcome,
 ) {
-    let tried: Vec<StorePath> = batch.keys().cloned().collect();
+    let tried = batch.clone();
     let builds: BTreeSet<StorePath> = batch
         .iter()
         .filter(|(_, entry)| entry.is_build())
@@ -189,8 +189,11 @@ fn settle(
     let mut too_old = pusher.settle(&mut locked.backlog, batch, outcome);
     too_old.retain(|path| builds.contains(path));
     queue.count_dropped(DropCause::TooOld, too_old.len());
-    for path in tried {
-        queue.review_root(&path, locked.backlog.entries().get(&path));
+    for (path, QueueEntry { derivation, .. }) in &tried {
+        let entry = locked.backlog.entries().get(path);
+        for rooted in derivation.iter().chain([path]) {
+            queue.review_root(rooted, entry);
+        }
     }
     queue.prune_roots();
 }

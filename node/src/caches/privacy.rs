@@ -230,8 +230,13 @@ impl Knowledge<'_> {
     }
 
     /// Whether a key like that of cache.nixos.org has signed the path, or a public cache has it
-    /// with these contents.
+    /// with these contents. A NarSize of 0 stands for a path that Nix has collected: any contents count.
     pub(crate) fn is_published(&self, info: &PathInfo) -> bool {
+        if info.nar_size == 0 {
+            return self
+                .public_caches()
+                .any(|cache| self.has(cache, info.path.hash()));
+        }
         let mut public_keys = self.privacy.public_keys.keys().iter();
         public_keys.any(|key| self.has_signed(key, info))
             || self

@@ -141,7 +141,7 @@ pub enum Omission {
     Excluded,
     /// See [`Facts::is_reserved`].
     Reserved,
-    /// It would publish the [`Kind::Tree`] at this place.
+    /// It is or needs a shell that refers to the [`Kind::Tree`] at this place.
     Tree(usize),
     /// It belongs to a private cache, and no other path needs it.
     Private,
@@ -193,17 +193,14 @@ impl Graph<'_> {
 
     fn leave_out(&mut self) {
         let paths = self.paths;
-        let is_own_tree = |place: &&usize| {
-            paths[**place].kind == Kind::Tree && !paths[**place].is_source_of_upstream
-        };
         let mut referrers = VecDeque::new();
         for (place, path) in paths.iter().enumerate() {
             let omission = if path.kind == Kind::Shell
-                && let Some(tree) = path.references.iter().chain(&path.inputs).find(is_own_tree)
+                && let Some(tree) = self.own_tree(path)
             {
-                let verdict = Verdict::LeaveOut(Omission::Tree(*tree));
+                let verdict = Verdict::LeaveOut(Omission::Tree(tree));
                 referrers.extend(self.referrers[place].iter().map(|next| (*next, verdict)));
-                Omission::Tree(*tree)
+                Omission::Tree(tree)
             } else if path.is_excluded {
                 Omission::Excluded
             } else if path.quarantined != Quarantined::No && !path.is_harmful() {
@@ -214,6 +211,19 @@ impl Graph<'_> {
             self.decisions[place].verdict = Verdict::LeaveOut(omission);
         }
         self.spread(referrers);
+    }
+
+    /// A tree that a shell names, perhaps through a file such as `builtins.toFile` makes.
+    fn own_tree(&self, shell: &Facts) -> Option<usize> {
+        let paths = self.paths;
+        let named = shell.references.iter().chain(&shell.inputs).copied();
+        let reached = reach(named, |place| {
+            let references = paths[place].references.iter();
+            references.take_while(move |_| paths[place].kind != Kind::Package)
+        });
+        reached
+            .into_iter()
+            .find(|place| paths[*place].kind == Kind::Tree && !paths[*place].is_source_of_upstream)
     }
 
     fn hold_back(&mut self) {
@@ -325,11 +335,13 @@ impl Facts {
     fn omission(&self, push: Push) -> Option<Omission> {
         let is_held = matches!(self.privacy, Privacy::Private { is_held: true, .. });
         let is_dropped = self.is_build_script() || (is_held && push.pusher != Pusher::Job);
+        let may_have_tree =
+            self.kind == Kind::Tree || (self.kind == Kind::Source && !self.references.is_empty());
         if !self.is_queued {
             None
         } else if self.is_reserved {
             Some(Omission::Reserved)
-        } else if self.kind == Kind::Tree && push.pusher == Pusher::StoreWatcher {
+        } else if may_have_tree && push.pusher == Pusher::StoreWatcher {
             Some(Omission::Unneeded)
         } else if self.is_private(push) && is_dropped {
             Some(Omission::Private)

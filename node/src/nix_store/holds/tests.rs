@@ -174,6 +174,16 @@ fn a_shell_does_not_publish_its_tree() {
             "env queued shell >src; src queued tree",
             "env Tree(src)",
         ),
+        (
+            StoreWatcher,
+            "env queued shell >settings; settings queued source >src; src queued tree",
+            "env Tree(src)",
+        ),
+        (
+            Queue,
+            "env queued shell >tool; tool queued >src; src tree",
+            "env sent, tool sent, src sent",
+        ),
         (Job, "src queued tree", "src sent"),
         (
             Queue,

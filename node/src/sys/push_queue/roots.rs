@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Removes the roots that are a day old, or all if the store's disk is nearly full. Returns how many
-/// are left. Blocks.
+/// builds still have one. Blocks.
 pub fn prune(queue: &Path, now: u64) -> usize {
     let mut left = 0;
     let mut is_full = None;
@@ -27,7 +27,7 @@ pub fn prune(queue: &Path, now: u64) -> usize {
         if is_old || is_full {
             // Another process may have been faster.
             let _ = fs::remove_file(link.path());
-        } else {
+        } else if link.path().extension().is_none_or(|ending| ending != "drv") {
             left += 1;
         }
     }

@@ -153,6 +153,51 @@ fn either_advice_ends_a_hold() {
 }
 
 #[test]
+fn a_hold_ends_when_an_input_is_published_that_this_machine_has_collected() {
+    let builder = Builder::new();
+    let (app, library) = held_back(&builder);
+    let collect = format!("nix copy --to file://$PWD/copy {library}; nix-store --delete {library}");
+    builder.run(&collect).succeeds();
+    builder.flush().fails();
+    let copy =
+        format!("nix copy --no-check-sigs --from file://$PWD/copy --to $PWD/other {library}");
+    builder.run(&copy).succeeds();
+    builder.push("main", &format!("--store other {library}"));
+    builder.flush().succeeds();
+    assert!(builder.is_public(&app));
+}
+
+#[test]
+fn the_derivation_of_a_queued_build_is_kept_until_that_is_judged() {
+    let builder = Builder::new();
+    builder.push("team", &builder.build(&library()));
+    let app = builder.build(&linked("app", &library()));
+    let collect = "nix-store --gc --option keep-derivations false";
+    builder.run(collect).succeeds();
+    builder.flush().fails().prints("-library, which comes from");
+    assert!(!builder.is_public(&app));
+    let left = builder
+        .run(&format!("{collect} >&2; ls /nix/store"))
+        .succeeds();
+    assert_eq!(left.stdout, "");
+}
+
+#[test]
+fn the_advice_frees_the_builds_from_a_quarantined_path_of_an_upstream() {
+    let distribution = Distribution::new();
+    let builder = &distribution.builder;
+    let stdenv = builder.path_of(&distribution.stdenv);
+    builder.push("main", &format!("{stdenv} --ignore-upstream-cache-filter"));
+    builder.node.run_ok(&["quarantine", "main", &stdenv]);
+    let hello = distribution.package("hello", "echo hello > $out");
+    let refused = builder.flush().fails().stderr;
+    let advice = refused.split("publish the input with `").nth(1).unwrap();
+    builder.run(advice.split('`').next().unwrap()).succeeds();
+    builder.flush().succeeds();
+    assert!(builder.is_public(&hello));
+}
+
+#[test]
 fn a_hold_outlasts_the_derivation_also_if_an_earlier_version_made_it() {
     for is_of_earlier_version in [false, true] {
         let builder = Builder::new();
