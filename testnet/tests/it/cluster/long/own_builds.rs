@@ -46,6 +46,8 @@ fn a_build_is_followed_from_the_queue_to_a_colleague_on_a_slow_line() {
 
     cluster[laptop].run_ok(&["cache", "create", "vault", "--private", "--local"]);
     cluster[laptop].run_ok(&["push", "vault", &path]);
+    // The queue would drop a path that the private cache still has.
+    cluster[laptop].run_ok(&["rm", "vault", &path]);
     cluster[laptop].run(&["queue", "flush", "main"]).fails();
     await_reason(&cluster[laptop], OnlyHere::HeldBack);
 
