@@ -170,8 +170,9 @@ fn a_users_lines_that_replace_the_machines_lists_are_named() {
 fn builds_that_wait_because_nix_shuts_the_pusher_out_are_reported() {
     let mut lab = Lab::new();
     let machine = lab.machine();
+    // The pusher needs the daemon only where it cannot read Nix's database.
     machine.root_ok(
-        "attic-node install --push main
+        "attic-node install --push main; chmod 700 /nix/var/nix/db
         echo allowed-users = alice >> /etc/nix/nix.conf; systemctl restart nix-daemon",
     );
     let path = build(&machine, "secret-plan");
