@@ -1,6 +1,6 @@
-//! Gathers builds that end faster than they are pushed, so that they share one push.
+//! Gathers builds that end in quick succession, so that they share one push.
 //!
-//! A push runs Nix and syncs several files, which costs more than a tiny build.
+//! A push makes several requests and syncs several files, which costs more than a tiny build.
 
 use std::io;
 use std::time::Duration;
@@ -27,11 +27,16 @@ impl Burst {
         }
     }
 
-    /// Takes in builds until they pause, or have waited long enough. Returns false at once if none has come.
+    /// Takes in builds until they pause, or have waited long enough. Returns false if none has come
+    /// during the push or just after it.
     pub(super) async fn gather(self, watch: &mut DirWatch) -> io::Result<bool> {
-        let Some(began_at) = self.began_at else {
-            return Ok(false);
-        };
+        if self.began_at.is_none() {
+            let Ok(taken) = timeout(PAUSE, incoming(watch)).await else {
+                return Ok(false);
+            };
+            taken?;
+        }
+        let began_at = self.began_at.unwrap_or_else(Instant::now);
         while began_at.elapsed() < GATHER_MAX
             && let Ok(taken) = timeout(PAUSE, incoming(watch)).await
         {
