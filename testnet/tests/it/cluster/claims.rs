@@ -5,7 +5,7 @@ use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::nix::{KeyPair, NixClient, built_path, random_path};
 use testnet::node::TestNode;
-use testnet::program::until;
+use testnet::program::{self, until};
 
 use crate::support::chroot_store_with;
 
@@ -91,6 +91,9 @@ fn a_claim_does_not_await_the_push_of_a_result_that_is_or_needs_too_large_a_path
     let store = chroot_store_with(&[&small, &referrer]);
     let config = format!("[nix-store]\nroot = {:?}\n", store.physical("/"));
     let nodes = Cluster::with_config(2, &config).join_all();
+    // A claim outlasts its build only while the result is in the queue.
+    let mut hook = nodes[0].cli().command(&["hook"]);
+    program::run(hook.env("OUT_PATHS", format!("{small} {large} {referrer}"))).succeeds();
     for path in [&small, &large, &referrer] {
         nodes[0].send_as_admin(request_for(path, "main", true));
     }

@@ -187,6 +187,8 @@ fn the_advice_frees_the_builds_from_a_quarantined_path_of_an_upstream() {
     let distribution = Distribution::new();
     let builder = &distribution.builder;
     let stdenv = builder.path_of(&distribution.stdenv);
+    // A queued build from the second of its quarantine counts as a new one.
+    builder.flush().succeeds();
     builder.push("main", &format!("{stdenv} --ignore-upstream-cache-filter"));
     builder.node.run_ok(&["quarantine", "main", &stdenv]);
     let hello = distribution.package("hello", "echo hello > $out");
