@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::config::{Config, Layers, Sources};
+use attic_node_core::data_dir::DataDir;
+use attic_node_core::nix_conf::user_files;
 use attic_node_core::pasted;
-use attic_node_core::sys::data_dir::{DataDir, read_secret};
-use attic_node_core::sys::nix_conf::user_files;
+use attic_node_core::sys::file::read_secret;
 use attic_node_core::sys::redact::redact_url;
 
 use crate::args::GlobalArgs;

@@ -9,7 +9,7 @@ use attic_node_core::api::CacheView;
 use attic_node_core::api::advice::{Place, Shell};
 use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
 use attic_node_core::api::insight::{About, Problem};
-use attic_node_core::sys::nix_conf::system_conf_dir;
+use attic_node_core::nix_conf::system_conf_dir;
 use attic_node_core::sys::service_manager::{restart_command, start_command};
 use attic_store::clock_offset::ClockOffset;
 

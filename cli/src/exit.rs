@@ -8,7 +8,7 @@ use attic_node_core::api::ErrorKind;
 use attic_node_core::api::advice::{Place, Shell};
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
-use attic_node_core::sys::data_dir::FileError;
+use attic_node_core::sys::file::FileError;
 use attic_node_core::sys::service_manager::start_command;
 use attic_store::CacheName;
 use thiserror::Error;

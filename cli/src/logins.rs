@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use attic_node_core::sys::data_dir::read_secret;
+use attic_node_core::sys::file::read_secret;
 use attic_node_core::sys::text::odd_space;
 use serde::{Deserialize, Serialize};
 

@@ -10,7 +10,7 @@
 //! the next. A line that something else took out stays out until `install` restores it from a record.
 
 use attic_node_core::api::RenamedCache;
-use attic_node_core::sys::nix_conf::user_files;
+use attic_node_core::nix_conf::user_files;
 use rustix::process::geteuid;
 
 use self::apply::Restart;

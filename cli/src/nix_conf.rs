@@ -16,7 +16,7 @@
 //! records whether a final line break had to be added or the file created. What a person writes
 //! into a block moves below it when the block changes.
 
-use attic_node_core::sys::nix_conf::syntax::{Line, lines};
+use attic_node_core::nix_conf::syntax::{Line, lines};
 use attic_store::cache_name::CacheName;
 
 use self::block::{Adjustment, Block, body_of};

@@ -27,12 +27,12 @@ use std::thread;
 use std::time::Duration;
 
 use attic_node_core::api::path_filter::QueueTarget;
-use attic_node_core::sys::clock::unix_now;
-pub(crate) use attic_node_core::sys::push_queue::INCOMING;
-use attic_node_core::sys::push_queue::dropped::{DropCause, Dropped};
-use attic_node_core::sys::push_queue::{
+pub(crate) use attic_node_core::push_queue::INCOMING;
+use attic_node_core::push_queue::dropped::{DropCause, Dropped};
+use attic_node_core::push_queue::{
     LOCK, PENDING, RECORD_FILES, Record, TAKEN, TARGET, visit_records,
 };
+use attic_node_core::sys::clock::unix_now;
 use attic_store::StorePath;
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use thiserror::Error;

@@ -156,7 +156,7 @@ pub struct Status {
     pub own_builds: Option<own_builds::OwnBuilds>,
     /// The builds that were dropped from the queue in the last seven days.
     #[serde(default)]
-    pub dropped_builds: crate::sys::push_queue::dropped::Dropped,
+    pub dropped_builds: crate::push_queue::dropped::Dropped,
 }
 
 /// Health of an upstream as seen by this node. Counts are since startup.

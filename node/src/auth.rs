@@ -11,7 +11,7 @@ use attic_p2p::membership::scopes::Pattern;
 use data_encoding::{BASE64, HEXLOWER};
 
 use crate::auth::token::{Token, TokenError, TokenKeys};
-use crate::sys::data_dir::{FileError, Secrecy, read_secret, replace_file};
+use crate::sys::file::{FileError, Secrecy, read_secret, replace_file};
 use crate::sys::random::random;
 
 pub(crate) mod oidc;

@@ -22,8 +22,9 @@ use crate::caches::cache::{Secrets, successor};
 use crate::caches::ended_keys::{EndedKey, EndedKeys};
 use crate::caches::private_history::PrivateHistory;
 use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
+use crate::data_dir::DataDir;
 use crate::sys::clock::unix_now;
-use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
+use crate::sys::file::{FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::random::random;
 
 pub(crate) use self::cache::{Cache, SharedCache};

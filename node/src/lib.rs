@@ -35,7 +35,7 @@
 //!
 //! # Words to know
 //!
-//! - a **node** is one process with one data directory ([`sys::data_dir`]), started by [`node::Node`] from
+//! - a **node** is one process with one data directory ([`data_dir`]), started by [`node::Node`] from
 //!   a checked [`config::Config`];
 //! - a **cache** is a named set of store paths with its own signing key, priority and visibility,
 //!   served to Nix under `/<name>/`;
@@ -63,7 +63,9 @@
 //! | `cluster` | the logs, the members and the lookups |
 //! | `local` | the node without a network: its store and its caches |
 //! | `auth`, `bucket`, `caches`, `exchange`, `nix_store`, `pasted` | one subject each |
-//! | `api`, `config`, `metrics`, then `sys` | what all others share |
+//! | `api`, `config`, `metrics` | plain data |
+//! | `data_dir`, `nix_conf`, `push_queue` | the files that the node shares with the command line |
+//! | `sys` | tools that know nothing about the node |
 //!
 //! ```
 //! use attic_node_core::config::{Config, Sources};
@@ -88,6 +90,7 @@ mod builds;
 mod caches;
 mod cluster;
 pub mod config;
+pub mod data_dir;
 mod download;
 mod durable;
 mod exchange;
@@ -98,11 +101,13 @@ mod http;
 mod jobs;
 mod local;
 mod metrics;
+pub mod nix_conf;
 pub mod nix_store;
 pub mod node;
 pub mod offline;
 pub mod pasted;
 mod provider;
+pub mod push_queue;
 mod resolve;
 mod service;
 mod source;

@@ -18,12 +18,13 @@ use crate::caches::privacy::Privacy;
 use crate::caches::publish::Publisher;
 use crate::caches::{Cache, CacheError, Caches};
 use crate::config::Config;
+use crate::data_dir::DataDir;
 use crate::local::attachments::Unattached;
 use crate::local::removals::Removals;
 use crate::local::traffic::TrafficFile;
 use crate::metrics::Metrics;
 use crate::nix_store::NixStore;
-use crate::sys::data_dir::{DataDir, FileError};
+use crate::sys::file::FileError;
 use crate::sys::log::chain;
 
 pub(crate) mod attachments;

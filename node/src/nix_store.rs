@@ -17,6 +17,7 @@ use crate::caches::privacy::{Knowledge, Privacy};
 use crate::caches::signatures::{check_required, is_signed, may_show, sign};
 use crate::caches::{Cache, Caches};
 use crate::config::{Config, NixStoreConfig};
+use crate::data_dir::DataDir;
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Check, Checked, Checks, Outcome};
 use crate::nix_store::entry::Details;
@@ -28,7 +29,6 @@ use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
 use crate::sys::clock::unix_now;
-use crate::sys::data_dir::DataDir;
 
 pub(crate) mod archive;
 mod catalog;

@@ -26,6 +26,7 @@ use crate::bucket::s3::S3Error;
 use crate::caches::{CacheError, Caches};
 use crate::cluster::error::ClusterError;
 use crate::config::{AuthConfig, Config, StoreConfig, UnixSocket};
+use crate::data_dir::{DataDir, Lock};
 use crate::http::client::ClientAddress;
 use crate::http::serve::serve;
 use crate::http::state::Server;
@@ -38,9 +39,7 @@ use crate::service::members::declared::{Declared, close_private_caches};
 use crate::service::members::membership::resume;
 use crate::service::push::session_reaper::SessionReaper;
 use crate::service::status::stalls::LogWatcher;
-use crate::sys::data_dir::{
-    DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
-};
+use crate::sys::file::{FileError, Secrecy, overwrite_file, read_file, remove_file, replace_file};
 use crate::sys::log::chain;
 use crate::sys::task::{Tasks, blocking};
 use crate::sys::worker::Workers;

@@ -7,8 +7,8 @@ use attic_store::{CollectOptions, Store, VerifyOptions, VerifyProgress};
 use crate::api::report::{gc_reply, verify_reply};
 use crate::api::{GcReply, VerifyReply};
 use crate::config::Config;
+use crate::data_dir::{DataDir, Lock};
 use crate::node::{StartError, store_options};
-use crate::sys::data_dir::{DataDir, Lock};
 
 /// The store of a node that is not running. Everything here blocks.
 pub struct Offline {
@@ -19,7 +19,7 @@ pub struct Offline {
 impl Offline {
     /// Opens the store in the configured data directory, which must exist.
     ///
-    /// **Errors**: [`FileError::Locked`](crate::sys::data_dir::FileError::Locked) inside
+    /// **Errors**: [`FileError::Locked`](crate::sys::file::FileError::Locked) inside
     /// [`StartError::File`] when a node runs; others when it cannot be opened.
     pub fn open(config: &Config) -> Result<Offline, StartError> {
         let data = DataDir::new(&config.data_dir);

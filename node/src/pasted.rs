@@ -14,7 +14,7 @@ use data_encoding::BASE64URL_NOPAD;
 use thiserror::Error;
 
 use crate::api::ticket_cluster;
-use crate::sys::data_dir::{FileError, read_secret};
+use crate::sys::file::{FileError, read_secret};
 use crate::sys::text;
 
 /// An error extracting a key. Messages never include the text, which may be secret.

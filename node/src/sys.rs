@@ -1,17 +1,15 @@
 //! Small tools that know nothing about the node.
 
 pub mod clock;
-pub mod data_dir;
 pub mod decode;
 pub(crate) mod encode;
+pub mod file;
 pub(crate) mod http_client;
 pub mod http_status;
 pub(crate) mod interfaces;
 pub mod log;
 pub mod netrc;
-pub mod nix_conf;
 pub(crate) mod pipe;
-pub mod push_queue;
 pub(crate) mod random;
 pub(crate) mod recent;
 pub mod redact;

@@ -21,6 +21,7 @@ CRATES = ["store", "p2p", "node", "cli", "testnet", "testnet/sim"]
 # The top-level modules of node/, lowest first.
 LAYERS = [
     ["sys"],
+    ["data_dir", "nix_conf", "push_queue"],
     ["api", "config", "metrics"],
     ["auth", "bucket", "caches", "exchange", "nix_store", "pasted"],
     ["local"],

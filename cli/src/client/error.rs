@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use attic_node_core::api::{ErrorBody, ErrorKind, ONLY_ADMIN};
-use attic_node_core::sys::data_dir::FileError;
+use attic_node_core::sys::file::FileError;
 use attic_node_core::sys::http_status;
 use reqwest::StatusCode;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, SERVER, X_CONTENT_TYPE_OPTIONS};

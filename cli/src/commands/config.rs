@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use attic_node_core::config::{Config, Layers, defaults_text};
-use attic_node_core::sys::data_dir::DataDir;
+use attic_node_core::data_dir::DataDir;
 
 use crate::args::ConfigVerb;
 use crate::context::Context;

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, panic, process, thread};
 
-use attic_node_core::sys::push_queue::dropped::DropCause;
-use attic_node_core::sys::push_queue::reservations::ExecReservations;
+use attic_node_core::push_queue::dropped::DropCause;
+use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
 use clap::Parser;
 use thiserror::Error;

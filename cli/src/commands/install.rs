@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use attic_node_core::api::JoinRequest;
 use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::sharing::ShareState;
-use attic_node_core::sys::data_dir::DataDir;
+use attic_node_core::data_dir::DataDir;
 
 use self::questions::Answers;
 use crate::args::setup::InstallArgs;

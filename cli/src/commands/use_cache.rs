@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use attic_node_core::api::CacheView;
-use attic_node_core::sys::nix_conf::system_conf_dir;
+use attic_node_core::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use rustix::process::geteuid;
 

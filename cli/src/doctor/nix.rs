@@ -9,7 +9,7 @@ use std::time::Duration;
 use attic_node_core::api::CacheView;
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Warning};
-use attic_node_core::sys::nix_conf::{assignments, system_conf_dir};
+use attic_node_core::nix_conf::{assignments, system_conf_dir};
 
 use crate::doctor::overrides;
 use crate::machine::conf::SystemConf;

@@ -1,7 +1,7 @@
 //! Finds the lines that take a cache out of Nix's lists again, as `attic use` and `cachix use` leave
 //! them in a user's nix.conf.
 
-use attic_node_core::sys::nix_conf::{Assignment, assignments};
+use attic_node_core::nix_conf::{Assignment, assignments};
 
 use crate::nix_conf::{Substituter, is_same_cache};
 

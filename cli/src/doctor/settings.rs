@@ -2,7 +2,7 @@
 
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::Warning;
-use attic_node_core::sys::nix_conf::{assignments, user_files};
+use attic_node_core::nix_conf::{assignments, user_files};
 
 use crate::machine::caches::NodeCaches;
 use crate::machine::conf::{FOLLOWED_FILE, Scope};

@@ -1,6 +1,6 @@
 //! Lets the services use a Nix daemon that admits only some users.
 
-use attic_node_core::sys::nix_conf::assignments;
+use attic_node_core::nix_conf::assignments;
 
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
-use attic_node_core::sys::nix_conf::assignments;
+use attic_node_core::nix_conf::assignments;
 
 use crate::exit::{CliError, Result};
 use crate::files::{self, Readers};

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use attic_node_core::sys::nix_conf::syntax::lines;
+use attic_node_core::nix_conf::syntax::lines;
 
 use crate::machine::offline;
 use crate::nix_conf::{NixConf, SettingsBlock, Substituter};

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use attic_node_core::sys::data_dir::DataDir;
+use attic_node_core::data_dir::DataDir;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 

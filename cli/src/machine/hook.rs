@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::sys::nix_conf::assignments;
-use attic_node_core::sys::nix_conf::installed::{JOB_HOOK, queues};
+use attic_node_core::nix_conf::assignments;
+use attic_node_core::nix_conf::installed::{JOB_HOOK, queues};
 
 use crate::files;
 use crate::machine::service;

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::sys::nix_conf::syntax::is_value;
-use attic_node_core::sys::nix_conf::{system_conf_dir, user_files};
+use attic_node_core::nix_conf::syntax::is_value;
+use attic_node_core::nix_conf::{system_conf_dir, user_files};
 use serde_json::{Value, json};
 
 use crate::files;

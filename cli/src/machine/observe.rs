@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::sys::nix_conf::installed::RECORD;
-use attic_node_core::sys::nix_conf::syntax::lines;
+use attic_node_core::nix_conf::installed::RECORD;
+use attic_node_core::nix_conf::syntax::lines;
 
 use crate::exit::{CliError, Result};
 use crate::files;

@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::config;
-use attic_node_core::sys::data_dir::DataDir;
-use attic_node_core::sys::nix_conf::syntax::lines;
-use attic_node_core::sys::nix_conf::system_conf_dir;
+use attic_node_core::data_dir::DataDir;
+use attic_node_core::nix_conf::syntax::lines;
+use attic_node_core::nix_conf::system_conf_dir;
 use attic_node_core::sys::text::decode;
 use attic_store::CacheName;
 use rustix::process::geteuid;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::sys::nix_conf::system_conf_dir;
+use attic_node_core::nix_conf::system_conf_dir;
 use attic_store::CacheName;
 
 use crate::machine::changes::output_of;

@@ -1,6 +1,6 @@
 //! A block between two marker comments, and which of its words are ours.
 
-use attic_node_core::sys::nix_conf::syntax::{Line, lines};
+use attic_node_core::nix_conf::syntax::{Line, lines};
 
 use super::substituter::{KEYS, Substituter, URLS, cache_name, key_name};
 

@@ -1,6 +1,6 @@
 //! A cache as Nix's settings name it.
 
-use attic_node_core::sys::nix_conf::syntax::is_word;
+use attic_node_core::nix_conf::syntax::is_word;
 use reqwest::Url;
 
 /// The settings Nix needs to use a cache.

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(crate) use attic_node_core::sys::push_queue::QueueEntry;
-use attic_node_core::sys::push_queue::{DirectInputs, HoldCause};
+pub(crate) use attic_node_core::push_queue::QueueEntry;
+use attic_node_core::push_queue::{DirectInputs, HoldCause};
 use attic_store::Backoff;
 use attic_store::store_path::StorePath;
 

@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::push_queue::{HoldCause, roots};
 use attic_node_core::sys::clock::unix_now;
-use attic_node_core::sys::push_queue::{HoldCause, roots};
 use attic_store::StorePath;
 
 use crate::queue::Queue;

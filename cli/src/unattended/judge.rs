@@ -9,8 +9,8 @@ use attic_node_core::api::{PlanPath, PushPlan, PushSession};
 use attic_node_core::nix_store::holds::{Decision, Omission, Privacy, Push, Pusher, Verdict};
 use attic_node_core::nix_store::inputs::{Input, Inputs};
 use attic_node_core::nix_store::rebuilt::Quarantine;
-use attic_node_core::sys::push_queue::HoldCause;
-use attic_node_core::sys::push_queue::reservations::ExecReservations;
+use attic_node_core::push_queue::HoldCause;
+use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::{CacheName, StorePath};
 use tokio::task::spawn_blocking;
 

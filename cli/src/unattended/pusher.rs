@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_node_core::nix_store::holds::{Omission, Pusher, Verdict};
-use attic_node_core::sys::push_queue::{DirectInputs, HoldCause};
+use attic_node_core::push_queue::{DirectInputs, HoldCause};
 use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;
 

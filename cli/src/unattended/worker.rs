@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_node_core::sys::push_queue::dropped::DropCause;
+use attic_node_core::push_queue::dropped::DropCause;
 use attic_store::store_path::StorePath;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;

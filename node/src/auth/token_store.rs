@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use crate::api::token::{TokenId, TokenRevoke, TokenView};
 use crate::auth::token::Token;
-use crate::sys::data_dir::{FileError, Secrecy, read_list, replace_file};
+use crate::sys::file::{FileError, Secrecy, read_list, replace_file};
 
 /// Writes block on the disk; reads do not.
 pub(crate) struct TokenStore {

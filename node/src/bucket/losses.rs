@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::sys::data_dir::{Secrecy, read_list, replace_file};
+use crate::sys::file::{Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// The methods that change it block on the disk.

@@ -15,7 +15,7 @@ use futures::StreamExt;
 use crate::bucket::clock::unix_time;
 use crate::bucket::journals::{entries_after, last_entry, number_of};
 use crate::bucket::{ReadError, SharedBucket, at_once, read_entry, warn_unwritten};
-use crate::sys::data_dir::{Secrecy, read_list, replace_file};
+use crate::sys::file::{Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// The log segments in consecutive entries of a journal.

@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::config::S3Config;
 use crate::config::s3::options;
-use crate::sys::data_dir::{FileError, read_secret};
+use crate::sys::file::{FileError, read_secret};
 use crate::sys::tls::client_config;
 
 /// A local error that prevents using the bucket.

@@ -22,8 +22,8 @@ use crate::local::Local;
 use crate::nix_store::holds::{Privacy, Quarantined, Verdict};
 use crate::nix_store::inputs::Input;
 use crate::nix_store::rebuilt::Quarantine;
-use crate::sys::push_queue::reservations::ExecReservations;
-use crate::sys::push_queue::{has_stopped_worker, may_push_any};
+use crate::push_queue::reservations::ExecReservations;
+use crate::push_queue::{has_stopped_worker, may_push_any};
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use attic_store::{CacheName, PublicKey};
 use parking_lot::{Mutex, RwLock};
 
-use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_list, replace_file};
+use crate::data_dir::DataDir;
+use crate::sys::file::{FileError, Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 pub(crate) struct EndedKeys {

@@ -6,7 +6,7 @@ use attic_store::{CacheName, StoreError};
 use thiserror::Error;
 
 use crate::caches::settings::KEYS_MAX;
-use crate::sys::data_dir::FileError;
+use crate::sys::file::FileError;
 
 /// A cache could not be read or changed.
 #[derive(Debug, Error)]

@@ -9,7 +9,7 @@
 use attic_store::{CacheName, SecretKey};
 
 use crate::caches::{Cache, Caches};
-use crate::sys::data_dir::{FileError, Secrecy, read_secret, remove_file, replace_file};
+use crate::sys::file::{FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::log::chain;
 
 impl Caches {
@@ -52,7 +52,7 @@ mod tests {
 
     use super::*;
     use crate::api::CachePatch;
-    use crate::sys::data_dir::DataDir;
+    use crate::data_dir::DataDir;
 
     #[test]
     fn old_keys_sign_until_retired_across_restarts() {

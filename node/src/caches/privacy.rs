@@ -21,7 +21,7 @@ use crate::caches::publish::Publisher;
 use crate::caches::{Cache, Snapshot};
 use crate::config::NixStoreConfig;
 use crate::config::keys::NIXOS_KEY;
-use crate::sys::nix_conf::trusted_keys;
+use crate::nix_conf::trusted_keys;
 
 pub(crate) struct Privacy {
     publisher: Publisher,

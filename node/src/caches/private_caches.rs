@@ -6,7 +6,7 @@ use crate::caches::announce::LoggedCache;
 use crate::caches::audience::PrivateCache;
 use crate::caches::private_history::Contents;
 use crate::caches::{Cache, CacheError, Caches};
-use crate::sys::data_dir::FileError;
+use crate::sys::file::FileError;
 use crate::sys::log::chain;
 
 impl Caches {

@@ -20,7 +20,8 @@ use attic_store::{PublicKey, StorePathHash};
 use parking_lot::{Mutex, RwLock};
 
 use crate::caches::audience::PrivateCache;
-use crate::sys::data_dir::{DataDir, FileError, Secrecy};
+use crate::data_dir::DataDir;
+use crate::sys::file::{FileError, Secrecy};
 
 pub(crate) struct PrivateHistory {
     file: PathBuf,

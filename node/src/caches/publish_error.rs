@@ -5,7 +5,7 @@ use std::sync::Arc;
 use attic_store::{CacheName, StoreError};
 use thiserror::Error;
 
-use crate::sys::data_dir::FileError;
+use crate::sys::file::FileError;
 
 /// Why a path is not published.
 #[derive(Clone, Debug, Error)]

@@ -8,7 +8,7 @@ use serde::de::Error;
 
 use crate::caches::settings::Settings;
 use crate::caches::{CacheError, Caches};
-use crate::sys::data_dir::{FileError, Secrecy, read_file, remove_file, replace_file};
+use crate::sys::file::{FileError, Secrecy, read_file, remove_file, replace_file};
 use crate::sys::log::chain;
 
 impl Caches {
@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
     use crate::api::CachePatch;
-    use crate::sys::data_dir::DataDir;
+    use crate::data_dir::DataDir;
 
     #[test]
     fn damaged_settings_are_read_from_their_copy() {

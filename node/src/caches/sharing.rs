@@ -8,7 +8,7 @@ use attic_store::{CacheName, PublicKey, SecretKey};
 use crate::caches::cache::successor;
 use crate::caches::settings::{KEYS_MAX, PeriodSeen, Settings};
 use crate::caches::{CacheError, Caches, Changed, SharedCache};
-use crate::sys::data_dir::remove_file;
+use crate::sys::file::remove_file;
 
 impl Caches {
     /// The caches that belong to the cluster.

@@ -44,9 +44,9 @@ use data_encoding::BASE64;
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-use crate::sys::data_dir::{
-    DataDir, FileError, Secrecy, make_dir, read_file, read_list, read_secret, remove_file,
-    replace_file,
+use crate::data_dir::DataDir;
+use crate::sys::file::{
+    FileError, Secrecy, make_dir, read_file, read_list, read_secret, remove_file, replace_file,
 };
 use crate::sys::log::chain;
 use crate::sys::task::blocking;

@@ -27,7 +27,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::ReportDamage;
 use crate::durable::collect::BucketCollector;
 use crate::durable::write_behind::WriteBehind;
-use crate::sys::data_dir::FileError;
+use crate::sys::file::FileError;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;

@@ -77,7 +77,7 @@ pub(crate) fn not_found() -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
-    use crate::sys::data_dir::FileError;
+    use crate::sys::file::FileError;
 
     use std::io;
     use std::sync::Arc;

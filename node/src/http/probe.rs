@@ -150,8 +150,8 @@ mod tests {
     use crate::auth::{AdminToken, Authenticator};
     use crate::caches::Caches;
     use crate::config::{Config, Sources};
+    use crate::data_dir::DataDir;
     use crate::service::Services;
-    use crate::sys::data_dir::DataDir;
 
     #[tokio::test]
     async fn readyz_fails_while_starting_and_while_stopping() {

@@ -18,8 +18,8 @@ use crate::auth::Caller;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
+use crate::push_queue::reservations::ExecReservations;
 use crate::service::status::overview::sharing_for_guest;
-use crate::sys::push_queue::reservations::ExecReservations;
 use crate::sys::task::blocking;
 
 pub(super) fn routes() -> Router<Arc<Server>> {

@@ -14,7 +14,7 @@ use thiserror::Error;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::TlsConfig;
-use crate::sys::data_dir::FileError;
+use crate::sys::file::FileError;
 use crate::sys::log::chain;
 use crate::sys::stamp::Stamp;
 use crate::sys::tls::{Certificate, read_certificates, read_private_key};

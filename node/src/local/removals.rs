@@ -7,7 +7,7 @@ use attic_p2p::record::NarTag;
 use attic_store::{CacheName, StorePathHash};
 use parking_lot::Mutex;
 
-use crate::sys::data_dir::{FileError, Secrecy, make_dir, read_list, remove_file, replace_file};
+use crate::sys::file::{FileError, Secrecy, make_dir, read_list, remove_file, replace_file};
 
 /// Paths, each with the time of its quarantine in seconds since 1970.
 pub(crate) type Quarantines = BTreeMap<StorePathHash, u64>;

@@ -12,7 +12,7 @@ use crate::api::health::Savings;
 use crate::api::insight::{SentBytes, SentInHour};
 use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
-use crate::sys::data_dir::{FileError, Secrecy, read_file, replace_file};
+use crate::sys::file::{FileError, Secrecy, read_file, replace_file};
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Traffic {

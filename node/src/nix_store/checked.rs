@@ -19,7 +19,7 @@ use crate::nix_store::archive::{Archive, piece_range};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::dump::DumpError;
 use crate::nix_store::file_places::FilePlaces;
-use crate::sys::data_dir::{Secrecy, read_file, replace_file};
+use crate::sys::file::{Secrecy, read_file, replace_file};
 use crate::sys::log::chain;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::stamp::Stamp;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::sys::push_queue::HoldCause;
+use crate::push_queue::HoldCause;
 
 #[cfg(test)]
 mod tests;

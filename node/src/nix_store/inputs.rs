@@ -14,8 +14,8 @@ use crate::nix_store::derivation::{
     allows_substitutes, inputs, named_outputs, records_shell, sources,
 };
 use crate::nix_store::holds::{self, Decision, Facts, Kind, Privacy, Push, Quarantined};
-use crate::sys::push_queue::reservations::ExecReservations;
-use crate::sys::push_queue::{DirectInputs, QueueEntry};
+use crate::push_queue::reservations::ExecReservations;
+use crate::push_queue::{DirectInputs, QueueEntry};
 
 /// How a path came into a Nix store. The default says nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

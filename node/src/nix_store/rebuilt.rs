@@ -5,7 +5,7 @@ use attic_store::StorePathHash;
 use crate::api::PushSession;
 use crate::nix_store::holds::Quarantined;
 use crate::nix_store::inputs::ValidPath;
-use crate::sys::push_queue::{HoldCause, QueueEntry};
+use crate::push_queue::{HoldCause, QueueEntry};
 
 /// A path's quarantine, as a node reports it. An older node reports fewer fields.
 #[derive(Clone, Copy, Debug)]

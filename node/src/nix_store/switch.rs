@@ -13,7 +13,7 @@ use crate::api::failure::Failure;
 use crate::api::sharing::{ShareChange, ShareState};
 use crate::config::NixStoreConfig;
 use crate::sys::clock::unix_now;
-use crate::sys::data_dir::{Secrecy, read_file, replace_file};
+use crate::sys::file::{Secrecy, read_file, replace_file};
 
 pub(crate) struct Switch {
     file: PathBuf,

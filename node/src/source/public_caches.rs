@@ -20,10 +20,10 @@ use crate::caches::Cache;
 use crate::config::keys::NIXOS_KEY;
 use crate::config::value::{has_credentials, is_http, is_loopback, priority_in};
 use crate::local::Local;
+use crate::nix_conf::{self, Assignment, KEY_SETTINGS, words};
 use crate::source::upstream::health::Health;
 use crate::sys::http_client::{Client, FetchError};
 use crate::sys::log::chain;
-use crate::sys::nix_conf::{self, Assignment, KEY_SETTINGS, words};
 use crate::sys::task::blocking;
 use crate::sys::tls::client_config;
 
@@ -206,7 +206,7 @@ mod tests {
     use attic_store::{NarHash, StorePath, StorePathHash};
 
     use super::*;
-    use crate::sys::nix_conf::assignments_in;
+    use crate::nix_conf::assignments_in;
 
     fn key(name: &str, seed: u8) -> SecretKey {
         SecretKey::generate(name, [seed; 32]).unwrap()

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::api::{CachePatch, JoinReply};
 use crate::caches::Caches;
-use crate::sys::data_dir::DataDir;
+use crate::data_dir::DataDir;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 

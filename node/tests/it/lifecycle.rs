@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use attic_node_core::node::{Node, StartError};
 use attic_node_core::offline::Offline;
-use attic_node_core::sys::data_dir::FileError;
+use attic_node_core::sys::file::FileError;
 use attic_node_core::testing::send_over;
 use bytes::Bytes;
 use http_body_util::Full;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::{env, fs};
 
-use attic_node_core::sys::data_dir::DataDir;
+use attic_node_core::data_dir::DataDir;
 use rustix::process::geteuid;
 
 use crate::client::Client;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use attic_node_core::api::{CopiesLack, InviteRequest, Role};
-use attic_node_core::sys::data_dir::DataDir;
+use attic_node_core::data_dir::DataDir;
 use attic_store::CacheName;
 
 use super::process::{Process, own_program, until};

@@ -1,8 +1,8 @@
 //! The questions of `install`. They come before the first change, so Ctrl-C leaves nothing behind.
 
 use attic_node_core::api::sharing::OfferStatus;
+use attic_node_core::data_dir::DataDir;
 use attic_node_core::nix_store::saved_offer;
-use attic_node_core::sys::data_dir::DataDir;
 
 use crate::args::setup::InstallArgs;
 use crate::args::share::ShareArgs;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use attic_node_core::sys::nix_conf::installed::RECORD;
+use attic_node_core::nix_conf::installed::RECORD;
 
 use crate::machine::conf::Scope;
 use crate::machine::hook::{self, Hook, HookKind};

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use attic_node_core::sys::push_queue::reservations::ExecReservations;
+use attic_node_core::push_queue::reservations::ExecReservations;
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};

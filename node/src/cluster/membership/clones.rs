@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::addresses::{Reach, ip_of};
 use crate::sys::clock::until_next_second;
-use crate::sys::data_dir::FileError;
+use crate::sys::file::FileError;
 use crate::sys::random::random;
 use crate::sys::worker::Worker;
 

@@ -674,7 +674,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::sys::data_dir::DataDir;
+    use crate::data_dir::DataDir;
 
     fn node(seed: u8) -> NodeId {
         Identity::from_seed([seed; 32]).node_id()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use attic_store::PackId;
 
 use crate::cluster::files::ClusterFiles;
-use crate::sys::data_dir::FileError;
+use crate::sys::file::FileError;
 
 /// A pack that nothing needs any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ const ALLOWED: &str = "allowed";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::data_dir::DataDir;
+    use crate::data_dir::DataDir;
 
     /// A list that cannot be read starts the grace period of every pack again.
     #[test]

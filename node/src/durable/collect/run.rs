@@ -39,7 +39,7 @@ use crate::durable::collect::dead_packs::{DeadPack, read_dead, write_dead};
 use crate::durable::collect::journals::Journals;
 use crate::durable::write_behind::{WriteBehind, condemnations};
 use crate::sys::clock::unix_now;
-use crate::sys::data_dir::FileError;
+use crate::sys::file::FileError;
 use crate::sys::random::random;
 
 /// An error that ended a run. The next run resumes the work.

@@ -16,7 +16,7 @@ use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Writes;
 use crate::cluster::start::Owners;
 use crate::sys::clock::unix_now;
-use crate::sys::data_dir::FileError;
+use crate::sys::file::FileError;
 use crate::sys::worker::Worker;
 
 pub(super) struct MemberSaver {

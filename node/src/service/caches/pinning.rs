@@ -13,11 +13,11 @@ use crate::caches::Cache;
 use crate::cluster::paths::flush::log_reaches_all;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
 use crate::cluster::requests::nix_store_request::is_removed;
+use crate::push_queue::is_about_to_be_pushed;
 use crate::service::Services;
 use crate::service::caches::manage::shared_to_write;
 use crate::service::caches::remove::elsewhere;
 use crate::sys::clock::unix_now;
-use crate::sys::push_queue::is_about_to_be_pushed;
 
 /// Pins a path, and waits until the members that hold it have the pin.
 pub(crate) async fn pin(

@@ -19,7 +19,7 @@ use crate::service::errors::ticket_failure;
 use crate::service::members::joining::enter_or_wait;
 use crate::service::state::join_state::JoinState;
 use crate::service::state::ticket_file::{awaits_ticket, read_ticket};
-use crate::sys::data_dir::{Secrecy, read_secret, replace_file};
+use crate::sys::file::{Secrecy, read_secret, replace_file};
 use crate::sys::log::chain;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 

@@ -15,10 +15,10 @@ use crate::api::own_builds::{OnlyHere, OwnBuilds};
 use crate::api::path_filter::{PathFilter, QueueTarget};
 use crate::caches::Cache;
 use crate::cluster::paths::sole::{SAMPLE_LEN, SoleCopies};
+use crate::push_queue::{HoldCause, QueueEntry, TARGET};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::hindrance::Hindrance;
-use crate::sys::push_queue::{HoldCause, QueueEntry, TARGET};
 
 type Queued<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
 

@@ -10,8 +10,8 @@ use tokio::time::timeout;
 use crate::bucket::SharedBucket;
 use crate::cluster::network::context::ClusterContext;
 use crate::jobs::gc::clock::ahead_of_members;
+use crate::push_queue::QueueHealth;
 use crate::sys::clock::unix_now;
-use crate::sys::push_queue::QueueHealth;
 
 /// The latest results.
 #[derive(Default)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::api::ticket_cluster;
 use crate::local::Local;
 use crate::pasted;
-use crate::sys::data_dir::{read_file, read_secret};
+use crate::sys::file::{read_file, read_secret};
 use crate::sys::log::chain;
 
 /// Whether the configuration names a ticket that this node has yet to use. Blocks on the disk.

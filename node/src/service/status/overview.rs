@@ -31,7 +31,7 @@ use crate::service::status::health;
 use crate::service::status::peers::views;
 use crate::service::status::stalls::Stalls;
 use crate::sys::clock::unix_now;
-use crate::sys::data_dir::read_file;
+use crate::sys::file::read_file;
 use crate::sys::task::blocking;
 
 /// The state of this node.

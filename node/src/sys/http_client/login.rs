@@ -11,7 +11,7 @@ use hyper::header::{AUTHORIZATION, HeaderValue};
 use parking_lot::Mutex;
 use url::Url;
 
-use crate::sys::data_dir::read_secret;
+use crate::sys::file::read_secret;
 use crate::sys::http_client::error::FetchError;
 use crate::sys::log::chain;
 use crate::sys::netrc;

@@ -6,7 +6,7 @@ use crate::api::CachePatch;
 use crate::api::token::TokenId;
 use crate::caches::Caches;
 use crate::cluster::requests::signings::Signings;
-use crate::sys::data_dir::DataDir;
+use crate::data_dir::DataDir;
 
 fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])
