@@ -14,7 +14,7 @@
 use attic_store::{CacheName, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
-use crate::api::CacheView;
+use crate::api::caches::CacheView;
 use crate::api::defaults::is_default;
 pub use crate::api::health::{Problem, Severity};
 use crate::api::pushers::PusherView;

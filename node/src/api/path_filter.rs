@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use attic_store::{CacheName, PathInfo, PublicKey, Signature, StoreDir, StorePath, TrustedKeys};
 use serde::{Deserialize, Serialize};
 
-use crate::api::CacheView;
+use crate::api::caches::CacheView;
 use crate::api::name_pattern::NamePattern;
 
 /// `--exclude` and `--size-max`.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use attic_store::{CollectProgress, CollectReport, VerifyReport};
 
-use crate::api::{DAMAGED_LISTED_MAX, DamagedNar, GcProgress, GcReply, VerifyReply};
+use crate::api::gc::{GcProgress, GcReply};
+use crate::api::verify::{DAMAGED_LISTED_MAX, DamagedNar, VerifyReply};
 
 pub(crate) fn gc_reply(report: &CollectReport, dry_run: bool, took: Duration) -> GcReply {
     GcReply {

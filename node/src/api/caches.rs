@@ -1,0 +1,184 @@
+//! Caches, their settings and their signing keys.
+
+use std::fmt::{Debug, Formatter, Result as FmtResult};
+
+use attic_store::CacheName;
+use serde::{Deserialize, Serialize};
+
+use crate::api::defaults::yes;
+
+/// One cache and its settings. Never holds a secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CacheView {
+    /// The cache's name: the first segment of its URLs.
+    pub name: CacheName,
+    /// Whether reading needs no token.
+    pub public: bool,
+    /// The priority in `nix-cache-info`; Nix queries lower values first.
+    pub priority: i32,
+    /// The store directory its paths live in.
+    pub store_dir: String,
+    /// Public key that new paths are signed with, `name:base64`.
+    pub public_key: String,
+    /// Keys from before a rotation or import, newest first. Still valid for verification.
+    pub old_public_keys: Vec<String>,
+    /// Keys that have ended, in the list of all caches. No client may trust them any more.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended_keys: Vec<String>,
+    /// Clients leave out paths that carry a valid signature of one of these keys.
+    pub skip_signed_by: Vec<String>,
+    /// More keys to skip, known by name only. Attic's client skips paths with a signature under one
+    /// of these names, valid or not.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub upstream_key_names: Vec<String>,
+    /// Clients also push the paths they would otherwise skip.
+    pub cache_everything: bool,
+    /// When not empty, a path is accepted only with a valid signature of one of these keys.
+    pub require_signed_by: Vec<String>,
+    /// Whether the cache is shared with the cluster members that may read it. A private cache is
+    /// invisible to other members.
+    #[serde(default)]
+    pub shared: bool,
+    /// The shared cache's original name, if that name is taken on this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub founded_as: Option<CacheName>,
+    /// In the response to [`CacheCreate`]: why the cache stayed local although the node is in a
+    /// cluster and the request did not ask for a local cache.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unshared_because: Option<String>,
+    /// The names of the writers whose version does not enforce `require_signed_by`. Only in the
+    /// reply to a request that sets it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub older_writers: Vec<String>,
+    /// The [`CacheView::old_public_keys`] that expire.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retiring_keys: Vec<RetiringKey>,
+    /// How long a path is retained after its last push or read.
+    #[serde(default)]
+    pub retention_period: RetentionPeriod,
+    /// Whether a path keeps its references alive. If not, each path expires on its own, and clients
+    /// may find incomplete closures.
+    #[serde(default = "yes")]
+    pub keep_references: bool,
+    /// Whether the cache is a tenant's, and so has no effect on a machine that does not use it.
+    #[serde(default)]
+    pub tenant: bool,
+    /// Limit on the cache's NAR bytes, before deduplication; absent if unlimited. Set per node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<u64>,
+}
+
+/// How long an unused path is retained.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RetentionPeriod {
+    /// Use `gc.default-retention-period`; for a shared cache, that of the node that created it.
+    #[default]
+    Global,
+    /// A period in seconds; 0 means forever.
+    Period(u64),
+}
+
+/// An old key that will be dropped, along with its signatures.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetiringKey {
+    /// `name:base64`.
+    pub key: String,
+    /// When the key is dropped.
+    pub until: u64,
+}
+
+/// Creates a cache. Omitted fields take their defaults.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CacheCreate {
+    /// Name of the new cache; must be free.
+    pub name: CacheName,
+    /// Settings that differ from the defaults.
+    #[serde(default)]
+    pub settings: CachePatch,
+    /// Sign with this key instead of a fresh one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<KeyImport>,
+}
+
+/// Changes settings of a cache: only the fields that are present.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CachePatch {
+    /// See [`CacheView::public`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public: Option<bool>,
+    /// See [`CacheView::priority`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub priority: Option<i32>,
+    /// See [`CacheView::store_dir`]. Refused once the cache holds a path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store_dir: Option<String>,
+    /// Replaces [`CacheView::skip_signed_by`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skip_signed_by: Option<Vec<String>>,
+    /// Replaces [`CacheView::upstream_key_names`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upstream_key_names: Option<Vec<String>>,
+    /// See [`CacheView::cache_everything`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache_everything: Option<bool>,
+    /// Replaces [`CacheView::require_signed_by`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub require_signed_by: Option<Vec<String>>,
+    /// See [`CacheView::shared`]. If omitted, a new cache in a cluster is shared if the node may
+    /// write that name, and an existing cache is unchanged. Sharing cannot be undone, and a shared
+    /// cache's visibility is fixed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared: Option<bool>,
+    /// See [`CacheView::retention_period`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention_period: Option<RetentionPeriod>,
+    /// See [`CacheView::keep_references`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_references: Option<bool>,
+    /// See [`CacheView::tenant`]. A token that may create only some names cannot choose: its new
+    /// caches are always marked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<bool>,
+    /// See [`CacheView::quota`]; 0 lifts it. Any node of a cluster may change its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<u64>,
+}
+
+/// A secret signing key in Nix's text form, `name:base64(64 bytes)`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyImport {
+    /// The key. `Debug` does not show it.
+    pub secret_key: String,
+    /// See [`KeyRotate::keep_old_seconds`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_old_seconds: Option<u64>,
+}
+
+/// Ends an old key of a cache: `POST caches/{name}/key/retire`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyRetire {
+    /// The public key, or its name.
+    pub key: String,
+    /// Also if paths that only it has signed cannot be fetched, and so vanish.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// Switches to a new signing key and re-signs all existing paths.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyRotate {
+    /// How long the previous key and its signatures are retained; forever if omitted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_old_seconds: Option<u64>,
+}
+
+impl Debug for KeyImport {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        f.debug_struct("KeyImport").finish_non_exhaustive()
+    }
+}

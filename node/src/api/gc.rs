@@ -1,0 +1,145 @@
+//! Garbage collection and expiry.
+
+use attic_store::{CacheName, StorePath};
+use serde::{Deserialize, Serialize};
+
+use crate::api::bucket;
+
+/// Runs a garbage collection now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct GcRequest {
+    /// Count and change nothing.
+    pub dry_run: bool,
+    /// Rewrite every pack that holds garbage, not only those that are worth it.
+    pub full: bool,
+    /// See [`CollectRequest::force`](bucket::CollectRequest::force).
+    pub force: bool,
+}
+
+/// Result of a collection or its dry run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GcReply {
+    /// Whether nothing was changed.
+    pub dry_run: bool,
+    /// Expired paths, by cache. In a shared cache they are removed on all nodes.
+    #[serde(default)]
+    pub expired: Vec<ExpiredPaths>,
+    /// Caches in which expiry is suspended.
+    #[serde(default)]
+    pub held_back: Vec<HeldBack>,
+    /// Paths evicted because of the size cap.
+    pub evicted_paths: u64,
+    /// NARs that no path names any more.
+    pub dropped_nars: u64,
+    /// Packs removed whole.
+    pub deleted_packs: u64,
+    /// Packs whose live part was copied into a new one.
+    pub rewritten_packs: u64,
+    /// Packs with garbage that was left alone because an upload or download uses them.
+    pub leased_packs: u64,
+    /// Bytes given back to the file system.
+    pub freed_bytes: u64,
+    /// Bytes of packs before.
+    pub bytes_before: u64,
+    /// Bytes of packs after.
+    pub bytes_after: u64,
+    /// How long it took.
+    pub millis: u64,
+    /// Result of collecting the bucket; absent if this node does not collect a bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket: Option<bucket::CollectReply>,
+    /// Whether there is a bucket whose collection is left to keepers.
+    #[serde(default)]
+    pub bucket_is_keepers: bool,
+    /// Why the bucket was not collected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket_failed: Option<String>,
+}
+
+/// Collection results since startup, and the next scheduled runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GcStatus {
+    /// When this node's disk is collected next.
+    pub next_at: u64,
+    /// Progress of the running disk collection, or the totals of the last one.
+    #[serde(default)]
+    pub progress: GcProgress,
+    /// The last successful collection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last: Option<GcRun<GcReply>>,
+    /// Set if the last collection failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed: Option<GcFailure>,
+    /// Absent if this node does not collect a bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket: Option<BucketGcStatus>,
+}
+
+/// A collection's progress in deleting and rewriting packs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GcProgress {
+    /// Packs removed so far.
+    pub packs_done: u64,
+    /// Packs removed or selected for removal; equals `packs_done` when idle.
+    pub packs: u64,
+    /// Bytes given back to the file system.
+    pub freed_bytes: u64,
+}
+
+/// Results of this node's bucket collections since startup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketGcStatus {
+    /// When the next collection is due.
+    pub next_at: u64,
+    /// The last collection that ended without error, even if it was stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last: Option<GcRun<bucket::CollectReply>>,
+    /// Set if the last collection failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed: Option<GcFailure>,
+}
+
+/// A collection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GcRun<Reply> {
+    /// When it ended.
+    pub at: u64,
+    /// The result.
+    pub reply: Reply,
+}
+
+/// A collection that failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GcFailure {
+    /// Time of the failure.
+    pub at: u64,
+    /// The error message.
+    pub why: String,
+}
+
+/// The expired paths of a cache.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpiredPaths {
+    /// The cache.
+    pub cache: CacheName,
+    /// Number of expired paths.
+    pub paths: u64,
+    /// In a dry run, the first [`EXPIRED_LISTED_MAX`] of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub named: Vec<StorePath>,
+    /// The retention period applied.
+    pub retention_seconds: u64,
+}
+
+/// A cache in which expiry is suspended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldBack {
+    /// The cache.
+    pub cache: CacheName,
+    /// The reason.
+    pub why: String,
+}
+
+/// Most expired paths that a dry run lists per cache.
+pub const EXPIRED_LISTED_MAX: usize = 1000;

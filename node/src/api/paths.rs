@@ -1,0 +1,125 @@
+//! The paths of a cache: lists and removals.
+
+use std::collections::BTreeMap;
+
+use attic_store::narinfo::Compression;
+use attic_store::{PathInfo, StorePath, StorePathHash};
+use serde::{Deserialize, Serialize};
+
+use crate::api::cluster::NodeId;
+use crate::api::defaults::is_default;
+use crate::api::pushers;
+
+/// The compression attic used for imported paths. Its clients cache the URL `nar/<hash part>.nar`
+/// and its compression for a month.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AtticNars {
+    /// Keyed by the path's hash part.
+    pub compressions: BTreeMap<StorePathHash, Compression>,
+}
+
+/// Some paths of a cache, ordered by their hash part.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathPage {
+    /// At most the requested number, and at most [`PATHS_PAGE_MAX`].
+    pub paths: Vec<PathView>,
+    /// The `after=` value for the next page; absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<StorePathHash>,
+}
+
+/// One published path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathView {
+    /// Store path, signatures and other metadata.
+    pub info: PathInfo,
+    /// When it became visible.
+    pub published_at: u64,
+    /// Length of its `.nar.zst`; absent when its NAR is damaged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_size: Option<u64>,
+    /// The member or CI job that pushed it first; `None` if that is unknown.
+    #[serde(default)]
+    pub pushed_by: Option<pushers::PusherView>,
+}
+
+/// Removes paths from a cache. The next collection reclaims the space.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveRequest {
+    /// Hash parts of the paths; at most [`REMOVE_MAX`].
+    pub paths: Vec<StorePathHash>,
+    /// Also remove references that no other path needs. In a shared cache, paths on all nodes
+    /// count.
+    #[serde(default)]
+    pub closure: bool,
+    /// Report the outcome without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Remove paths that a pin protects too.
+    #[serde(default)]
+    pub force: bool,
+    /// Marks the paths as removed for being bad.
+    #[serde(default)]
+    pub quarantine: bool,
+}
+
+/// Lists the paths pushed to a cache with one subject's tokens, across the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PushedByRequest {
+    /// The token subject.
+    pub subject: String,
+}
+
+/// The paths a subject is known to have pushed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PushedByReply {
+    /// May include paths that were since removed, or that others pushed first.
+    pub paths: Vec<StorePathHash>,
+    /// Members that did not respond.
+    #[serde(default)]
+    pub silent: Vec<NodeId>,
+    /// Nodes whose push history was truncated to recent entries.
+    #[serde(default)]
+    pub cut: Vec<NodeId>,
+}
+
+/// Result of a [`RemoveRequest`] or its dry run. Each requested path, and each closure path removed
+/// with it, is in exactly one list.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemoveReply {
+    /// Gone from the cache.
+    pub removed: Vec<StorePath>,
+    /// Were not in the cache.
+    pub absent: Vec<StorePathHash>,
+    /// Whether those are quarantined all the same. Older nodes do nothing about them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub absent_quarantined: bool,
+    /// Kept, because they belong to the closure of a pin.
+    pub pinned: Vec<PinnedPath>,
+    /// Whether the cache is the cluster's, so that the paths are gone on all members.
+    #[serde(default)]
+    pub shared: bool,
+    /// A few of the remaining paths that refer to a removed one. Empty for a caller that may not pull.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub needed_by: Vec<StorePath>,
+    /// Whether there are other members, and none has the removal yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unheard: bool,
+}
+
+/// A path that a pin keeps.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinnedPath {
+    /// The path.
+    pub path: StorePath,
+    /// Name of one pin whose closure holds it. Empty if the caller may not see that pin.
+    pub pin: String,
+}
+
+/// Most paths in one [`PathPage`].
+pub const PATHS_PAGE_MAX: usize = 4096;
+/// Most hashes in one [`RemoveRequest`].
+pub const REMOVE_MAX: usize = 65_536;

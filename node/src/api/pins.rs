@@ -1,0 +1,37 @@
+//! Pins, which keep the closure of a path.
+
+use attic_store::StorePath;
+use serde::{Deserialize, Serialize};
+
+use crate::api::defaults::{is_default, one};
+
+/// One revision of a pin.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinView {
+    /// Name of the pin: 1 to 128 of `[0-9A-Za-z+-._]`, not starting with `.`.
+    pub name: String,
+    /// The pinned path; its whole closure is protected.
+    pub path: StorePath,
+    /// How many revisions of this name are kept.
+    pub keep: u32,
+    /// When it was set.
+    pub created_at: u64,
+    /// See [`PinPut::publish`].
+    #[serde(default)]
+    pub published: bool,
+}
+
+/// Sets a pin: the path becomes its newest revision.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PinPut {
+    /// Must be in the cache; for a shared cache, on any node.
+    pub path: StorePath,
+    /// How many revisions stay protected, at least 1.
+    #[serde(default = "one")]
+    pub keep: u32,
+    /// Lets the cache's readers get the path at `/{cache}/pins/{pin}`, until the pin is set again.
+    /// Older nodes refuse this field.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub publish: bool,
+}

@@ -1,0 +1,296 @@
+//! The steps of a push: plan, session and commit. Their binary bodies are in `wire.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use attic_store::{CacheName, NarHash, PathInfo, PublicKey, StorePathHash};
+use serde::{Deserialize, Serialize};
+
+use crate::api::defaults::is_default;
+
+/// Opens a push by listing the paths the client wants in the cache.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PushPlan {
+    /// Destination.
+    pub cache: CacheName,
+    /// Closure, or part of one; at most [`PLAN_PATHS_MAX`].
+    pub paths: Vec<PlanPath>,
+    /// Continue the session opened for an earlier part of the closure. Ignored if it has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<String>,
+    /// Verify the stored copies first and report corrupt paths as missing. Takes as long as hashing
+    /// their NARs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub recheck: bool,
+    /// The client will upload nothing. Otherwise a plan counts as a push of the paths already
+    /// cached, and the node announces them to its cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub dry_run: bool,
+    /// The paths that the client has only fetched, and sends because others need them. That
+    /// does not make it their pusher. Nodes before 0.4.0 refuse a plan that has any.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub references: BTreeSet<StorePathHash>,
+}
+
+impl PushPlan {
+    /// A plan that opens its own session and does not recheck stored paths.
+    pub fn new(cache: CacheName, paths: Vec<PlanPath>) -> PushPlan {
+        PushPlan {
+            cache,
+            paths,
+            session: None,
+            recheck: false,
+            dry_run: false,
+            references: BTreeSet::new(),
+        }
+    }
+}
+
+/// One path of a plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlanPath {
+    /// Hash part of the store path.
+    pub hash: StorePathHash,
+    /// The NAR hash according to the client's Nix.
+    pub nar_hash: NarHash,
+    /// NAR size in bytes, so an oversized path is refused before anything is evicted for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nar_size: Option<u64>,
+}
+
+/// Response to a plan: the paths to send and the limits that apply.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PushSession {
+    /// The session to push in. Absent when nothing is missing: then there is nothing to end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<SessionGrant>,
+    /// Paths the cache lacks or holds with another NAR, in the order of the plan.
+    pub missing: Vec<StorePathHash>,
+    /// Missing paths that were once removed or quarantined. An import leaves them out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<StorePathHash>,
+    /// Missing paths that were quarantined, and not pushed with these contents since. An unattended
+    /// push sends them only if Nix has built them since.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quarantined: Vec<StorePathHash>,
+    /// When they were quarantined, as far as that is known.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub quarantined_at: BTreeMap<StorePathHash, u64>,
+    /// Whether they have the very contents that were quarantined, as far as that is known.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub quarantined_contents: BTreeMap<StorePathHash, bool>,
+    /// Missing paths that the cluster's cache has with the same contents.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub published: Vec<StorePathHash>,
+    /// Missing paths that another member or the bucket has. Only in a dry run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub in_cluster: Vec<StorePathHash>,
+    /// Cached paths with too many references to announce to the cluster. Only this node serves
+    /// them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub untold: Vec<StorePathHash>,
+    /// Leave out a missing path that has a valid signature of one of these keys (text form),
+    /// unless `cache_everything`.
+    pub skip_signed_by: Vec<String>,
+    /// Also skip a missing path signed under one of these names, whose keys are unknown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub upstream_key_names: Vec<String>,
+    /// The keys whose signature makes a path public on this node (text form).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub public_upstream_keys: Vec<String>,
+    /// Push paths regardless of their signatures.
+    pub cache_everything: bool,
+    /// Store directory the cache is for.
+    pub store_dir: String,
+    /// Key the cache signs with, text form.
+    pub public_key: String,
+    /// The server's chunker parameters; the client must use the same.
+    pub chunker_version: u32,
+    /// Largest request body in bytes the server takes in this session.
+    pub body_max: u64,
+    /// Maximum number of requests the client should have in flight.
+    pub requests_max: u32,
+    /// Largest NAR the server takes, in bytes.
+    pub nar_size_max: u64,
+    /// Largest NAR in bytes that fits below the size cap, whatever is evicted for it. Absent when no
+    /// missing path is larger.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub room: Option<u64>,
+    /// Why the node cannot make more room, with the remedy, if that is not just its size cap.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_because: Option<String>,
+    /// NAR bytes left under the cache's quota, if any, for all missing paths together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_left: Option<u64>,
+    /// Whether this push could make private paths public. A [`PrivateQuery`] finds them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub check_private: bool,
+    /// Whether the cache is private.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_private: bool,
+    /// The reason why a push would not reach the team now. Unattended pushes wait until it is gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_because: Option<String>,
+    /// Whether that reason is that no member with the cache's key is connected.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lacks_signer: bool,
+    /// The paths of the plan that no other member and no bucket has yet. Empty if no copies are wanted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub only_here: Vec<StorePathHash>,
+    /// Whether build logs and realisations stay on this node, since it may not write the cache.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub logs_stay_local: bool,
+}
+
+/// Names the paths that pushed builds were made with, so that those do not expire.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PushUses {
+    /// Destination of the push.
+    pub cache: CacheName,
+    /// At most [`PLAN_PATHS_MAX`].
+    pub paths: Vec<StorePathHash>,
+}
+
+/// Asks which paths come from a private cache, and are not public yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrivateQuery {
+    /// Destination of the push.
+    pub cache: CacheName,
+    /// The paths with the signatures that the client's Nix has; at most [`PLAN_PATHS_MAX`].
+    pub paths: Vec<PathInfo>,
+    /// Whether the client takes a [`PrivateReply::Report`]. An older node ignores this.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub report_unknown: bool,
+    /// The keys that the client's Nix trusts, which tell the tenants' caches that it uses. Without
+    /// them, the node goes by the Nix of its own machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trusted_keys: Option<Vec<PublicKey>>,
+}
+
+/// The answer to a [`PrivateQuery`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum PrivateReply {
+    /// The paths that are private, or may be.
+    Paths(Vec<StorePathHash>),
+    /// Tells the two apart.
+    Report(PrivateReport),
+}
+
+/// The paths of a [`PrivateQuery`] that are not known to be public, in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrivateReport {
+    /// They come from a private cache.
+    pub private: Vec<StorePathHash>,
+    /// Neither the node nor a member that is on can tell.
+    pub unknown: Vec<StorePathHash>,
+    /// The private paths that a private cache has now.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub held: Vec<StorePathHash>,
+    /// The private paths that came without the signature of a private cache.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unsigned: Vec<StorePathHash>,
+}
+
+/// An open push session. It ends by `DELETE`, or when unused for `push.session-idle`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionGrant {
+    /// Names the session in URLs: 32 lower-case hexadecimal digits.
+    pub id: String,
+    /// Key of the possession proofs: 64 hexadecimal digits.
+    pub challenge: String,
+    /// Whether `missing` takes [`wire::ChunkProof`](super::wire::ChunkProof)s instead of ids. True except for the admin.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub prove_chunks: bool,
+    /// Whether a commit may have [`CommitPath::build_seconds`], which older nodes refuse.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub takes_build_times: bool,
+}
+
+/// Result of uploading chunk records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunksReply {
+    /// Records read, verified and stored. Those stored before are counted too.
+    pub chunks: u32,
+}
+
+/// Head of a commit body; the chunk ids follow it, see [`wire`](super::wire).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CommitRequest {
+    /// At most [`COMMIT_PATHS_MAX`]. A path's references may come later in the list. If a reference
+    /// listed earlier is refused, so is the path.
+    pub paths: Vec<CommitPath>,
+}
+
+/// One path to make visible.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CommitPath {
+    /// Path metadata, with the signatures from the client's Nix.
+    pub info: PathInfo,
+    /// How many chunk ids at the beginning of its NAR were sent ahead with `list`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub listed: u32,
+    /// How many of the chunk ids that follow belong to it, after the listed ones, in NAR order.
+    pub chunks: u32,
+    /// Possession proof (64 hexadecimal digits, see [`wire::Possession`](super::wire::Possession)) over the chunks which
+    /// this session did not upload; absent when it uploaded all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proof: Option<String>,
+    /// How long Nix took to build it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub build_seconds: Option<u32>,
+}
+
+/// Results in the order of the request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitReply {
+    /// One per path.
+    pub results: Vec<CommitResult>,
+}
+
+/// Result for one path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitResult {
+    /// The path's hash part.
+    pub path: StorePathHash,
+    /// The outcome.
+    #[serde(flatten)]
+    pub outcome: CommitOutcome,
+}
+
+/// Outcome of one path of a commit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "status", rename_all = "snake_case")]
+pub enum CommitOutcome {
+    /// Durable and visible.
+    Ok {
+        /// Length of its `.nar.zst`.
+        file_size: u64,
+        /// Frame bytes this session uploaded for it; 0 when everything was there before.
+        new_bytes: u64,
+        /// Whether the path has too many references to announce, so only this node serves it.
+        #[serde(default, skip_serializing_if = "is_default")]
+        untold: bool,
+    },
+    /// The store lacks chunks: send these and commit again.
+    MissingChunks {
+        /// Positions in this path's chunk list. Empty if only a reference in the same commit lacks some.
+        missing: Vec<u32>,
+    },
+    /// Refused; sending it again changes nothing.
+    Rejected {
+        /// The reason.
+        message: String,
+    },
+}
+
+/// Most paths in one [`PushPlan`]: it stays below a MiB, the smallest `push.body-max`. A larger
+/// closure takes several.
+pub const PLAN_PATHS_MAX: usize = 8192;
+/// Most chunk ids that a session holds in lists of paths to commit.
+pub const LISTED_MAX: usize = attic_store::manifest::CHUNKS_MAX;
+/// Most paths in one [`CommitRequest`].
+pub const COMMIT_PATHS_MAX: usize = 4096;

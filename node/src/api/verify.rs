@@ -1,0 +1,50 @@
+//! Verification of the stored data.
+
+use attic_store::NarHash;
+use serde::{Deserialize, Serialize};
+
+/// Re-hashes all stored data. Responds when finished.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct VerifyRequest {
+    /// Drop damaged records, refetch their data from the cluster, and report repairs.
+    pub repair: bool,
+}
+
+/// Result of a verification.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerifyReply {
+    /// Packs read.
+    pub packs: u64,
+    /// Records read from them.
+    pub records: u64,
+    /// Bytes read from them.
+    pub bytes: u64,
+    /// NARs hashed.
+    pub nars: u64,
+    /// Corrupt records that are still referenced.
+    pub damaged_records: u64,
+    /// Corrupt records that are no longer referenced.
+    #[serde(default)]
+    pub spare_records: u64,
+    /// Total number of NARs that cannot be served.
+    pub damaged_nars: u64,
+    /// The first [`DAMAGED_LISTED_MAX`] damaged NARs.
+    pub damaged: Vec<DamagedNar>,
+    /// NARs that were damaged and are whole again.
+    pub healed_nars: u64,
+    /// How long it took.
+    pub millis: u64,
+}
+
+/// One NAR that cannot be served.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DamagedNar {
+    /// The NAR's hash.
+    pub nar_hash: NarHash,
+    /// Paths that need it, as `cache/path`: push them again to heal it.
+    pub paths: Vec<String>,
+}
+
+/// Most entries of [`VerifyReply::damaged`].
+pub const DAMAGED_LISTED_MAX: usize = 1000;
