@@ -1,0 +1,212 @@
+//! The keepers, and which paths the bucket has.
+
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+
+use attic_p2p::collector::Liveness;
+use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::log::Log;
+use attic_p2p::record::{Abilities, Record};
+use attic_store::StorePathHash;
+
+use crate::cluster::directory::view::{DirectoryView, PAGE, PathKey, logged};
+
+impl DirectoryView {
+    /// The keepers that have not left, possibly including this node.
+    pub(crate) fn keepers(&self) -> Vec<NodeId> {
+        let directory = self.directory();
+        let members = directory.current_members().map(|member| member.node);
+        members
+            .filter(|node| directory.acts_as_keeper(*node))
+            .collect()
+    }
+
+    /// The other keepers, without those that say that they have no bucket.
+    pub(crate) fn other_keepers_with_bucket(&self) -> Vec<NodeId> {
+        let mut keepers = self.keepers();
+        keepers.retain(|node| *node != self.me && !self.has_ability(*node, Abilities::NO_BUCKET));
+        keepers
+    }
+
+    /// Whether this node or a keeper has a bucket.
+    pub(crate) fn has_bucket(&self) -> bool {
+        self.bucket.get().is_some() || !self.other_keepers_with_bucket().is_empty()
+    }
+
+    /// Whether a node is to write the bucket now.
+    pub(crate) fn acts_as_keeper(&self, node: NodeId) -> bool {
+        self.directory().acts_as_keeper(node)
+    }
+
+    /// Whether the journals and claims of a node count, as those of a former keeper do.
+    pub(crate) fn is_keeper(&self, node: NodeId) -> bool {
+        self.directory().is_keeper(node)
+    }
+
+    /// Whether the bucket has a path: a keeper has said so, and this node has no reason to doubt it.
+    /// That is not enough to delete a copy.
+    pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        self.may_be_durable(cache, hash)
+            && self
+                .bucket
+                .get()
+                .is_none_or(|bucket| bucket.losses.is_listed())
+    }
+
+    /// Like `is_durable`, but also while a sign of a loss is being looked into.
+    pub(crate) fn may_be_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        self.was_made_durable(cache, hash)
+            && self.has_bucket()
+            && !self.is_missing_in_bucket(cache, hash)
+    }
+
+    fn is_missing_in_bucket(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        let Some(bucket) = self.bucket.get() else {
+            return false;
+        };
+        bucket.losses.is_suspected()
+            && self
+                .path(cache, &hash)
+                .is_some_and(|record| !bucket.has(&record.manifest))
+    }
+
+    /// Whether this node's records for a path are all durable or, if it has none, any record is.
+    /// Of several builds only the one that is served counts.
+    pub(crate) fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        let mut dots = self.dots(cache, &hash);
+        let has_several_builds = dots.len() > 1 && self.directory().builds(cache, hash).len() > 1;
+        if has_several_builds && let Some(served) = self.path(cache, &hash) {
+            dots.retain(|dot| {
+                self.path_of(*dot)
+                    .is_some_and(|path| path.manifest == served.manifest)
+            });
+        }
+        let directory = self.directory();
+        let is_durable = |dot: &Dot| directory.is_durable(*dot);
+        match dots.iter().find(|dot| dot.node == self.me) {
+            Some(own) => is_durable(own),
+            None => dots.iter().any(is_durable),
+        }
+    }
+
+    /// Whether another member or the bucket has a path of the cache.
+    pub(crate) fn is_kept_elsewhere(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.path(cache, hash).is_some_and(|record| {
+            !self.holders(&record.info.nar_hash).is_empty() || self.is_durable(cache, *hash)
+        })
+    }
+
+    /// A live record that a keeper has made durable in one of these segments of its log, the latest first.
+    pub(crate) fn made_durable_in(
+        &self,
+        keeper: NodeId,
+        segments: RangeInclusive<u64>,
+    ) -> Option<Dot> {
+        segments
+            .rev()
+            .filter_map(|seq| logged(self.replica().log().segment(keeper, seq)))
+            .flat_map(|segment| {
+                segment
+                    .entries()
+                    .map(|entry| entry.record.read())
+                    .collect::<Vec<_>>()
+            })
+            .flat_map(|record| match record {
+                Record::Durable(dots) => dots,
+                _ => Vec::new(),
+            })
+            .find(|dot| self.liveness(*dot) == Liveness::Durable && self.path_of(*dot).is_some())
+    }
+
+    /// The paths that a keeper has made durable. A full scan.
+    pub(crate) fn paths_made_durable(&self) -> impl Iterator<Item = PathKey> {
+        self.caches()
+            .into_iter()
+            .flat_map(|(cache, ..)| self.hashes(cache).map(move |hash| (cache, hash)))
+            .filter(|(cache, hash)| self.was_made_durable(*cache, *hash))
+    }
+
+    /// The paths that were made durable, and that the bucket lacks. A full scan.
+    pub(crate) fn paths_missing_in_bucket(&self) -> impl Iterator<Item = PathKey> {
+        self.paths_made_durable()
+            .filter(|(cache, hash)| self.is_missing_in_bucket(*cache, *hash))
+    }
+
+    /// Paths of a cache that have a non-durable record, ordered by hash part.
+    pub(crate) fn not_durable(
+        &self,
+        cache: CacheId,
+        after: Option<StorePathHash>,
+        limit: usize,
+    ) -> Vec<(StorePathHash, Vec<Dot>)> {
+        self.directory().not_durable(cache, after, limit)
+    }
+
+    /// Visits all paths that have non-durable records, with those records. A full scan.
+    pub(crate) fn each_not_durable(&self, mut look: impl FnMut(PathKey, &[Dot])) {
+        for (cache, ..) in self.caches() {
+            let mut page = self.not_durable(cache, None, PAGE);
+            while let Some(&(last, _)) = page.last() {
+                for (hash, dots) in page {
+                    look((cache, hash), &dots);
+                }
+                page = self.not_durable(cache, Some(last), PAGE);
+            }
+        }
+    }
+
+    /// The records of a path that are not durable.
+    pub(crate) fn dots_not_durable(&self, cache: CacheId, hash: StorePathHash) -> Vec<Dot> {
+        let directory = self.directory();
+        let mut dots = directory.dots(cache, hash);
+        dots.retain(|dot| !directory.is_durable(*dot));
+        dots
+    }
+
+    /// Counts the paths from all nodes that have no durable record. A full scan.
+    pub(crate) fn count_not_durable(&self) -> u64 {
+        let mut count = 0;
+        self.each_not_durable(|(cache, hash), not_durable| {
+            count += u64::from(self.dots(cache, &hash).len() == not_durable.len());
+        });
+        count
+    }
+
+    /// The number of this node's own pushes that are not durable.
+    pub(crate) fn count_own_not_durable(&self) -> u64 {
+        let mut count = 0;
+        self.each_not_durable(|(cache, hash), not_durable| {
+            let is_own = not_durable.iter().any(|dot| dot.node == self.me);
+            count += u64::from(is_own && self.dots(cache, &hash).len() == not_durable.len());
+        });
+        count
+    }
+
+    /// Whether a record with the same content that is not yet durable supersedes this one, as after
+    /// re-signing.
+    pub(crate) fn is_reannounced(&self, dot: Dot) -> bool {
+        let Some(path) = self.path_of(dot) else {
+            return false;
+        };
+        let mut others = self
+            .dots_not_durable(path.cache, *path.info.path.hash())
+            .into_iter()
+            .filter_map(|other| self.path_of(other));
+        others.any(|other| other.manifest == path.manifest)
+    }
+
+    /// The liveness of a path record. `Unknown` on error.
+    pub(crate) fn liveness(&self, dot: Dot) -> Liveness {
+        let life = self.read(|directory, log| directory.liveness(log, dot));
+        logged(life.map(Some)).unwrap_or(Liveness::Unknown)
+    }
+
+    /// All live path records and whether each is durable.
+    pub(crate) fn live_records(&self) -> HashMap<Dot, bool> {
+        let mut live_records = HashMap::new();
+        self.directory().each_live_path(|dot, is_durable| {
+            live_records.insert(dot, is_durable);
+        });
+        live_records
+    }
+}

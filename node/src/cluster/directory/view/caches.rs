@@ -1,0 +1,55 @@
+//! The cluster's caches, and the keys that were granted for them.
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::record::{CacheConfig, Right};
+use attic_store::CacheName;
+
+use crate::cluster::directory::view::DirectoryView;
+
+impl DirectoryView {
+    /// The cluster's caches, each with the name it goes by.
+    pub(crate) fn caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
+        let directory = self.directory();
+        let caches = directory.caches().into_iter();
+        caches
+            .map(|view| (view.id, view.name, view.config.clone()))
+            .collect()
+    }
+
+    pub(crate) fn cache(&self, cache: CacheId) -> Option<CacheConfig> {
+        self.directory().cache(cache).cloned()
+    }
+
+    /// Whether a cache is gone for good: its owner destroyed it, or the cluster key ended it.
+    pub(crate) fn is_gone(&self, cache: CacheId) -> bool {
+        let directory = self.directory();
+        directory.cache(cache).is_some_and(|cache| cache.destroyed) || directory.is_ended(cache)
+    }
+
+    /// The living caches that a node made.
+    pub(crate) fn made_by(&self, node: NodeId) -> Vec<(CacheId, CacheName)> {
+        let directory = self.directory();
+        let caches = directory.caches().into_iter();
+        let made = caches.filter(|view| directory.creators(view.id).contains(&node));
+        made.map(|view| (view.id, view.name)).collect()
+    }
+
+    /// How many private caches there are that this node has no key of, or not yet.
+    pub(crate) fn unopened_caches(&self) -> u64 {
+        self.directory().unopened_caches().len() as u64
+    }
+
+    /// Whether a node was given a right to a cache, of this epoch or a later one.
+    pub(crate) fn has_grant(&self, cache: CacheId, node: NodeId, right: Right, epoch: u32) -> bool {
+        let directory = self.directory();
+        let mut grants = directory.grants(cache, node, right).into_iter();
+        grants.any(|grant| grant.value().epoch >= epoch)
+    }
+
+    /// The signing keys of a cache that were sealed to `node`, the latest first.
+    pub(crate) fn keys_for(&self, cache: CacheId, node: NodeId) -> Vec<Vec<u8>> {
+        let directory = self.directory();
+        let grants = directory.grants(cache, node, Right::Sign).into_iter();
+        grants.map(|grant| grant.value().sealed.clone()).collect()
+    }
+}

@@ -1,0 +1,131 @@
+//! How complete this node's copies of the logs are, and what they hold.
+
+use std::collections::BTreeMap;
+
+use attic_p2p::copies::Knowledge;
+use attic_p2p::ids::NodeId;
+use attic_p2p::log::Log;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::replica::Lag;
+
+use crate::cluster::directory::view::{DirectoryView, logged};
+use crate::sys::clock::unix_now;
+
+impl DirectoryView {
+    pub(crate) fn knowledge(&self) -> Knowledge {
+        if self.replica().is_catching_up() {
+            return Knowledge::CatchingUp;
+        }
+        let is_confirmed = self.has_caught_up() && !self.replica().has_news_from_bucket();
+        if self.is_writable() && (is_confirmed || self.is_only_member()) {
+            Knowledge::CaughtUp
+        } else {
+            Knowledge::Unconfirmed
+        }
+    }
+
+    /// Whether this node has caught up with any peer since the cluster started.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.replica().has_caught_up()
+    }
+
+    /// Whether this node has caught up with a connected peer as of their last comparison.
+    pub(crate) fn has_all_of_a_peer(&self) -> bool {
+        self.replica().has_all_of_a_peer()
+    }
+
+    /// Whether this node may lack removals that the cluster has forgotten by now. It then publishes
+    /// nothing but pushes.
+    pub(crate) fn is_out_of_touch(&self) -> bool {
+        let replica = self.replica();
+        !replica.has_all_of_a_peer()
+            && replica
+                .directory()
+                .may_have_missed_removals(self.me, UnixTime(unix_now()))
+    }
+
+    /// Whether the state of this node's own log is known, so that it accepts records.
+    pub(crate) fn is_writable(&self) -> bool {
+        !self.replica().is_starting()
+    }
+
+    /// How far apart this node and a connected peer are; `None` until they have compared.
+    pub(crate) fn lag(&self, peer: NodeId) -> Option<Lag> {
+        self.replica().lag(peer)
+    }
+
+    /// Whether the local copy of a log ends before `seq`. False for excluded and forgotten nodes.
+    pub(crate) fn lacks(&self, node: NodeId, seq: u64) -> bool {
+        let end = self.directory().seq(node);
+        end < seq && !self.is_excluded(node) && !self.is_forgotten(node)
+    }
+
+    /// Number of the last segment of this node's log.
+    pub(crate) fn log_end(&self) -> u64 {
+        self.directory().seq(self.me)
+    }
+
+    /// Whether a node's log exceeds the size limit.
+    pub(crate) fn is_too_long(&self, node: NodeId) -> bool {
+        self.replica().is_too_long(node)
+    }
+
+    /// Log segments after the positions in `journaled`, up to about `len_max` bytes.
+    pub(crate) fn segments_beyond(
+        &self,
+        journaled: &BTreeMap<NodeId, u64>,
+        len_max: usize,
+    ) -> NewSegments {
+        let replica = self.replica();
+        let log = replica.log();
+        let mut beyond = NewSegments {
+            segments: Vec::new(),
+            journaled: journaled.clone(),
+            is_all: true,
+        };
+        beyond
+            .journaled
+            .retain(|node, _| !replica.directory().is_forgotten(*node));
+        let mut len = 0;
+        for node in log.nodes() {
+            let Some((first, last)) = log.range(node) else {
+                continue;
+            };
+            let next = journaled.get(&node).map_or(first, |seq| first.max(seq + 1));
+            for seq in next..=last {
+                if len >= len_max {
+                    beyond.is_all = false;
+                    return beyond;
+                }
+                // A corrupt segment is journaled once it has been repaired.
+                let Some(bytes) = logged(log.read(node, seq)) else {
+                    break;
+                };
+                len += bytes.len();
+                beyond.segments.push(bytes.to_vec());
+                beyond.journaled.insert(node, seq);
+            }
+        }
+        beyond
+    }
+
+    /// Sizes of the state, segments and bytes of the logs.
+    pub(crate) fn sizes(&self) -> (attic_p2p::directory::Stats, u64, u64) {
+        self.read(|directory, log| {
+            (
+                directory.stats(),
+                log.disk.count(),
+                log.disk.total_len_bytes(),
+            )
+        })
+    }
+}
+
+/// Log segments that are not journaled yet.
+pub(crate) struct NewSegments {
+    pub(crate) segments: Vec<Vec<u8>>,
+    /// The position of each log after these segments.
+    pub(crate) journaled: BTreeMap<NodeId, u64>,
+    /// Whether no further segments remain.
+    pub(crate) is_all: bool,
+}

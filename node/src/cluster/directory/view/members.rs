@@ -1,0 +1,122 @@
+//! Present and former members, and what they say of themselves.
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{Abilities, CopyPolicy};
+
+use crate::cluster::directory::view::DirectoryView;
+use crate::sys::clock::unix_now;
+
+impl DirectoryView {
+    /// A node's certificate with the rights that are in force.
+    pub(crate) fn member(&self, node: NodeId) -> Option<Certificate> {
+        let directory = self.directory();
+        Some(directory.in_force(directory.member(node)?))
+    }
+
+    /// All current members, including this node, with the rights that are in force.
+    pub(crate) fn members(&self) -> Vec<Certificate> {
+        let directory = self.directory();
+        directory
+            .members_at(UnixTime(unix_now()))
+            .map(|member| directory.in_force(member))
+            .collect()
+    }
+
+    /// Like `members`, with the jobs that seem killed: one whose clock is wrong needs its keys too.
+    pub(crate) fn key_recipients(&self) -> Vec<Certificate> {
+        let directory = self.directory();
+        directory
+            .current_members()
+            .map(|member| directory.in_force(member))
+            .collect()
+    }
+
+    /// The administrators that have neither left nor been revoked.
+    pub(crate) fn admins(&self) -> Vec<NodeId> {
+        let directory = self.directory();
+        let admins = directory.all_rights().filter(|rights| rights.value().admin);
+        let nodes = admins.map(|rights| rights.value().node);
+        nodes.filter(|node| directory.is_current(*node)).collect()
+    }
+
+    /// Whether there is no current member other than this node.
+    pub(crate) fn is_only_member(&self) -> bool {
+        self.directory()
+            .members_at(UnixTime(unix_now()))
+            .all(|member| member.node == self.me)
+    }
+
+    /// Whether a member runs a version that reads neither notes nor tombstones.
+    pub(crate) fn has_older_member(&self) -> bool {
+        let directory = self.directory();
+        let mut members = directory.current_members().map(|member| member.node);
+        members.any(|node| node != self.me && directory.presence(node).is_none())
+    }
+
+    /// Former members and their self-reported departure times.
+    pub(crate) fn members_left(&self) -> Vec<(Certificate, UnixTime)> {
+        let now = UnixTime(unix_now());
+        let directory = self.directory();
+        let left = directory.members().filter_map(|member| {
+            let at = directory.gone_since(member.node, now)?;
+            (!directory.is_revoked(member.node)).then(|| (member.clone(), at))
+        });
+        left.collect()
+    }
+
+    /// When a node announced its departure, unless it has published a certificate since.
+    pub(crate) fn left_at(&self, node: NodeId) -> Option<UnixTime> {
+        self.directory().left_at(node)
+    }
+
+    /// Whether a member is about to vanish, like the node of a CI job.
+    pub(crate) fn is_temporary(&self, node: NodeId) -> bool {
+        self.directory().is_temporary(node)
+    }
+
+    /// Whether a node forked its log.
+    pub(crate) fn has_forked(&self, node: NodeId) -> bool {
+        self.directory().has_forked(node)
+    }
+
+    /// Whether a node was a CI job whose log is dropped.
+    pub(crate) fn is_forgotten(&self, node: NodeId) -> bool {
+        self.directory().is_forgotten(node)
+    }
+
+    pub(crate) fn is_revoked(&self, node: NodeId) -> bool {
+        self.directory().is_revoked(node)
+    }
+
+    /// Whether a node is revoked or has forked its log.
+    pub(crate) fn is_excluded(&self, node: NodeId) -> bool {
+        let directory = self.directory();
+        directory.is_revoked(node) || directory.has_forked(node)
+    }
+
+    /// Whether a member's program has an ability.
+    pub(crate) fn has_ability(&self, node: NodeId, ability: Abilities) -> bool {
+        self.directory().has_ability(node, ability)
+    }
+
+    /// Which copies a member takes.
+    pub(crate) fn copy_policy(&self, node: NodeId) -> CopyPolicy {
+        let presence = self.directory().presence(node);
+        presence.map(|presence| presence.policy).unwrap_or_default()
+    }
+
+    /// Whether a member has asked to be used only if no other can help.
+    pub(crate) fn is_paused(&self, node: NodeId) -> bool {
+        self.directory()
+            .presence(node)
+            .is_some_and(|presence| presence.is_paused)
+    }
+
+    pub(crate) fn is_wireless(&self, node: NodeId) -> bool {
+        self.directory()
+            .presence(node)
+            .is_some_and(|presence| presence.is_wireless)
+    }
+}

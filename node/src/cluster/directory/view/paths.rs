@@ -1,0 +1,181 @@
+//! The records of paths, and who holds them.
+
+use attic_p2p::directory::{Involvement, Standing};
+use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::log::LogError;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{NarTag, PathRecord, Record};
+use attic_p2p::wire::Object;
+use attic_store::pusher::Pushers;
+use attic_store::{NarHash, StorePathHash};
+
+use crate::cluster::directory::view::{DirectoryView, PAGE, PathKey, logged};
+
+impl DirectoryView {
+    /// Looks up a path by hash part. An unreadable log yields `None`.
+    pub(crate) fn path(&self, cache: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
+        let found = self.read(|directory, log| directory.path(log, cache, *hash));
+        logged(found).map(|(_, record)| record)
+    }
+
+    /// Like `path`, for one build of it.
+    pub(crate) fn build(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+        nar: NarTag,
+    ) -> Option<PathRecord> {
+        let found = self.read(|directory, log| directory.build(log, cache, *hash, nar));
+        logged(found).map(|(_, record)| record)
+    }
+
+    /// A record for each build of a path, beginning with the one on which the members settle.
+    pub(crate) fn builds(&self, cache: CacheId, hash: &StorePathHash) -> Vec<PathRecord> {
+        let Some(winner) = self.path(cache, hash) else {
+            return Vec::new();
+        };
+        let mut nars = self.directory().builds(cache, *hash);
+        nars.retain(|nar| *nar != NarTag::of(&winner.info.nar_hash));
+        let others = nars
+            .into_iter()
+            .filter_map(|nar| self.build(cache, hash, nar));
+        std::iter::once(winner).chain(others).collect()
+    }
+
+    /// A live record of a path, by a writer of the cache, whose signature is not checked.
+    pub(crate) fn unverified_path(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+    ) -> Option<PathRecord> {
+        let directory = self.directory();
+        let name = &directory.cache(cache)?.genesis.name;
+        let dots = directory.dots(cache, *hash).into_iter();
+        let dot = dots
+            .filter(|dot| directory.records_count(dot.node, name))
+            .min()?;
+        drop(directory);
+        self.path_of(dot)
+    }
+
+    /// A path of the cluster's cache with this NAR.
+    pub(crate) fn nar(&self, cache: CacheId, nar: &NarHash) -> Option<PathRecord> {
+        let found = self.read(|directory, log| directory.nar(log, cache, nar));
+        logged(found).map(|(_, record)| record)
+    }
+
+    /// The path record at `dot`, even if removed.
+    pub(crate) fn path_of(&self, dot: Dot) -> Option<PathRecord> {
+        match logged(self.read(|directory, log| directory.record(log, dot)))? {
+            Record::Path(path) => Some(path),
+            _ => None,
+        }
+    }
+
+    /// The live records of a path.
+    pub(crate) fn dots(&self, cache: CacheId, hash: &StorePathHash) -> Vec<Dot> {
+        self.directory().dots(cache, *hash)
+    }
+
+    /// The records that announce exactly this object for the path found by [`DirectoryView::nar`].
+    pub(crate) fn dots_of(&self, cache: CacheId, object: &Object) -> Vec<Dot> {
+        let Some(path) = self.nar(cache, &object.nar) else {
+            return Vec::new();
+        };
+        let mut dots = self.dots(cache, path.info.path.hash());
+        let has_it =
+            |path: PathRecord| (path.info.nar_hash, path.manifest) == (object.nar, object.manifest);
+        dots.retain(|dot| self.path_of(*dot).is_some_and(has_it));
+        dots
+    }
+
+    /// Whether the path has any live record.
+    pub(crate) fn is_announced(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        !self.dots(cache, hash).is_empty()
+    }
+
+    /// This node's live record for a path. An unreadable log yields `None`.
+    pub(crate) fn announced_here(&self, id: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
+        let record = self.read(|directory, log| {
+            let mut dots = directory.dots(id, *hash).into_iter();
+            logged(directory.record(log, dots.find(|dot| dot.node == self.me)?))
+        });
+        match record? {
+            Record::Path(path) => Some(path),
+            _ => None,
+        }
+    }
+
+    /// The segment in which this node last announced a path, even if it was removed since.
+    pub(crate) fn announced_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
+        self.directory().announced_at(self.me, cache, *hash)
+    }
+
+    /// See [`Directory::standing`](attic_p2p::directory::Directory::standing). In doubt the path is unverified, and so stays.
+    pub(crate) fn standing(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> Standing {
+        let standing = self.read(|directory, log| directory.standing(log, key, nar, pushed_at));
+        logged(standing.map(Some)).unwrap_or(Standing::Unverified)
+    }
+
+    /// See [`Directory::pushers`](attic_p2p::directory::Directory::pushers).
+    pub(crate) fn pushers(&self, key: PathKey, nar: &NarHash) -> Pushers {
+        let pushers = self.read(|directory, log| directory.pushers(log, key, nar));
+        logged(pushers.map(Some)).unwrap_or_default()
+    }
+
+    /// See [`Directory::involvement`](attic_p2p::directory::Directory::involvement).
+    pub(crate) fn involvement(
+        &self,
+        key: PathKey,
+        member: NodeId,
+    ) -> Result<(Involvement, u64), LogError> {
+        self.read(|directory, log| directory.involvement(log, key, member))
+    }
+
+    /// See [`Directory::last_push`](attic_p2p::directory::Directory::last_push).
+    pub(crate) fn last_push(&self, cache: CacheId, hash: &StorePathHash) -> UnixTime {
+        let last = self.read(|directory, log| directory.last_push(log, cache, *hash));
+        logged(last.map(Some)).unwrap_or(UnixTime(0))
+    }
+
+    /// See [`Directory::push_time`](attic_p2p::directory::Directory::push_time).
+    pub(crate) fn push_time(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+        now: UnixTime,
+    ) -> UnixTime {
+        self.directory().push_time(cache, *hash, now)
+    }
+
+    /// See [`Directory::accepts_answer`](attic_p2p::directory::Directory::accepts_answer).
+    pub(crate) fn accepts_answer(&self, record: &PathRecord) -> bool {
+        self.directory().accepts_answer(record)
+    }
+
+    /// The announced holders of a NAR, excluding this node.
+    pub(crate) fn holders(&self, nar: &NarHash) -> Vec<NodeId> {
+        let mut holders = self.directory().holders(NarTag::of(nar));
+        holders.retain(|node| *node != self.me);
+        holders
+    }
+
+    /// Looks at every path that a cache has.
+    pub(crate) fn each_path(&self, cache: CacheId, mut look: impl FnMut(&PathRecord)) {
+        let records = self
+            .hashes(cache)
+            .filter_map(|hash| self.path(cache, &hash));
+        records.for_each(|record| look(&record));
+    }
+
+    /// Scans the paths of a cache, paged to keep the directory lock short.
+    pub(crate) fn hashes(&self, cache: CacheId) -> impl Iterator<Item = StorePathHash> {
+        let page = move |after| Some(self.directory().paths(cache, after, PAGE));
+        std::iter::successors(page(None), move |before| page(Some(*before.last()?))).flatten()
+    }
+
+    /// A full scan.
+    pub(crate) fn count_paths(&self, cache: CacheId) -> u64 {
+        self.hashes(cache).count() as u64
+    }
+}

@@ -1,0 +1,96 @@
+//! What members and tokens may do.
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::membership::scopes::{Pattern, Scopes};
+use attic_p2p::membership::time::UnixTime;
+use attic_store::CacheName;
+
+use crate::api::token::TokenId;
+use crate::cluster::directory::view::DirectoryView;
+
+impl DirectoryView {
+    pub(crate) fn may_read(&self, node: NodeId, cache: CacheId) -> bool {
+        self.may(node, cache, Scopes::may_know)
+    }
+
+    /// Like `may_read` for each node, under one lock.
+    pub(crate) fn retain_readers(&self, nodes: &mut Vec<NodeId>, cache: CacheId) {
+        let directory = self.directory();
+        let config = directory.cache(cache);
+        nodes.retain(|node| match (directory.scopes(*node), &config) {
+            (Some(scopes), Some(config)) => scopes.may_know(&config.genesis.name),
+            _ => false,
+        });
+    }
+
+    /// How many members may read a cache of the cluster.
+    pub(crate) fn readers(&self, cache: CacheId) -> u64 {
+        let may_read = |member: &&Certificate| self.may_read(member.node, cache);
+        self.members().iter().filter(may_read).count() as u64
+    }
+
+    /// Whether a member may read every cache.
+    pub(crate) fn may_read_any(&self, node: NodeId) -> bool {
+        self.member(node).is_some_and(|member| {
+            let scopes = &member.scopes;
+            let mut patterns = scopes.read().iter().chain(scopes.write());
+            patterns.any(|pattern| *pattern == Pattern::any())
+        })
+    }
+
+    pub(crate) fn may_write(&self, node: NodeId, cache: CacheId) -> bool {
+        self.may(node, cache, Scopes::may_write)
+    }
+
+    /// Whether a member may write a cache with this name, existing or not.
+    pub(crate) fn may_write_name(&self, node: NodeId, name: &CacheName) -> bool {
+        let directory = self.directory();
+        directory
+            .scopes(node)
+            .is_some_and(|scopes| scopes.may_write(name))
+    }
+
+    /// Whether a member is entitled to a cache's signing key.
+    pub(crate) fn may_sign(&self, node: NodeId, cache: CacheId) -> bool {
+        self.may_write(node, cache) && !self.is_keyless_in_logs(node)
+    }
+
+    /// Whether a member may sign for every cache, present or future.
+    pub(crate) fn may_sign_any(&self, node: NodeId) -> bool {
+        let directory = self.directory();
+        !directory.is_keyless_in_logs(node)
+            && directory
+                .scopes(node)
+                .is_some_and(|scopes| scopes.write().contains(&Pattern::any()))
+    }
+
+    /// Whether a member was invited or set with `--no-key`.
+    pub(crate) fn is_keyless_in_logs(&self, node: NodeId) -> bool {
+        self.directory().is_keyless_in_logs(node)
+    }
+
+    /// Whether a member has been given rights that it has not taken up yet.
+    pub(crate) fn has_pending_rights(&self, node: NodeId) -> bool {
+        let directory = self.directory();
+        let Some(rights) = directory.rights(node) else {
+            return false;
+        };
+        directory
+            .member(node)
+            .is_some_and(|certificate| rights.value().exceed(certificate))
+    }
+
+    /// The members that revoked a token or subject, and the revocation times.
+    pub(crate) fn token_revokers(&self, mark: &TokenId) -> Vec<(NodeId, UnixTime)> {
+        self.directory().token_revokers(mark.as_bytes())
+    }
+
+    fn may(&self, node: NodeId, cache: CacheId, may: fn(&Scopes, &CacheName) -> bool) -> bool {
+        let directory = self.directory();
+        let (Some(scopes), Some(config)) = (directory.scopes(node), directory.cache(cache)) else {
+            return false;
+        };
+        may(scopes, &config.genesis.name)
+    }
+}
