@@ -8,7 +8,7 @@
 //!
 //! - a node's **identity** is its ed25519 key ([`identity`]); its public half names it everywhere;
 //! - a **certificate** makes it a member of a cluster, with scopes ([`membership`]); without one it
-//!   does not get past the handshake ([`gate`]);
+//!   does not get past the handshake ([`transport::gate`]);
 //! - every node writes a signed **log** ([`segment`], [`record`]); the [`directory`] is derived
 //!   from all logs, and a [`replica`] syncs them by gossip and reconciliation ([`reconcile`]);
 //! - each keeper writes a **journal** ([`journal`]) to the bucket, and a **collector**
@@ -18,7 +18,7 @@
 //!   requests, in the frames of [`wire`];
 //! - a **promise** binds a member to keep a path, and [`copies`] decides who is asked for one;
 //! - a **claim** tells the others that a member is building a derivation ([`builds`]);
-//! - the [`network`] is the one task that owns all connections.
+//! - the [`network`] is the one task that owns all connections, each built on the [`transport`].
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -36,7 +36,6 @@
 pub mod buffered_log;
 pub mod builds;
 pub mod bulk;
-mod circuits;
 pub mod collector;
 pub mod control;
 pub mod copies;
@@ -45,7 +44,6 @@ pub mod directory;
 pub mod fetch;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
-pub mod gate;
 pub mod handover;
 pub mod identity;
 pub mod ids;
@@ -55,31 +53,24 @@ pub mod link_speed;
 pub mod log;
 pub mod member_list;
 pub mod membership;
-mod meter;
 mod multiaddr;
-mod muxer;
 pub mod network;
 mod peer_state;
 pub mod peer_stats;
 pub mod placement;
 pub mod private;
-mod probe;
 pub mod progress;
 pub mod provider;
 mod raw_record;
 pub mod reconcile;
 pub mod record;
 mod relay_search;
-mod relay_server;
 pub mod replica;
 pub mod request_queue;
 pub mod segment;
-mod send_queue;
 pub mod signed;
-mod tap;
-mod tcp;
 pub mod time;
-pub mod upgrade;
+pub mod transport;
 pub mod wire;
 
 pub use libp2p::Multiaddr;

@@ -19,7 +19,6 @@ use tokio::time::timeout;
 use crate::bulk::{BulkStream, OpenError};
 use crate::control::{REQUEST_DEADLINE, REQUEST_LEN_MAX};
 use crate::dialer::{NEED_PATIENCE, NEED_STEP};
-use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::link::{Link, Links};
@@ -28,6 +27,7 @@ use crate::network::command::{Command, Request};
 use crate::network::supervisor::Supervisor;
 use crate::network::swarm::state::NetworkState;
 use crate::request_queue::Slot;
+use crate::transport::gate::Gate;
 
 pub use crate::network::error::{DialError, PublishError, RequestError, StartError};
 pub use crate::network::event::{Direction, GossipToken, Misbehaviour, NetworkEvent};

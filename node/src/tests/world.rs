@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use attic_p2p::bulk::BulkStream;
 use attic_p2p::fetch::Tier;
-use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::link_speed::Answer;
 use attic_p2p::network::{Network, NetworkOptions};
+use attic_p2p::transport::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::wire::{BaseName, Object};
 pub(super) use attic_store::seed::noise;
 use attic_store::{Lease, NarHash, Options, PathInfo, Store, StorePath, StorePathHash};

@@ -23,7 +23,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 
-use crate::gate::{self, Gate, GateResponse};
 use crate::ids::NodeId;
 use crate::membership::address::Address;
 use crate::membership::certificate::{Certificate, DelegationUse, Holder, Issuer};
@@ -37,6 +36,7 @@ use crate::membership::rights::MemberRights;
 use crate::membership::sealing::SealingKey;
 use crate::membership::time::UnixTime;
 use crate::signed::Signed;
+use crate::transport::gate::{self, Gate, GateResponse};
 
 /// How long after expiry an issuer still renews a certificate from an open ticket.
 pub const RENEWAL_GRACE: Duration = Duration::from_secs(180 * 24 * 60 * 60);

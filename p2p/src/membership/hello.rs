@@ -11,7 +11,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::gate::GATE_MESSAGE_LEN_MAX;
 use crate::ids::{ClusterId, NodeId};
 use crate::membership::certificate::Certificate;
 use crate::membership::invite::InviteKey;
@@ -19,6 +18,7 @@ use crate::membership::revocation::Revocation;
 use crate::membership::sealing::SealingKey;
 use crate::membership::{VERSION, bounded};
 use crate::signed::{Signed, Statement};
+use crate::transport::gate::GATE_MESSAGE_LEN_MAX;
 
 pub use crate::membership::refusal::Refusal;
 

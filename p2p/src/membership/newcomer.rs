@@ -6,10 +6,10 @@
 
 use futures::future::{BoxFuture, ready};
 
-use crate::gate::{self, Gate, GateResponse};
 use crate::ids::NodeId;
 use crate::membership::gate::{GateState, MemberGate, check_hello};
 use crate::membership::hello::{Credential, Hello, Refusal, Reply};
+use crate::transport::gate::{self, Gate, GateResponse};
 
 /// Asks for admission, whichever side has dialed. Never admits another newcomer.
 pub struct NewcomerGate<S>(MemberGate<S>);

@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::gate::GATE_MESSAGE_LEN_MAX;
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::membership::bounded;
 use crate::signed::{Signed, Statement};
+use crate::transport::gate::GATE_MESSAGE_LEN_MAX;
 
 /// What one start of a node knows of its other starts, and of those of its peers.
 pub struct Starts {

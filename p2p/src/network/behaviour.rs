@@ -20,8 +20,8 @@ use crate::dialer::OUTBOUND_MAX;
 use crate::identity::Identity;
 use crate::network::error::StartError;
 use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX};
-use crate::probe::Probe;
-use crate::relay_server::{RESERVATIONS_MAX, RelayServer};
+use crate::transport::probe::Probe;
+use crate::transport::relay_server::{RESERVATIONS_MAX, RelayServer};
 use crate::{bulk, control};
 
 /// Identifies the protocol generation. A number follows that lets peers detect a restart.

@@ -5,8 +5,8 @@ use std::io;
 use libp2p::Multiaddr;
 use thiserror::Error;
 
-use crate::gate::Refusal;
 use crate::ids::NodeId;
+use crate::transport::gate::Refusal;
 
 /// Why a network does not start.
 #[derive(Debug, Error)]

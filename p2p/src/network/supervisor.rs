@@ -24,16 +24,16 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::circuits::Circuits;
-use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::network::behaviour::Behaviour;
 use crate::network::command::Command;
 use crate::network::error::StartError;
 use crate::network::swarm::state::NetworkState;
 use crate::network::swarm::{End, Task};
-use crate::tcp::{PunchPort, Tcp};
-use crate::upgrade;
+use crate::transport::circuits::Circuits;
+use crate::transport::gate::Gate;
+use crate::transport::tcp::{PunchPort, Tcp};
+use crate::transport::upgrade;
 
 /// Initial and maximum restart delay. The delay doubles with each panic.
 const BACKOFF: Backoff = Backoff {

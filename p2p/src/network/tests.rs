@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::*;
-use crate::upgrade::tests::{OpenGate, connect};
+use crate::transport::upgrade::tests::{OpenGate, connect};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 

@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use attic_p2p::gate::{Gate, GateResponse};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::address::Address;
@@ -24,6 +23,7 @@ use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::membership::{Role, VERSION};
 use attic_p2p::signed::Signed;
+use attic_p2p::transport::gate::{Gate, GateResponse};
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 

@@ -7,7 +7,6 @@ use attic_p2p::bulk::{
     BulkReceiver, BulkSender, BulkStream, FRAME_LEN_MAX, OpenError, STREAMS_OUT_MAX,
 };
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
-use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{
@@ -15,7 +14,8 @@ use attic_p2p::network::{
     RequestError, StartError, Topic, Verdict,
 };
 use attic_p2p::request_queue::Slot;
-use attic_p2p::upgrade::with_streams;
+use attic_p2p::transport::gate::{Gate, GateResponse, Refusal};
+use attic_p2p::transport::upgrade::with_streams;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt, join, ready};

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::fetch::Tier;
-use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{DialError, NetworkEvent, NetworkOptions, PeerInfo};
 use attic_p2p::request_queue::Slot;
+use attic_p2p::transport::gate::{Gate, GateResponse, Refusal};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
 use libp2p::Multiaddr;

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use attic_p2p::directory::Directory;
-use attic_p2p::gate::Gate;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::{Certificate, Holder};
@@ -16,6 +15,7 @@ use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::Signed;
+use attic_p2p::transport::gate::Gate;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use attic_p2p::gate::Gate;
 use attic_p2p::identity::Identity;
-use attic_p2p::upgrade::with_streams;
+use attic_p2p::transport::gate::Gate;
+use attic_p2p::transport::upgrade::with_streams;
 use futures::AsyncWrite;
 use futures::future::{join, join_all};
 use libp2p::Multiaddr;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::Multiaddr;
-use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::starts::Starts;
 use attic_p2p::network::{Network, Status};
+use attic_p2p::transport::gate::{Gate, GateResponse, Refusal};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 

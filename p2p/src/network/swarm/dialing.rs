@@ -17,7 +17,7 @@ use crate::network::error::DialError;
 use crate::network::swarm::peers::Peer;
 use crate::network::swarm::resolve::{is_named, resolve};
 use crate::network::swarm::{Attempt, Task};
-use crate::upgrade::UpgradeError;
+use crate::transport::upgrade::UpgradeError;
 
 impl Task<'_> {
     /// Makes the attempts that are due, directly and through relays.

@@ -14,9 +14,9 @@ use crate::network::behaviour::OLDER_PROTOCOL_VERSION;
 use crate::network::command::Command;
 use crate::network::event::Direction;
 use crate::network::status::PeerInfo;
-use crate::probe::SURPLUS_AFTER;
 use crate::progress::FAR_ROUND_TRIP;
-use crate::relay_server::{CIRCUITS_PER_OLDER_PEER_MAX, CIRCUITS_PER_PEER_MAX};
+use crate::transport::probe::SURPLUS_AFTER;
+use crate::transport::relay_server::{CIRCUITS_PER_OLDER_PEER_MAX, CIRCUITS_PER_PEER_MAX};
 
 /// Pings in a row that must fail for a connection to count as dead.
 const PINGS_MISSED_MAX: u32 = 2;

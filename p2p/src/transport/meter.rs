@@ -8,7 +8,7 @@ use futures::AsyncWrite;
 use tokio::time::Instant;
 
 use crate::link::Link;
-use crate::tap::{Hook, Written};
+use crate::transport::tap::{Hook, Written};
 
 #[derive(Clone, Default)]
 pub(crate) struct Meter {

@@ -23,8 +23,8 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpStream;
 
 use crate::multiaddr::bare;
-use crate::send_queue::SocketLimit;
-use crate::tap::{Hook, Tap};
+use crate::transport::send_queue::SocketLimit;
+use crate::transport::tap::{Hook, Tap};
 
 /// A dial that asks for [`PortUse::Reuse`] leaves from the [`PunchPort`], if there is one.
 #[derive(Default)]

@@ -33,16 +33,16 @@ use libp2p::{PeerId, noise};
 use thiserror::Error;
 use tokio::time::timeout;
 
-use crate::circuits::Circuits;
-use crate::gate::{GATE_MESSAGE_LEN_MAX, Gate, Refusal};
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::link::Links;
-use crate::meter::Meter;
-use crate::muxer::Yamux;
-use crate::relay_server::CIRCUITS_PER_PEER_MAX;
-use crate::tap::{Hook, Tap};
-use crate::tcp::Tcp;
+use crate::transport::circuits::Circuits;
+use crate::transport::gate::{GATE_MESSAGE_LEN_MAX, Gate, Refusal};
+use crate::transport::meter::Meter;
+use crate::transport::muxer::Yamux;
+use crate::transport::relay_server::CIRCUITS_PER_PEER_MAX;
+use crate::transport::tap::{Hook, Tap};
+use crate::transport::tcp::Tcp;
 
 /// The protocol name of the secured upgrade.
 const PROTOCOL: &str = "/attic-node/noise/1";

@@ -7,7 +7,7 @@ use libp2p::core::Endpoint;
 use libp2p::core::transport::{DialOpts, PortUse};
 
 use super::*;
-use crate::gate::GateResponse;
+use crate::transport::gate::GateResponse;
 
 /// A gate that admits everybody.
 pub(crate) struct OpenGate;

@@ -15,8 +15,8 @@ use libp2p::core::muxing::{StreamMuxer, StreamMuxerEvent};
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
 use yamux::{Connection, ConnectionError, DEFAULT_CREDIT, Mode, Stream};
 
-use crate::send_queue::{FrameLimit, NoiseLimit};
-use crate::tap::{Hook, Tap};
+use crate::transport::send_queue::{FrameLimit, NoiseLimit};
+use crate::transport::tap::{Hook, Tap};
 use crate::wire::CREDIT_WINDOW;
 
 /// The upgrade of a connection to a [`Muxer`].

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use futures::AsyncWrite;
 use libp2p::tcp::tokio::TcpStream;
 
-use crate::tap::{Hook, Written};
+use crate::transport::tap::{Hook, Written};
 
 /// Cuts the writes of a stream to the connection's present length of frames.
 #[derive(Clone, Default)]

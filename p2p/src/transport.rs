@@ -1,0 +1,21 @@
+//! The layers of one connection, below the [`network`](crate::network).
+//!
+//! | module | |
+//! |---|---|
+//! | [`upgrade`] | stacks the layers: TCP or a circuit, noise, the gate, yamux |
+//! | `tcp`, `circuits` | carry the bytes, directly or through a relay |
+//! | [`gate`] | admits or refuses the peer |
+//! | `muxer` | divides a connection into streams |
+//! | `meter`, `send_queue` | measure the bytes and limit their queues, each through a `tap` |
+//! | `probe`, `relay_server` | find out whether this node can be reached, and relay for those that cannot |
+
+pub(crate) mod circuits;
+pub mod gate;
+mod meter;
+mod muxer;
+pub(crate) mod probe;
+pub(crate) mod relay_server;
+mod send_queue;
+mod tap;
+pub(crate) mod tcp;
+pub mod upgrade;
