@@ -4,8 +4,8 @@
 //! each one request and one response of bounded length:
 //!
 //! 1. [`SyncRequest::Hello`] with a hash of all its log ends. Equal: done. Otherwise the answer has one
-//!    hash for each of 64 buckets of nodes.
-//! 2. [`SyncRequest::Tips`] for the buckets that differ: the ends of the logs in them.
+//!    hash for each of 64 groups of nodes.
+//! 2. [`SyncRequest::Tips`] for the groups that differ: the ends of the logs in them.
 //! 3. [`SyncRequest::Pull`] of the segments that are missing, as often as needed.
 //!
 //! Nodes with equal tips have equal logs and should have folded equal states. They occasionally
@@ -30,8 +30,8 @@ pub const REQUEST_LEN_MAX: usize = 64 * 1024;
 /// Longest response, in bytes.
 pub const RESPONSE_LEN_MAX: usize = 512 * 1024;
 
-/// Number of buckets nodes are put in.
-pub const BUCKETS: usize = 64;
+/// Number of groups nodes are put in.
+pub const GROUPS: usize = 64;
 
 /// Most ranges of segments in one request.
 pub const RANGES_MAX: usize = 1024;
@@ -46,10 +46,10 @@ pub enum SyncRequest {
         /// Whether the other side may ask back.
         sync_back: bool,
     },
-    /// The ends of the logs in these buckets: bit `n` for bucket `n`.
+    /// The ends of the logs in these groups: bit `n` for group `n`.
     Tips {
-        /// One bit for each bucket.
-        buckets: u64,
+        /// One bit for each group.
+        groups: u64,
     },
     /// These segments, as many as fit.
     Pull {
@@ -98,8 +98,8 @@ pub enum SyncResponse {
     Hello {
         /// The number of the last segment the responder has of the requester's own log.
         yours: u64,
-        /// A hash of each bucket; `None` if the summaries match.
-        buckets: Option<Vec<u64>>,
+        /// A hash of each group; `None` if the summaries match.
+        groups: Option<Vec<u64>>,
         /// Whether the responder has never caught up with its cluster. One more byte at the end,
         /// which older versions ignore.
         is_joining: bool,
@@ -108,7 +108,7 @@ pub enum SyncResponse {
     Tips {
         /// Ends of logs.
         tips: Vec<TipHint>,
-        /// Buckets that did not fit any more: to be asked for again.
+        /// Groups that did not fit any more: to be asked for again.
         left: u64,
     },
     /// To [`SyncRequest::Pull`]: segments in wire form. Fewer than asked for if they do not fit or are not
@@ -141,52 +141,52 @@ impl From<&LogTip> for TipHint {
     }
 }
 
-/// Hashes of all log ends, by bucket and together.
+/// Hashes of all log ends, by group and together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// The hash over all buckets.
+    /// The hash over all groups.
     pub all: u64,
-    /// The hash of each bucket.
-    pub buckets: [u64; BUCKETS],
+    /// The hash of each group.
+    pub groups: [u64; GROUPS],
 }
 
 impl Summary {
     /// Summarises `tips`, which must be sorted by node.
     pub fn of(tips: &[LogTip]) -> Summary {
-        let mut hashers = vec![blake3::Hasher::new(); BUCKETS];
+        let mut hashers = vec![blake3::Hasher::new(); GROUPS];
         for tip in tips {
-            let hasher = &mut hashers[bucket(&tip.node)];
+            let hasher = &mut hashers[group(&tip.node)];
             hasher.update(tip.node.as_bytes());
             hasher.update(&tip.seq.to_le_bytes());
             hasher.update(tip.id.as_bytes());
         }
-        let mut buckets = [0; BUCKETS];
+        let mut groups = [0; GROUPS];
         let mut all = blake3::Hasher::new();
-        for (sum, hasher) in buckets.iter_mut().zip(&hashers) {
+        for (sum, hasher) in groups.iter_mut().zip(&hashers) {
             *sum = first_u64(hasher);
             all.update(&sum.to_le_bytes());
         }
         let all = first_u64(&all);
-        Summary { all, buckets }
+        Summary { all, groups }
     }
 
-    /// The buckets that differ from `others`, as a mask for [`SyncRequest::Tips`].
+    /// The groups that differ from `others`, as a mask for [`SyncRequest::Tips`].
     pub fn differing(&self, others: &[u64]) -> u64 {
-        let pairs = self.buckets.iter().zip(others).enumerate();
+        let pairs = self.groups.iter().zip(others).enumerate();
         let differing = pairs.filter(|(_, (mine, other))| mine != other);
-        differing.fold(0, |bits, (bucket, _)| bits | 1 << bucket)
+        differing.fold(0, |bits, (group, _)| bits | 1 << group)
     }
 }
 
-/// The ends of the logs in `buckets`, as many as a response takes, and the buckets left over.
-pub(crate) fn tips_in(tips: &[LogTip], buckets: u64) -> (Vec<TipHint>, u64) {
+/// The ends of the logs in `groups`, as many as a response takes, and the groups left over.
+pub(crate) fn tips_in(tips: &[LogTip], groups: u64) -> (Vec<TipHint>, u64) {
     let mut hints = Vec::new();
     let mut left = 0;
-    for number in (0..BUCKETS).filter(|number| buckets & 1 << number != 0) {
-        let of_bucket = tips.iter().filter(|tip| bucket(&tip.node) == number);
+    for number in (0..GROUPS).filter(|number| groups & 1 << number != 0) {
+        let of_group = tips.iter().filter(|tip| group(&tip.node) == number);
         let before = hints.len();
-        hints.extend(of_bucket.map(TipHint::from));
-        // A single bucket always fits: there are at most 2^19 nodes, 8,192 to a bucket.
+        hints.extend(of_group.map(TipHint::from));
+        // A single group always fits: there are at most 2^19 nodes, 8,192 to a group.
         if before > 0 && hints.len() > TIPS_MAX {
             hints.truncate(before);
             left |= 1 << number;
@@ -196,14 +196,14 @@ pub(crate) fn tips_in(tips: &[LogTip], buckets: u64) -> (Vec<TipHint>, u64) {
     (hints, left)
 }
 
-/// The bucket of `node`, as a mask for [`SyncRequest::Tips`].
-pub fn bucket_of(node: &NodeId) -> u64 {
-    1 << bucket(node)
+/// The group of `node`, as a mask for [`SyncRequest::Tips`].
+pub fn group_of(node: &NodeId) -> u64 {
+    1 << group(node)
 }
 
-fn bucket(node: &NodeId) -> usize {
+fn group(node: &NodeId) -> usize {
     // The last byte of a key has a sign bit in it; the first is uniform.
-    usize::from(node.as_bytes()[0]) % BUCKETS
+    usize::from(node.as_bytes()[0]) % GROUPS
 }
 
 fn first_u64(hasher: &blake3::Hasher) -> u64 {
@@ -249,8 +249,8 @@ impl SyncResponse {
     pub fn encode(&self) -> Bytes {
         let len = |segment: &Bytes| segment.len() as u16;
         let head = match self {
-            SyncResponse::Hello { yours, buckets, .. } => {
-                ResponseHead::Hello(*yours, buckets.clone())
+            SyncResponse::Hello { yours, groups, .. } => {
+                ResponseHead::Hello(*yours, groups.clone())
             }
             SyncResponse::Tips { tips, left } => ResponseHead::Tips(tips.clone(), *left),
             SyncResponse::Segments(segments) => {
@@ -281,9 +281,9 @@ impl SyncResponse {
             hashes => Ok(hashes),
         };
         Ok(match head {
-            ResponseHead::Hello(yours, buckets) => SyncResponse::Hello {
+            ResponseHead::Hello(yours, groups) => SyncResponse::Hello {
                 yours,
-                buckets: exactly(BUCKETS, buckets)?,
+                groups: exactly(GROUPS, groups)?,
                 is_joining: rest.first() == Some(&JOINING),
             },
             ResponseHead::Tips(tips, left) => SyncResponse::Tips { tips, left },
@@ -371,7 +371,7 @@ mod tests {
                 summary: 7,
                 sync_back: true,
             },
-            SyncRequest::Tips { buckets: 5 },
+            SyncRequest::Tips { groups: 5 },
             SyncRequest::Pull {
                 ranges: vec![Range {
                     node,
@@ -390,12 +390,12 @@ mod tests {
         for response in [
             SyncResponse::Hello {
                 yours: 3,
-                buckets: Some(vec![1; BUCKETS]),
+                groups: Some(vec![1; GROUPS]),
                 is_joining: false,
             },
             SyncResponse::Hello {
                 yours: 3,
-                buckets: None,
+                groups: None,
                 is_joining: true,
             },
             SyncResponse::Tips {
@@ -411,14 +411,14 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_shows_in_its_bucket_alone() {
+    fn a_difference_shows_in_its_group_alone() {
         let mut tips: Vec<LogTip> = (0..1000).map(|node| tip(node * 64, 1)).collect();
         let before = Summary::of(&tips);
-        assert_eq!(before.differing(&Summary::of(&tips).buckets), 0);
+        assert_eq!(before.differing(&Summary::of(&tips).groups), 0);
         tips[500].seq += 1;
         let after = Summary::of(&tips);
         assert_ne!(before.all, after.all);
-        let differing = before.differing(&after.buckets);
+        let differing = before.differing(&after.groups);
         assert_eq!(differing.count_ones(), 1);
         let (hints, left) = tips_in(&tips, differing);
         assert!(hints.contains(&TipHint::from(&tips[500])));
@@ -436,16 +436,16 @@ mod tests {
             summary: mine.all,
             sync_back: true,
         };
-        let buckets = Some(theirs.buckets.to_vec());
+        let groups = Some(theirs.groups.to_vec());
         let welcome = SyncResponse::Hello {
             yours: 1,
-            buckets,
+            groups,
             is_joining: false,
         };
-        let buckets = mine.differing(&theirs.buckets);
-        let (tips, left) = tips_in(&other, buckets);
+        let groups = mine.differing(&theirs.groups);
+        let (tips, left) = tips_in(&other, groups);
         let response = SyncResponse::Tips { tips, left };
-        let asked = hello.encode().len() + SyncRequest::Tips { buckets }.encode().len();
+        let asked = hello.encode().len() + SyncRequest::Tips { groups }.encode().len();
         let answered = welcome.encode().len() + response.encode().len();
         assert!(asked + answered <= 2700, "{} bytes", asked + answered);
     }
@@ -453,15 +453,15 @@ mod tests {
     #[test]
     fn many_log_ends_come_in_portions() {
         let tips: Vec<LogTip> = (0..u16::MAX).map(|node| tip(node, 1 << 31)).collect();
-        let mut buckets = u64::MAX;
+        let mut groups = u64::MAX;
         let mut seen = 0;
-        while buckets != 0 {
-            let (tips, left) = tips_in(&tips, buckets);
+        while groups != 0 {
+            let (tips, left) = tips_in(&tips, groups);
             seen += tips.len();
-            assert!(left.count_ones() < buckets.count_ones());
+            assert!(left.count_ones() < groups.count_ones());
             let response = SyncResponse::Tips { tips, left };
             assert!(response.encode().len() <= RESPONSE_LEN_MAX);
-            buckets = left;
+            groups = left;
         }
         assert_eq!(seen, tips.len());
     }

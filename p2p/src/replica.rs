@@ -8,7 +8,7 @@
 //! difference ([`crate::reconcile`]) on connect, three times a minute with a random peer, when a
 //! segment arrives before its predecessors, and when gossip to a peer was dropped.
 //!
-//! **Own log.** Writing two segments with one number is a fork and gets the node quarantined
+//! **Own log.** Writing two segments with one number is a fork and gets the node excluded
 //! forever. A node whose disk was rolled back would do this unknowingly, so it first asks a peer
 //! for the tip of its own log and fetches any lost segments; see [`Replica::is_starting`].
 //!
@@ -33,8 +33,8 @@ use crate::membership::certificate::Certificate;
 use crate::membership::genesis::Genesis;
 use crate::record::Record;
 use crate::replica::checkpoint_parts::Checkpoint;
-use crate::replica::outbox::{Outbox, Staged};
 use crate::replica::peers::{Lags, Sync};
+use crate::replica::record_queue::{RecordQueue, Staged};
 use crate::replica::repair_state::Repair;
 use crate::replica::waiting::Waiting;
 use crate::segment::{ForkProof, Segment, SegmentKind};
@@ -47,10 +47,10 @@ pub use crate::replica::repair_state::Repairs;
 mod checkpoint;
 mod checkpoint_parts;
 mod lag;
-mod outbox;
 mod pace;
 mod peers;
 mod pull;
+mod record_queue;
 mod repair;
 mod repair_state;
 mod sync;
@@ -66,8 +66,8 @@ mod write;
 ///
 /// | file | changes |
 /// |---|---|
-/// | this one | `phase`; fills `outbox`; puts segments into `log` and `directory`, or into `waiting` |
-/// | `write.rs`, `checkpoint.rs` | empty `outbox` and `checkpoint` into `staged`; plan the scans |
+/// | this one | `phase`; fills `queue`; puts segments into `log` and `directory`, or into `waiting` |
+/// | `write.rs`, `checkpoint.rs` | empty `queue` and `checkpoint` into `staged`; plan the scans |
 /// | `sync.rs`, `pull.rs`, `lag.rs` | `sync` (the sessions with peers) and `lags` |
 /// | `repair.rs`, `repair/compare.rs` | `repair`; replace a damaged segment, or the whole `directory` |
 pub struct Replica<L> {
@@ -79,7 +79,7 @@ pub struct Replica<L> {
     phase: Phase,
     /// Whether this node had never caught up with its cluster when it started.
     is_newcomer: bool,
-    outbox: Outbox,
+    queue: RecordQueue,
     staged: Option<Staged>,
     checkpoint: Option<Checkpoint>,
     waiting: Waiting,
@@ -204,7 +204,7 @@ pub enum Action {
         /// A human-readable reason.
         why: String,
     },
-    /// Records of [`Event::Local`] that were refused because they cannot be written or the outbox
+    /// Records of [`Event::Local`] that were refused because they cannot be written or the queue
     /// is full.
     Rejected(Vec<Record>),
     /// The outcome of an [`Event::Commit`].
@@ -235,7 +235,7 @@ pub enum Verdict {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
     /// Bytes of records that are not written yet.
-    pub outbox_bytes: usize,
+    pub queued_bytes: usize,
     /// Bytes of segments that came before their predecessors.
     pub waiting_bytes: usize,
     /// Active sync sessions started by this node.
@@ -244,7 +244,7 @@ pub struct Backlog {
 
 impl Backlog {
     /// Most bytes of records that wait to be written; more are rejected.
-    pub const OUTBOX_BYTES_MAX: usize = outbox::WAITING_BYTES_MAX;
+    pub const QUEUED_BYTES_MAX: usize = record_queue::WAITING_BYTES_MAX;
     /// Most bytes of segments that wait for others; when they are reached, all are dropped.
     pub const WAITING_BYTES_MAX: usize = waiting::BYTES_MAX;
     /// Maximum concurrent sync sessions.
@@ -289,7 +289,7 @@ impl<L: Log> Replica<L> {
             log,
             phase,
             is_newcomer: false,
-            outbox: Outbox::default(),
+            queue: RecordQueue::default(),
             staged: None,
             checkpoint: None,
             waiting: Waiting::default(),
@@ -332,7 +332,7 @@ impl<L: Log> Replica<L> {
             Event::Local(records) => _ = self.publish(now, records),
             Event::Commit { id, records } => {
                 if self.publish(now, records) {
-                    self.outbox.add_receipt(id);
+                    self.queue.add_receipt(id);
                 } else {
                     let is_logged = false;
                     self.actions.push(Action::Receipt { id, is_logged });
@@ -407,7 +407,7 @@ impl<L: Log> Replica<L> {
     /// Pending work, for metrics.
     pub fn backlog(&self) -> Backlog {
         Backlog {
-            outbox_bytes: self.outbox.bytes,
+            queued_bytes: self.queue.bytes,
             waiting_bytes: self.waiting.bytes,
             sessions: self.sync.sessions.len(),
         }
@@ -437,7 +437,7 @@ impl<L: Log> Replica<L> {
             Phase::Starting { since, damaged, .. } if !damaged => {
                 since.and_then(|since| Some(since.plus(self.start_timeout()?)))
             }
-            Phase::Running if self.staged.is_none() => self.outbox.due_at(),
+            Phase::Running if self.staged.is_none() => self.queue.due_at(),
             Phase::Starting { .. } | Phase::Running | Phase::Retired => None,
         };
         let repair = self.repair.next_wake(self.sync.has_peers());
@@ -531,7 +531,7 @@ impl<L: Log> Replica<L> {
             {
                 self.certificate = certificate.clone();
             }
-            if !self.outbox.push(now, &record) {
+            if !self.queue.push(now, &record) {
                 rejected.push(record);
             }
         }
@@ -565,21 +565,21 @@ impl<L: Log> Replica<L> {
     }
 
     fn is_nearly_full(&self) -> bool {
-        let waits = self.outbox.bytes as u64;
+        let waits = self.queue.bytes as u64;
         // New records follow the checkpoint, which replaces the rest of the log.
         let len = match &self.checkpoint {
             Some(checkpoint) => checkpoint.len_bytes,
             None => self.log.len_bytes(self.me),
         };
-        !self.outbox.has_room() || len + waits >= self.log_len_max / 8 * 7
+        !self.queue.has_room() || len + waits >= self.log_len_max / 8 * 7
     }
 
     /// Writes the fork proofs, revocations and lists of ended jobs that this node knows but no log has (*uncarried*).
     fn publish_uncarried(&mut self, now: Millis) {
-        if self.outbox.bytes == 0 {
+        if self.queue.bytes == 0 {
             for record in self.directory.uncarried() {
                 // A record that does not fit stays uncarried and is tried again.
-                self.outbox.push(now, &record);
+                self.queue.push(now, &record);
             }
         }
     }
@@ -653,7 +653,7 @@ impl<L: Log> Replica<L> {
             }
             Err(Refused::Fork(proof)) => {
                 let proof = ForkProof::clone(proof);
-                match self.directory.quarantine(proof, &mut self.log) {
+                match self.directory.add_fork_proof(proof, &mut self.log) {
                     Ok(folded) => self.actions.push(Action::Changed(folded.changes)),
                     Err(error) => self.actions.push(Action::LogFailed(error)),
                 }

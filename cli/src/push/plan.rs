@@ -61,7 +61,7 @@ pub(crate) fn decide(
 ) -> Vec<Planned> {
     let upstream_keys = UpstreamKeys::new(&session.skip_signed_by, &session.upstream_key_names);
     let upstream = &upstream_keys.keys;
-    let is_upstream = |name: &str| upstream.keys().iter().any(|key| key.name() == name);
+    let is_skipped_key = |name: &str| upstream.keys().iter().any(|key| key.name() == name);
     let filters = !ignore_upstream && !session.cache_everything;
     let missing: BTreeSet<_> = session.missing.iter().collect();
     let nar_size_max = session.nar_size_max;
@@ -72,7 +72,7 @@ pub(crate) fn decide(
             return SendVerdict::Cached;
         }
         let signer = upstream_keys.signer(info, &closure.store_dir);
-        let is_proven = signer.is_some_and(is_upstream);
+        let is_proven = signer.is_some_and(is_skipped_key);
         match signer {
             Some(key) if filters => SendVerdict::Upstream { key: key.into() },
             _ if info.nar_size > nar_size_max => SendVerdict::TooLarge { nar_size_max },
@@ -82,7 +82,7 @@ pub(crate) fn decide(
             },
             _ => {
                 let mut names = info.signatures.iter().map(Signature::key_name);
-                let unproven = names.find(|name| !is_proven && is_upstream(name));
+                let unproven = names.find(|name| !is_proven && is_skipped_key(name));
                 SendVerdict::Send {
                     unproven: unproven.map(str::to_owned),
                 }
@@ -96,7 +96,8 @@ pub(crate) fn decide(
             let fingerprint = path.info.fingerprint(&closure.store_dir);
             path.info.signatures.retain(|signature| {
                 let alone = std::slice::from_ref(signature);
-                !is_upstream(signature.key_name()) || upstream.verify(&fingerprint, alone).is_some()
+                !is_skipped_key(signature.key_name())
+                    || upstream.verify(&fingerprint, alone).is_some()
             });
         }
         Planned { path, verdict }

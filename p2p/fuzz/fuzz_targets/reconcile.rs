@@ -5,7 +5,7 @@
 #![no_main]
 
 use attic_p2p::reconcile::{
-    BUCKETS, RANGES_MAX, SHARDS_PER_REQUEST, Summary, SyncRequest, SyncResponse,
+    GROUPS, RANGES_MAX, SHARDS_PER_REQUEST, Summary, SyncRequest, SyncResponse,
 };
 use attic_p2p::segment::SEGMENT_LEN_MAX;
 use bytes::Bytes;
@@ -20,10 +20,10 @@ fuzz_target!(|bytes: &[u8]| {
     }
     if let Ok(answer) = SyncResponse::decode(&Bytes::copy_from_slice(bytes)) {
         match &answer {
-            SyncResponse::Hello { buckets, .. } => {
-                let buckets = buckets.as_deref().unwrap_or(&[0; BUCKETS]);
-                assert_eq!(buckets.len(), BUCKETS);
-                let _ = Summary::of(&[]).differing(buckets);
+            SyncResponse::Hello { groups, .. } => {
+                let groups = groups.as_deref().unwrap_or(&[0; GROUPS]);
+                assert_eq!(groups.len(), GROUPS);
+                let _ = Summary::of(&[]).differing(groups);
             }
             SyncResponse::Tips { .. } => {}
             SyncResponse::Segments(segments) => {

@@ -18,7 +18,7 @@ impl Directory {
             return Err(Refused::Cluster);
         }
         if self.forks.contains(&head.node) {
-            return Err(Refused::Quarantined);
+            return Err(Refused::ForkedEarlier);
         }
         if self.cut(head.node).is_some_and(|cut| head.seq > cut) {
             return Err(Refused::Revoked);

@@ -2,7 +2,7 @@
 //! a log, a *seal* encrypts a record of a private cache, and a *carrier* is a log that has a statement.
 //!
 //! Each log's contribution depends only on that log, and the directory only on the contributions. A
-//! log can thus be removed and refolded at any time, which is how checkpoints, quarantine and
+//! log can thus be removed and refolded at any time, which is how checkpoints, forks and
 //! revocation work.
 
 use std::collections::BTreeSet;
@@ -52,7 +52,11 @@ impl Directory {
 
     /// Adds a locally detected fork proof. It must still be published in a log: see
     /// [`Directory::uncarried`].
-    pub fn quarantine(&mut self, proof: ForkProof, log: &mut dyn Log) -> Result<Folded, LogError> {
+    pub fn add_fork_proof(
+        &mut self,
+        proof: ForkProof,
+        log: &mut dyn Log,
+    ) -> Result<Folded, LogError> {
         self.fold_fork(proof, None);
         self.settle(log)
     }
@@ -740,7 +744,7 @@ const GRANTS_MAX: u32 = 1 << 20;
 /// Most caches one author can name.
 const CACHES_PER_AUTHOR_MAX: usize = 1024;
 
-/// Most nodes in quarantine.
+/// Most nodes that are excluded for a fork.
 const FORKS_MAX: usize = 1 << 16;
 
 /// Most records that [`Directory::uncarried`] lists at a time.

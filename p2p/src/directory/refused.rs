@@ -21,12 +21,12 @@ pub enum Refused {
     /// The segment depends on a part of another log that is not received or folded yet.
     #[error("waiting for segment {} of {}", .0.seq, .0.node)]
     Waiting(Frontier),
-    /// The author forked its log, and is quarantined once the proof is folded.
+    /// The author forked its log, and is excluded once the proof is folded.
     #[error("author wrote two logs")]
     Fork(Box<ForkProof>),
     /// The author forked its log earlier.
-    #[error("author is in quarantine")]
-    Quarantined,
+    #[error("author wrote two logs earlier")]
+    ForkedEarlier,
     /// A revocation excludes the segment, or its author is a forgotten job.
     #[error("author was revoked")]
     Revoked,

@@ -154,7 +154,7 @@ impl<'a> Task<'a> {
                     self.state.dialer.add(Instant::now(), &address, Origin::Discovered);
                     self.dial_due();
                 }
-                () = self.state.outbox.flush() => {}
+                () = self.state.to_node.flush() => {}
                 Some(()) = address_changes.next() => self.on_network_change(),
                 () = sleep_until(wake.into()), if self.wake.is_some() => self.dial_due(),
                 _ = tick.tick() => self.on_tick(),
@@ -261,7 +261,7 @@ impl<'a> Task<'a> {
                 self.state.keep_port(listener_id, &address);
                 self.listen_addresses.push(address.clone());
                 self.mdns.addresses_changed();
-                self.state.outbox.send(NetworkEvent::Listening(address));
+                self.state.to_node.send(NetworkEvent::Listening(address));
                 self.publish_status();
             }
             SwarmEvent::ExpiredListenAddr { address, .. } => {
@@ -315,7 +315,7 @@ impl<'a> Task<'a> {
                 tracing::info!(%node, messages, "gossip dropped: the peer is too slow");
                 self.state.counters.gossip_unsent += messages as u64;
                 let unsent = NetworkEvent::GossipUnsent { node };
-                self.state.outbox.offer(unsent);
+                self.state.to_node.offer(unsent);
             }
             BehaviourEvent::Identify(identify::Event::Received {
                 peer_id,
@@ -358,7 +358,7 @@ impl<'a> Task<'a> {
         };
         let taken = match topic {
             Some(topic) if self.peers.contains_key(&from) && decision == Decision::Allow => {
-                let taken = self.state.outbox.offer(NetworkEvent::Gossip {
+                let taken = self.state.to_node.offer(NetworkEvent::Gossip {
                     from,
                     topic: topic.clone(),
                     bytes: message.data.into(),

@@ -92,10 +92,10 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Records a peer's tips. They must be complete for `buckets`, a bit set of the 64 groups of logs (not S3).
-    pub(super) fn note_tips(&mut self, peer: NodeId, theirs: &[TipHint], buckets: u64) {
+    /// Records a peer's tips. They must be complete for `groups`, which has a bit for each group of logs.
+    pub(super) fn note_tips(&mut self, peer: NodeId, theirs: &[TipHint], groups: u64) {
         let theirs: BTreeMap<NodeId, u64> = theirs.iter().map(|tip| (tip.node, tip.seq)).collect();
-        let (mine, _) = tips_in(&self.directory.tips(), buckets);
+        let (mine, _) = tips_in(&self.directory.tips(), groups);
         let lacks = mine.iter().map(|tip| {
             let end = theirs.get(&tip.node).copied().unwrap_or(0);
             tip.seq.saturating_sub(end)

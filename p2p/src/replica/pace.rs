@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::reconcile::{BUCKETS, RANGES_MAX};
+use crate::reconcile::{GROUPS, RANGES_MAX};
 
 /// The measured speed of one peer's responses.
 #[derive(Clone, Copy, Debug)]
@@ -56,13 +56,13 @@ impl PeerSpeed {
         self.window = (self.window / 2).clamp(WINDOW_FIRST / 2, WINDOW_FIRST);
     }
 
-    /// Logs are compared in 64 groups, called buckets (not S3), and `buckets` has a bit for each. Returns the groups
-    /// whose tips (last segments) to ask for in one request: all, unless the window is below its first size.
-    pub(super) fn some_of(&self, buckets: u64) -> u64 {
-        (0..BUCKETS)
-            .map(|number| buckets & 1 << number)
+    /// Those of the `groups` of logs whose tips (last segments) to ask for in one request: all, unless
+    /// the window is below its first size. Both sets have a bit for each group.
+    pub(super) fn some_of(&self, groups: u64) -> u64 {
+        (0..GROUPS)
+            .map(|number| groups & 1 << number)
             .filter(|bit| *bit != 0)
-            .take(self.window as usize * BUCKETS / WINDOW_FIRST as usize)
+            .take(self.window as usize * GROUPS / WINDOW_FIRST as usize)
             .sum()
     }
 

@@ -81,8 +81,8 @@ impl Session {
 pub(super) enum Step {
     Hello,
     Tips {
-        /// The groups of logs whose tips were asked for, one bit for each of 64. These are not S3 buckets.
-        buckets: u64,
+        /// The groups of logs whose tips were asked for, one bit for each of 64.
+        groups: u64,
         /// The groups to ask for afterwards.
         later: u64,
     },

@@ -3,8 +3,8 @@
 //! A *session* with a peer has one request in flight, which its [`Step`] names:
 //!
 //! 1. `Hello` sends the *summary*, a hash of the *tips* (last segments) of all logs. If the peer's
-//!    differs, it answers with a hash for each of 64 *buckets* (groups of logs, not S3). A `u64` is a set of them.
-//! 2. `Tips` asks for the tips in the buckets that differ. A log that is longer there becomes a *want*.
+//!    differs, it answers with a hash for each of 64 *groups* of logs. A `u64` is a set of them.
+//! 2. `Tips` asks for the tips in the groups that differ. A log that is longer there becomes a *want*.
 //! 3. `Pull`, `Probe` and `Awaited` fetch the wants. `Shards` and `Repair` deal with corruption.
 //!
 //! A response takes its session out of the table, and only `send_request` puts it back. So a session
@@ -62,8 +62,8 @@ impl<L: Log> Replica<L> {
             Ok(SyncRequest::Hello { summary, sync_back }) => {
                 self.respond_to_hello(from, summary, sync_back)
             }
-            Ok(SyncRequest::Tips { buckets }) => {
-                let (tips, left) = tips_in(&self.directory.tips(), buckets);
+            Ok(SyncRequest::Tips { groups }) => {
+                let (tips, left) = tips_in(&self.directory.tips(), groups);
                 SyncResponse::Tips { tips, left }
             }
             Ok(SyncRequest::Pull { ranges }) => {
@@ -105,7 +105,7 @@ impl<L: Log> Replica<L> {
         }
         SyncResponse::Hello {
             yours: self.directory.seq(from),
-            buckets: differs.then(|| mine.buckets.to_vec()),
+            groups: differs.then(|| mine.groups.to_vec()),
             is_joining: self.is_joining(),
         }
     }
@@ -184,7 +184,7 @@ impl<L: Log> Replica<L> {
                 Step::Hello,
                 SyncResponse::Hello {
                     yours,
-                    buckets,
+                    groups,
                     is_joining,
                 },
             ) => {
@@ -193,26 +193,26 @@ impl<L: Log> Replica<L> {
                 session.is_partial = is_joining && self.is_joining();
                 self.sync.knows_own_tip |= !session.is_partial;
                 self.lags.insert(from, PeerTips::default());
-                match buckets.map(|theirs| self.summary().differing(&theirs)) {
+                match groups.map(|theirs| self.summary().differing(&theirs)) {
                     // The logs are equal, so the states derived from them can be compared.
                     None => {
                         self.sync.complete(&session);
                         self.compare_digests(now, session);
                     }
-                    Some(NO_BUCKETS) => {}
-                    Some(buckets) => self.request_tips(now, session, buckets),
+                    Some(NO_GROUPS) => {}
+                    Some(groups) => self.request_tips(now, session, groups),
                 }
             }
-            (Step::Tips { buckets, later }, SyncResponse::Tips { mut tips, left }) => {
+            (Step::Tips { groups, later }, SyncResponse::Tips { mut tips, left }) => {
                 tips.retain(|tip| !self.directory.is_forgotten(tip.node));
-                // Only buckets that were requested and not deferred are complete.
-                let complete = buckets & !left;
-                let deferred = (buckets & left) | later;
+                // Only groups that were requested and not deferred are complete.
+                let complete = groups & !left;
+                let deferred = (groups & left) | later;
                 self.note_tips(from, &tips, complete);
                 let wants = tips.iter().filter_map(|tip| self.want(tip));
                 session.wants.extend(wants);
-                // A peer that defers every bucket would hold the session for ever.
-                let has_more = complete != NO_BUCKETS && deferred != NO_BUCKETS;
+                // A peer that defers every group would hold the session for ever.
+                let has_more = complete != NO_GROUPS && deferred != NO_GROUPS;
                 if has_more && session.wants.len() < NODES_MAX {
                     self.request_tips(now, session, deferred)
                 } else {
@@ -246,14 +246,14 @@ impl<L: Log> Replica<L> {
     }
 
     fn request_tips(&mut self, now: Millis, session: Session, all: u64) {
-        let buckets = self.sync.pace(session.peer).some_of(all);
-        let later = all & !buckets;
-        let step = Step::Tips { buckets, later };
-        self.send_request(now, session, step, SyncRequest::Tips { buckets });
+        let groups = self.sync.pace(session.peer).some_of(all);
+        let later = all & !groups;
+        let step = Step::Tips { groups, later };
+        self.send_request(now, session, step, SyncRequest::Tips { groups });
     }
 }
 
-const NO_BUCKETS: u64 = 0;
+const NO_GROUPS: u64 = 0;
 /// Overhead in bytes, per response and per segment.
 const RESPONSE_HEAD_MAX: usize = 16;
 const SEGMENT_HEAD_MAX: usize = 3;

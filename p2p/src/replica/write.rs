@@ -1,9 +1,9 @@
 //! Appends to this node's own log, one signed *segment* (batch of records) at a time.
 //!
-//! A segment has new records from the *outbox*, or a part of a *checkpoint*, which restates the live
+//! A segment has new records from the *queue*, or a part of a *checkpoint*, which restates the live
 //! records so that older segments can go. It is signed, *staged* until the disk has it, and only then
 //! applied to the directory and gossiped. Otherwise a crash could make this node sign its number
-//! twice. Records leave the outbox last, so a failed write loses none.
+//! twice. Records leave the queue last, so a failed write loses none.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::directory::{Refused, needs};
 use crate::log::Log;
 use crate::record::Record;
-use crate::replica::outbox::{Content, Staged};
+use crate::replica::record_queue::{Content, Staged};
 use crate::replica::{Action, Replica};
 use crate::segment::{Place, Segment};
 use crate::time::Millis;
@@ -25,10 +25,10 @@ impl<L: Log> Replica<L> {
             Err(refused) => self.blame(self.me, format!("own segment: {refused}")),
         }
         self.abandon_write();
-        self.outbox.paused_until = now.plus(RETRY_AFTER);
+        self.queue.paused_until = now.plus(RETRY_AFTER);
     }
 
-    /// The records stay in the outbox. A partial checkpoint is ignored, and the next one starts over.
+    /// The records stay in the queue. A partial checkpoint is ignored, and the next one starts over.
     pub(super) fn abandon_write(&mut self) {
         self.staged = None;
         self.checkpoint = None;
@@ -71,18 +71,18 @@ impl<L: Log> Replica<L> {
         }))
     }
 
-    /// A segment with the first records of the outbox, and their number.
+    /// A segment with the first records of the queue, and their number.
     fn sign_due_records(&mut self, now: Millis) -> Option<(Segment, usize)> {
-        if self.outbox.due_at()? > now {
+        if self.queue.due_at()? > now {
             return None;
         }
         if self.directory.seq(self.me) == 0 {
             // Peers accept a log only if it begins with its author's certificate.
             let certificate = Record::Member(self.certificate.clone());
             let encoded = certificate.encode().expect("certificates are short");
-            self.outbox.begin_with(now, encoded);
+            self.queue.begin_with(now, encoded);
         }
-        let (body, count) = self.outbox.next_body();
+        let (body, count) = self.queue.next_body();
         if count == 0 {
             return None;
         }
@@ -96,13 +96,13 @@ impl<L: Log> Replica<L> {
         // A stop waits for a receipt, and should not leave half a checkpoint.
         while !self.is_starting()
             && self.checkpoint.is_none()
-            && let Some(id) = self.outbox.take_receipt()
+            && let Some(id) = self.queue.take_receipt()
         {
             let is_logged = true;
             self.actions.push(Action::Receipt { id, is_logged });
         }
         if self.is_retired() {
-            for id in self.outbox.take_all_receipts() {
+            for id in self.queue.take_all_receipts() {
                 let is_logged = false;
                 self.actions.push(Action::Receipt { id, is_logged });
             }
@@ -131,7 +131,7 @@ impl<L: Log> Replica<L> {
         // A checkpoint adds nothing for peers that are up to date, and the others fetch it.
         if let Content::Records(count) = staged.content {
             self.actions.push(Action::Publish(bytes.clone()));
-            self.outbox.remove(count, now);
+            self.queue.remove(count, now);
         }
         Ok(())
     }

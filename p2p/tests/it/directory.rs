@@ -57,7 +57,9 @@ impl Fold {
                 match self.take(segment) {
                     Ok(_) => progress = true,
                     Err(Refused::Fork(proof)) => {
-                        self.directory.quarantine(*proof, &mut self.log).unwrap();
+                        self.directory
+                            .add_fork_proof(*proof, &mut self.log)
+                            .unwrap();
                         progress = true;
                     }
                     Err(_) => {}
@@ -641,7 +643,7 @@ fn a_fork_takes_the_whole_log_out_whichever_branch_came_first() {
     assert!(remote.directory.has_forked(left.node()));
     assert!(remote.directory.uncarried().is_empty());
     let outcome = remote.take(&right.segments[0]);
-    assert!(matches!(outcome, Err(Refused::Quarantined)));
+    assert!(matches!(outcome, Err(Refused::ForkedEarlier)));
 }
 
 #[test]

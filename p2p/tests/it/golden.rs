@@ -28,9 +28,7 @@ use attic_p2p::membership::sealing::{OpeningKey, RecordContext, ScopeKey, Secret
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::private::{open_escrow, put_into_escrow};
-use attic_p2p::reconcile::{
-    BUCKETS, Range, SHARDS_PER_REQUEST, SyncRequest, SyncResponse, TipHint,
-};
+use attic_p2p::reconcile::{GROUPS, Range, SHARDS_PER_REQUEST, SyncRequest, SyncResponse, TipHint};
 use attic_p2p::record::{
     Abilities, Attachment, BuildTag, CacheConfig, CacheGenesis, Contact, CopyPolicy, DelReason,
     Frontier, Grant, Hub, Left, NarTag, Note, Notes, PathOrigin, PathRecord, PathTag, Pin,
@@ -622,7 +620,7 @@ fn golden_logs() {
     };
     for (name, ask) in [
         ("hello", SyncRequest::Hello { summary, sync_back }),
-        ("tips", SyncRequest::Tips { buckets: 5 }),
+        ("tips", SyncRequest::Tips { groups: 5 }),
         ("pull", SyncRequest::Pull { ranges }),
         ("shards", shards),
     ] {
@@ -634,9 +632,9 @@ fn golden_logs() {
         seq: 300,
         id: [8; 8],
     }];
-    let hello = |buckets| SyncResponse::Hello {
+    let hello = |groups| SyncResponse::Hello {
         yours: 3,
-        buckets,
+        groups,
         is_joining: false,
     };
     let segments = vec![segment(1, 1).bytes().clone(), Bytes::from_static(b"abc")];
@@ -645,7 +643,7 @@ fn golden_logs() {
         .collect();
     for (name, answer) in [
         ("equal", hello(None)),
-        ("differs", hello(Some((0..BUCKETS as u64).collect()))),
+        ("differs", hello(Some((0..GROUPS as u64).collect()))),
         ("tips", SyncResponse::Tips { tips, left: 9 }),
         ("segments", SyncResponse::Segments(segments)),
         ("shards", SyncResponse::Shards(Some(digests))),

@@ -305,7 +305,7 @@ fn a_path_is_known_everywhere_within_a_second() {
 
 /// The head alone would count as announced, and the path would never be sent again.
 #[test]
-fn a_full_outbox_takes_no_head_without_its_parts() {
+fn a_full_queue_takes_no_head_without_its_parts() {
     let mut world = World::new(1, 0, 1);
     world.publish(1, vec![world.cluster.config(1)]);
     for number in 0..12 {
@@ -514,7 +514,7 @@ fn bucket_segments_are_folded_in_any_order_and_replicated() {
 }
 
 #[test]
-fn a_cloned_node_is_quarantined_by_all_and_knows_it() {
+fn a_cloned_node_is_excluded_by_all_and_knows_it() {
     let mut world = World::new(3, 0, 5);
     world.publish(1, vec![world.cluster.config(1), world.path(1)]);
     world.run(5_000);

@@ -2,7 +2,7 @@
 
 use attic_p2p::identity::Identity;
 use attic_p2p::log::{Log, MemoryLog};
-use attic_p2p::reconcile::{BUCKETS, SyncRequest, SyncResponse, TipHint};
+use attic_p2p::reconcile::{GROUPS, SyncRequest, SyncResponse, TipHint};
 use bytes::Bytes;
 
 use super::mode::Mode;
@@ -57,10 +57,10 @@ pub(super) fn lie(mode: Mode, ask: &Bytes, log: &MemoryLog, me: &Identity) -> Op
 }
 
 fn differs() -> Bytes {
-    let buckets = Some(vec![0x0bad; BUCKETS]);
+    let groups = Some(vec![0x0bad; GROUPS]);
     SyncResponse::Hello {
         yours: 0,
-        buckets,
+        groups,
         is_joining: false,
     }
     .encode()

@@ -211,7 +211,7 @@ impl Permission for Provenance {
     }
 }
 
-/// Whether the path could be fetched again: one of the cache's upstreams signed it.
+/// Whether the path could be fetched again: an upstream that is configured for the cache signed it.
 pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool {
     let all = local.config.upstreams.iter();
     let upstreams = all.filter(|upstream| upstream.serves(&cache.name, cache.settings.public));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::reconcile::{SyncRequest, SyncResponse, bucket_of};
+use attic_p2p::reconcile::{SyncRequest, SyncResponse, group_of};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -117,8 +117,8 @@ fn confirmations(
 /// Waits until a peer has this node's log up to `seq`. False if the peer cannot be asked, or gets
 /// no further within `patience` and over several answers.
 async fn log_reaches(context: &ClusterContext, peer: NodeId, seq: u64, patience: Duration) -> bool {
-    let buckets = bucket_of(&context.me);
-    let request = SyncLogs(SyncRequest::Tips { buckets }.encode());
+    let groups = group_of(&context.me);
+    let request = SyncLogs(SyncRequest::Tips { groups }.encode());
     let link = context.network.link(peer);
     let mut reached = 0;
     let mut advanced_at = Instant::now();

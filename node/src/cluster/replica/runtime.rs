@@ -305,7 +305,7 @@ impl Runtime {
             for event in events {
                 actions.extend(replica.handle(now, event));
             }
-            let unwritten = replica.backlog().outbox_bytes;
+            let unwritten = replica.backlog().queued_bytes;
             let is_sync_due = replica.log().disk.is_sync_due();
             let is_starting = replica.is_starting();
             let repairs = replica.repairs();
@@ -450,7 +450,7 @@ fn follows_changes(query: &Query) -> bool {
 /// Maximum queued changes before they collapse into `Change::Everything`.
 const CHANGES_MAX: usize = 1 << 17;
 /// From here on the producers of records wait. The rest of the replica's queue fits any one batch.
-pub(crate) const UNWRITTEN_MAX: usize = Backlog::OUTBOX_BYTES_MAX / 4;
+pub(crate) const UNWRITTEN_MAX: usize = Backlog::QUEUED_BYTES_MAX / 4;
 /// Bytes of records that are taken during a sync: enough to fill the next segments.
 const AHEAD_OF_DISK_MAX: usize = 32 << 10;
 /// Records that have queued up are handed to the replica together, until they are this many.

@@ -120,7 +120,7 @@ impl LogWriter {
     /// Whether `append` might wait for as long as the log cannot be written.
     pub(crate) fn is_stuck(&self) -> bool {
         self.records.capacity() < self.records.max_capacity() / 2
-            && self.keys.view.replica().backlog().outbox_bytes >= UNWRITTEN_MAX
+            && self.keys.view.replica().backlog().queued_bytes >= UNWRITTEN_MAX
     }
 
     /// Whether the runtime has ended, so that no record is written any more.

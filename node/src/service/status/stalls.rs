@@ -275,7 +275,7 @@ impl Worker for LogWatcher {
 
 /// Members that are away do not count, so a node that is alone waits for nobody.
 fn log_waits(cluster: &Cluster) -> Vec<(LogWait, u64)> {
-    let unwritten = cluster.view.replica().backlog().outbox_bytes;
+    let unwritten = cluster.view.replica().backlog().queued_bytes;
     let mut waits = vec![(LogWait::Append(cluster.view.log_end()), unwritten as u64)];
     for peer in &cluster.context.network.status().peers {
         if let Some(lag) = cluster.view.lag(peer.node) {

@@ -47,7 +47,7 @@ impl Task<'_> {
                 .dialer
                 .add(now, &join(Some(node), &address), Origin::Remembered);
             self.state
-                .outbox
+                .to_node
                 .offer(NetworkEvent::Reached { node, address });
         }
         match relay {
@@ -76,7 +76,7 @@ impl Task<'_> {
             self.peers.insert(node, Peer::new(peer_id, connection));
             self.state.dialer.peer_up(Instant::now(), node);
             self.publish_status();
-            return self.state.outbox.send(NetworkEvent::PeerUp {
+            return self.state.to_node.send(NetworkEvent::PeerUp {
                 node,
                 address,
                 direction,
@@ -86,7 +86,9 @@ impl Task<'_> {
             return peer.connections.push(connection);
         };
         peer.connections = vec![connection];
-        self.state.outbox.offer(NetworkEvent::GossipUnsent { node });
+        self.state
+            .to_node
+            .offer(NetworkEvent::GossipUnsent { node });
         for command in rerouting.waiting {
             self.on_command(command);
         }
@@ -167,7 +169,7 @@ impl Task<'_> {
         peer.identified(&info.agent_version, listening);
         let address = peer.listening_where_it_came_from()?;
         self.state
-            .outbox
+            .to_node
             .offer(NetworkEvent::Reached { node, address });
         Some(())
     }
@@ -223,7 +225,9 @@ impl Task<'_> {
             self.swarm
                 .behaviour_mut()
                 .resubscribe(peer.id, id, endpoint);
-            self.state.outbox.offer(NetworkEvent::GossipUnsent { node });
+            self.state
+                .to_node
+                .offer(NetworkEvent::GossipUnsent { node });
             self.reserve_due();
         } else if let Some(relay) = peer.relay()
             && !peer.has_restarted
@@ -275,7 +279,7 @@ impl Task<'_> {
             self.searches.end(&node);
         }
         self.publish_status();
-        self.state.outbox.send(NetworkEvent::PeerDown { node });
+        self.state.to_node.send(NetworkEvent::PeerDown { node });
         for command in rerouting
             .into_iter()
             .flat_map(|rerouting| rerouting.waiting)

@@ -113,7 +113,7 @@ impl Task<'_> {
         let event = NetworkEvent::Request { from, bytes, reply };
         if self.state.rate_limit(from, Activity::Request) != Decision::Allow {
             self.state.counters.requests_limited += 1;
-        } else if self.state.outbox.offer(event) {
+        } else if self.state.to_node.offer(event) {
             self.replies.push(Box::pin(async move {
                 let response = timeout(REQUEST_DEADLINE, response).await;
                 (channel, response.ok().and_then(Result::ok))

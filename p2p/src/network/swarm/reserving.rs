@@ -46,7 +46,7 @@ impl Task<'_> {
         self.push_addresses();
         self.listen_addresses.push(address.clone());
         self.publish_status();
-        self.state.outbox.send(NetworkEvent::Listening(address));
+        self.state.to_node.send(NetworkEvent::Listening(address));
     }
 
     /// The reservation was refused, or has ended. The next tick makes another.

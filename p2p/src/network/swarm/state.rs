@@ -39,7 +39,7 @@ pub(crate) struct NetworkState {
     pub(crate) bans: BTreeMap<NodeId, BanInfo>,
     pub(crate) counters: Counters,
     rate_limiter: RateLimiter,
-    pub(crate) outbox: Outbox,
+    pub(crate) to_node: EventSender,
     pub(crate) streams: mpsc::Sender<BulkStream>,
     /// See [`Status::tried_all`].
     pub(crate) tried_all: bool,
@@ -80,7 +80,7 @@ impl NetworkState {
             bans: BTreeMap::new(),
             counters: Counters::default(),
             rate_limiter: RateLimiter::default(),
-            outbox: Outbox {
+            to_node: EventSender {
                 events,
                 backlog: VecDeque::new(),
             },
@@ -97,7 +97,8 @@ impl NetworkState {
         self.counters.restarts += 1;
         let gone = Arc::clone(&self.status.borrow());
         for peer in &gone.peers {
-            self.outbox.send(NetworkEvent::PeerDown { node: peer.node });
+            self.to_node
+                .send(NetworkEvent::PeerDown { node: peer.node });
         }
         // Reset the dialer's connection state but keep its addresses.
         let now = Instant::now();
@@ -177,7 +178,7 @@ impl NetworkState {
     pub(crate) fn rate_limit(&mut self, node: NodeId, activity: Activity) -> Decision {
         let decision = self.rate_limiter.charge(Instant::now(), node, activity);
         if let Decision::Flood(what) = decision
-            && self.outbox.offer(NetworkEvent::Misbehaved { node, what })
+            && self.to_node.offer(NetworkEvent::Misbehaved { node, what })
         {
             self.rate_limiter.reported(node, activity);
         }
@@ -218,14 +219,14 @@ impl NetworkState {
 }
 
 /// Events on their way to the node.
-pub(crate) struct Outbox {
+pub(crate) struct EventSender {
     events: mpsc::Sender<NetworkEvent>,
     /// Undroppable events that did not fit the queue: at most one up and one down per node, and one
     /// event per listen address.
     backlog: VecDeque<NetworkEvent>,
 }
 
-impl Outbox {
+impl EventSender {
     /// Delivers an event now or as soon as the queue has room.
     pub(crate) fn send(&mut self, event: NetworkEvent) {
         match &event {
@@ -279,10 +280,10 @@ mod tests {
     use super::*;
     use crate::network::event::Direction;
 
-    fn outbox(room: usize) -> (Outbox, mpsc::Receiver<NetworkEvent>) {
+    fn channel(room: usize) -> (EventSender, mpsc::Receiver<NetworkEvent>) {
         let (events, queue) = mpsc::channel(room);
         let backlog = VecDeque::new();
-        (Outbox { events, backlog }, queue)
+        (EventSender { events, backlog }, queue)
     }
 
     fn up(n: u8) -> NetworkEvent {
@@ -301,16 +302,16 @@ mod tests {
 
     #[tokio::test]
     async fn ups_and_downs_survive_a_full_queue_in_order() {
-        let (mut outbox, mut queue) = outbox(1);
+        let (mut sender, mut queue) = channel(1);
         for event in [up(1), down(1), up(2), up(3), down(2), up(1)] {
-            outbox.send(event);
+            sender.send(event);
         }
-        assert!(!outbox.offer(down(9)));
+        assert!(!sender.offer(down(9)));
         let mut delivered = Vec::new();
         while let Ok(event) = queue.try_recv() {
             delivered.push(format!("{event:?}"));
-            if !outbox.backlog.is_empty() {
-                outbox.flush().await;
+            if !sender.backlog.is_empty() {
+                sender.flush().await;
             }
         }
         let wanted = [up(1), down(1), up(3), up(1)];
@@ -319,12 +320,12 @@ mod tests {
 
     #[test]
     fn a_peer_that_flaps_does_not_fill_the_backlog() {
-        let (mut outbox, _queue) = outbox(1);
-        outbox.send(up(9));
+        let (mut sender, _queue) = channel(1);
+        sender.send(up(9));
         for _ in 0..1000 {
-            outbox.send(up(1));
-            outbox.send(down(1));
+            sender.send(up(1));
+            sender.send(down(1));
         }
-        assert!(outbox.backlog.len() <= 2, "{}", outbox.backlog.len());
+        assert!(sender.backlog.len() <= 2, "{}", sender.backlog.len());
     }
 }

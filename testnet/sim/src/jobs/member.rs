@@ -61,7 +61,7 @@ impl Member {
         // Time stands still within a day, or the daily verification would be most of the work.
         self.handle(Millis(now.0 - 1000), Event::Local(records));
         self.handle(now, Event::Tick);
-        assert_eq!(self.replica.backlog().outbox_bytes, 0);
+        assert_eq!(self.replica.backlog().queued_bytes, 0);
         self.sent = self.directory().seq(self.id);
         (next..=self.sent)
             .filter_map(|seq| {

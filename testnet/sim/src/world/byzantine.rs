@@ -175,7 +175,7 @@ impl World {
                     Frame::HaveQuery { req, object },
                     ChunkIdentity::Junk,
                 );
-                let bytes = attic_p2p::reconcile::SyncRequest::Tips { buckets: u64::MAX }.encode();
+                let bytes = attic_p2p::reconcile::SyncRequest::Tips { groups: u64::MAX }.encode();
                 self.send(at, to, Message::SyncRequest { id: 1 << 41, bytes });
             }
         }

@@ -8,7 +8,7 @@
 //! | monotonic | removed paths do not reappear; no view of a log regresses |
 //! | convergent | hosts with the same logs have the same state |
 //! | revoked | no messages go to or from a node known to be revoked, and its later records are ignored |
-//! | honest | no honest node is blamed, quarantined or has its own records rejected |
+//! | honest | no honest node is blamed, excluded or has its own records rejected |
 //! | bounds | everything that peers can fill has a bound |
 //! | settled | connected hosts converge, finish their fetches, and serve exactly the paths pushed and not removed |
 
@@ -190,7 +190,7 @@ impl World {
             ("peers", host.peers.summaries(now).count(), PEERS_MAX),
             ("asked", host.pending_requests.len(), REQUESTS_PENDING_MAX),
             ("fetching", host.fetching.len(), FETCHING_MAX),
-            ("outbox", backlog.outbox_bytes, Backlog::OUTBOX_BYTES_MAX),
+            ("queue", backlog.queued_bytes, Backlog::QUEUED_BYTES_MAX),
             ("waiting", backlog.waiting_bytes, Backlog::WAITING_BYTES_MAX),
             ("sessions", backlog.sessions, Backlog::SESSIONS_MAX),
             ("seconds of gossip", gossip, GOSSIP_SECONDS_MAX),
@@ -202,7 +202,7 @@ impl World {
         }
     }
 
-    /// Checks that no honest host is quarantined and no segment past a revocation is applied.
+    /// Checks that no honest host is excluded and no segment past a revocation is applied.
     fn inspect_membership(&mut self, at: Index) {
         if at >= WATCHED_MAX {
             return;
@@ -213,7 +213,7 @@ impl World {
         let mut found = Vec::new();
         for (other, host) in self.hosts.iter().enumerate() {
             if host.behaviour.is_honest() && directory.has_forked(host.node) {
-                found.push(("honest", format!("has {other} in quarantine")));
+                found.push(("honest", format!("has excluded {other} for a fork")));
             }
         }
         for (other, upto) in &self.oracle.revoked {

@@ -36,7 +36,7 @@ impl World {
             let backlog = replica.backlog();
             let busy = [
                 (replica.is_starting(), "does not write its log yet"),
-                (backlog.outbox_bytes > 0, "has unwritten records"),
+                (backlog.queued_bytes > 0, "has unwritten records"),
                 (!host.store.unannounced.is_empty(), "has unannounced paths"),
                 (self.lacks_available_nar(*at), "lacks an available NAR"),
             ];

@@ -8,7 +8,7 @@ use crate::segment::{BODY_LEN_MAX, Segment};
 use crate::time::Millis;
 
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
+pub(super) struct RecordQueue {
     records: VecDeque<Vec<u8>>,
     pub(super) bytes: usize,
     pub(super) first_at: Millis,
@@ -21,8 +21,8 @@ pub(super) struct Outbox {
     receipts: VecDeque<(u64, u64)>,
 }
 
-impl Outbox {
-    /// Queues a record. Returns false if it cannot be encoded or the outbox is full.
+impl RecordQueue {
+    /// Queues a record. Returns false if it cannot be encoded or the queue is full.
     pub(super) fn push(&mut self, now: Millis, record: &Record) -> bool {
         let encoded = match record.encode() {
             Ok(encoded) if self.bytes + encoded.len() <= WAITING_BYTES_MAX => encoded,
@@ -121,7 +121,7 @@ pub(super) struct Staged {
 }
 
 pub(super) enum Content {
-    /// This many records from the front of the outbox.
+    /// This many records from the front of the queue.
     Records(usize),
     CheckpointPart,
 }
