@@ -105,14 +105,24 @@ pub(super) enum Step {
     Repair,
 }
 
+/// A log of which the peer has segments that this node lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Want {
     pub(super) node: NodeId,
+    /// The number of the peer's last segment.
     pub(super) to: u64,
-    /// Whether the peer has another segment of this number: to be fetched as proof.
-    pub(super) contradicts: bool,
-    /// Set while the peer is known to lack the next segment.
-    pub(super) live_start: Option<LiveStart>,
+    pub(super) kind: WantKind,
+}
+
+/// The segments that a [`Want`] is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WantKind {
+    /// The ones that follow this node's last.
+    Next,
+    /// The peer lacks the next one, since a checkpoint has replaced the start of the log.
+    Compacted(LiveStart),
+    /// The peer's last one, which differs from this node's of the same number.
+    ForkProof,
 }
 
 /// Bounds on the first segment that a peer still has of a compacted log.

@@ -1,6 +1,17 @@
-//! Fetches missing log segments from a peer. A *want* is a log that is longer there, and the *window*
-//! is the number of segments in one request. A session ends unless it sends another request.
-//! If a checkpoint has replaced the start of a log, *probes* bisect for the peer's first segment, the *live start*.
+//! Fetches the log segments that a peer has and this node lacks.
+//!
+//! A comparison with the peer has given the session its *wants*: one for each log to fetch.
+//! [`Replica::pull`] sends one request, and the handler of the response calls it again. A session
+//! that sends no further request has ended. Each request is the first of these that applies:
+//!
+//! | [`Step`] | when | asks for |
+//! |---|---|---|
+//! | `Awaited` | all wants are blocked, and the peer has not offered a log that is waited for | that log |
+//! | `Probe` | the peer has compacted the first want's log, and its new start is not known well enough | one segment |
+//! | `Pull` | any want is left | the next segments of the first wants |
+//!
+//! A segment may name records of another log. Until that has arrived, the segment waits, and its
+//! own log is *blocked*. The *window* is the number of segments that one request may ask for.
 
 use std::collections::BTreeSet;
 
@@ -12,31 +23,59 @@ use crate::log::Log;
 use crate::reconcile::{Range, SyncRequest, TipHint};
 use crate::replica::Replica;
 use crate::replica::pace::TARGET;
-use crate::replica::peers::{LiveStart, Session, Step, Want};
+use crate::replica::peers::{LiveStart, Session, Step, Want, WantKind};
 use crate::segment::{Segment, SegmentKind};
 use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
-    /// The segments to fetch, given a peer's tip.
+    /// The segments to fetch of a log, given the last one that the peer has.
     pub(super) fn want(&self, theirs: &TipHint) -> Option<Want> {
         let mine = TipHint::from(&self.directory.tip(theirs.node));
-        let contradicts = theirs.seq == mine.seq && theirs.id != mine.id;
-        (theirs.seq > mine.seq || contradicts).then_some(Want {
+        let kind = if theirs.seq > mine.seq {
+            WantKind::Next
+        } else if theirs.seq == mine.seq && theirs.id != mine.id {
+            WantKind::ForkProof
+        } else {
+            return None;
+        };
+        Some(Want {
             node: theirs.node,
             to: theirs.seq,
-            contradicts,
-            live_start: None,
+            kind,
         })
     }
 
-    /// Asks for the next segments, or ends the session.
+    /// Sends the session's next request, or ends the session.
     pub(super) fn pull(&mut self, now: Millis, mut session: Session) {
+        let being_pulled = self.sync.being_pulled();
+        self.update_wants(now, &mut session, &being_pulled);
+        let window = self.sync.pace(session.peer).window;
+        let (step, ranges) = if let Some(node) = self.next_awaited(&session, &being_pulled) {
+            session.awaited.insert(node);
+            let to = window.min(AWAITED_WINDOW);
+            (Step::Awaited, vec![Range { node, from: 1, to }])
+        } else if session.wants.is_empty() {
+            self.end_session(&session);
+            return;
+        } else {
+            self.request_for(&session.wants, window)
+        };
+        self.send_request(now, session, step, SyncRequest::Pull { ranges });
+    }
+
+    /// Drops the wants that are met or that another session is fetching, and puts the most urgent first.
+    fn update_wants(
+        &mut self,
+        now: Millis,
+        session: &mut Session,
+        being_pulled: &BTreeSet<NodeId>,
+    ) {
         let wants = &mut session.wants;
         wants.retain(|want| self.is_still_wanted(now, want));
         let wanted = wants.len();
-        let being_pulled = self.sync.being_pulled();
         wants.retain(|want| !being_pulled.contains(&want.node));
         if wants.len() < wanted {
+            // The other session may fail, so this peer is asked again when that one has ended.
             session.is_partial = true;
             self.sync.standby.insert(session.peer);
         }
@@ -48,43 +87,26 @@ impl<L: Log> Replica<L> {
                 self.missing(want),
             )
         });
-        let window = self.sync.pace(session.peer).window;
-        if let Some(node) = self.next_awaited(&session, &being_pulled) {
-            session.awaited.insert(node);
-            let to = window.min(AWAITED_WINDOW);
-            let ranges = vec![Range { node, from: 1, to }];
-            return self.send_request(now, session, Step::Awaited, SyncRequest::Pull { ranges });
-        }
-        let wants = &session.wants;
-        let Some(first) = wants.first() else {
-            self.sync.complete(&session);
-            if session.has_received {
-                self.sync.sync_back(session.peer);
-            }
-            return;
-        };
-        let (step, ranges) = match first.live_start {
-            Some(LiveStart { after, until }) if until - after > window => {
-                let seq = after + (until - after) / 2;
-                (Step::Probe { seq }, vec![Range::one(first.node, seq)])
-            }
-            Some(_) | None => {
-                let ranges = self.ranges(wants, window);
-                (Step::Pull { first: ranges[0] }, ranges)
-            }
-        };
-        self.send_request(now, session, step, SyncRequest::Pull { ranges });
     }
 
-    /// A log that holds up others and that no session is fetching, once nothing else is left to do.
+    fn is_still_wanted(&self, now: Millis, want: &Want) -> bool {
+        let refused_until = self.too_long.get(&want.node);
+        refused_until.is_none_or(|until| now >= *until)
+            && !self.directory.has_forked(want.node)
+            && !self.directory.is_forgotten(want.node)
+            && (want.kind == WantKind::ForkProof || self.missing(want) > 0)
+    }
+
+    /// A log that blocked logs wait for, and that nobody is fetching. It may be the dropped log of a
+    /// CI job, for which the peer sends the records that drop it. `None` while a want is not blocked.
     fn next_awaited(&self, session: &Session, being_pulled: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let mut blocked = Vec::new();
+        let mut waiting = Vec::new();
         for want in &session.wants {
             let next = self.directory.next_wanted(want.node);
-            blocked.push(self.waiting.get(want.node, next)?);
+            waiting.push(self.waiting.get(want.node, next)?);
         }
         self.directory
-            .awaited(blocked.into_iter())
+            .awaited(waiting.into_iter())
             .into_iter()
             .find(|node| {
                 !session.awaited.contains(node)
@@ -94,92 +116,96 @@ impl<L: Log> Replica<L> {
             })
     }
 
-    fn is_still_wanted(&self, now: Millis, want: &Want) -> bool {
-        let refused_until = self.too_long.get(&want.node);
-        refused_until.is_none_or(|until| now >= *until)
-            && !self.directory.has_forked(want.node)
-            && !self.directory.is_forgotten(want.node)
-            && (want.contradicts || self.missing(want) > 0)
+    fn end_session(&mut self, session: &Session) {
+        self.sync.complete(session);
+        // Another comparison finds the segments that the peer has got meanwhile.
+        if session.has_received {
+            self.sync.sync_back(session.peer);
+        }
     }
 
-    pub(super) fn missing(&self, want: &Want) -> u64 {
-        want.to
-            .saturating_sub(self.directory.next_wanted(want.node) - 1)
-    }
-
-    /// Whether the log's next segment is here, and waits for another log.
-    pub(super) fn is_blocked(&self, node: NodeId) -> bool {
-        let next = self.directory.next_wanted(node);
-        self.waiting.first_from(node, next) == Some(next)
+    /// The request for the first of `wants`, and for further ones if they can share it.
+    fn request_for(&self, wants: &[Want], window: u64) -> (Step, Vec<Range>) {
+        let Want { node, to, kind } = wants[0];
+        let ranges = match kind {
+            WantKind::Next => self.next_ranges(wants, window),
+            WantKind::ForkProof => vec![Range::one(node, to)],
+            WantKind::Compacted(LiveStart { after, until }) if until - after > window => {
+                let seq = after + (until - after) / 2;
+                return (Step::Probe { seq }, vec![Range::one(node, seq)]);
+            }
+            // The peer skips the segments that it has dropped, so at most a window comes.
+            WantKind::Compacted(LiveStart { after, .. }) => vec![Range {
+                node,
+                from: self.directory.next_wanted(node),
+                to: to.min(after.saturating_add(window)),
+            }],
+        };
+        (Step::Pull { first: ranges[0] }, ranges)
     }
 
     /// Ranges that yield up to `room` segments. The first want always gets one: even if it is
     /// blocked, the peer may have a checkpoint that replaces the waiting segment.
-    fn ranges(&self, wants: &[Want], mut room: u64) -> Vec<Range> {
+    fn next_ranges(&self, wants: &[Want], mut room: u64) -> Vec<Range> {
         let mut ranges = Vec::new();
         for want in wants {
             let node = want.node;
-            let is_special = want.contradicts || want.live_start.is_some() || self.is_blocked(node);
-            if room == 0 || (is_special && !ranges.is_empty()) {
+            let needs_own_request = want.kind != WantKind::Next || self.is_blocked(node);
+            if room == 0 || (needs_own_request && !ranges.is_empty()) {
                 break;
             }
-            if want.contradicts {
-                return vec![Range::one(node, want.to)];
-            }
             let from = self.directory.next_wanted(node);
-            if let Some(start) = want.live_start {
-                let to = want.to.min(start.after.saturating_add(room));
-                return vec![Range { node, from, to }];
-            }
-            let before_waiting = self
+            // Gossip may have brought later segments, which need not come again.
+            let end_of_gap = self
                 .waiting
                 .first_from(node, from + 1)
                 .map_or(u64::MAX, |seq| seq - 1);
-            let to = want
-                .to
-                .min(before_waiting)
-                .min(from.saturating_add(room - 1));
+            let to = want.to.min(end_of_gap).min(from.saturating_add(room - 1));
             room -= to - from + 1;
             ranges.push(Range { node, from, to });
         }
         ranges
     }
 
-    /// Folds the segments of a response, and asks for more. `first` is the range that was asked for the first want.
+    /// Applies the response to a [`Step::Pull`], and asks for more. `asked` is the first want's range.
     pub(super) fn receive_pulled(
         &mut self,
         now: Millis,
         mut session: Session,
-        first: Range,
+        asked: Range,
         segments: Vec<Bytes>,
     ) {
-        let has_first =
-            first_of(&segments).is_some_and(|segment| segment.head().node == first.node);
-        let was_blocked = self.is_blocked(first.node);
+        let was_sent = first_of(&segments).is_some_and(|segment| segment.head().node == asked.node);
+        let was_blocked = self.is_blocked(asked.node);
         for bytes in segments {
             match self.receive(now, session.peer, bytes) {
                 Ok(()) => {
                     session.has_received = true;
                     self.sync.fetched += 1;
-                    self.prolong_start(now, first.node);
+                    self.prolong_start(now, asked.node);
                 }
                 Err(refused) if refused.is_misbehaviour() => return,
+                // A new member has not caught up while it cannot store the logs.
                 Err(Refused::Log(_)) => session.is_partial |= self.is_joining(),
                 Err(_) => {}
             }
         }
-        let has_advanced = self.directory.next_wanted(first.node) > first.from
-            || (!was_blocked && self.is_blocked(first.node));
+        let has_advanced = self.directory.next_wanted(asked.node) > asked.from
+            || (!was_blocked && self.is_blocked(asked.node));
         let want = &mut session.wants[0];
-        if has_advanced && !want.contradicts {
-            want.live_start = None;
-        } else if !has_first && want.live_start.is_none() && first.to < want.to {
-            want.live_start = Some(LiveStart {
-                after: first.to,
-                until: want.to,
-            });
-        } else {
-            session.wants.remove(0);
+        match want.kind {
+            WantKind::Next | WantKind::Compacted(_) if has_advanced => want.kind = WantKind::Next,
+            // The peer has later segments but none of these, so it has compacted the log.
+            WantKind::Next if !was_sent && asked.to < want.to => {
+                want.kind = WantKind::Compacted(LiveStart {
+                    after: asked.to,
+                    until: want.to,
+                });
+            }
+            // Asking again would bring the same response.
+            WantKind::Next | WantKind::Compacted(_) | WantKind::ForkProof => {
+                session.wants.remove(0);
+            }
         }
         let is_slow = now.since(session.sent_at) >= TARGET / 2;
         let has_more = session.wants.iter().any(|want| self.missing(want) > 0);
@@ -189,7 +215,7 @@ impl<L: Log> Replica<L> {
         self.pull(now, session);
     }
 
-    /// Narrows the first want's [`LiveStart`] by whether the peer has segment `seq`.
+    /// Narrows the first want's [`LiveStart`] by whether the peer has segment `seq`, and asks for more.
     pub(super) fn receive_probe(
         &mut self,
         now: Millis,
@@ -197,10 +223,11 @@ impl<L: Log> Replica<L> {
         seq: u64,
         segments: &[Bytes],
     ) {
-        if let Some(start) = &mut session.wants[0].live_start {
+        if let WantKind::Compacted(start) = &mut session.wants[0].kind {
             match first_of(segments).map(|segment| segment.head().kind) {
                 None => start.after = seq,
                 Some(SegmentKind::Append) => start.until = seq,
+                // The log now begins with this checkpoint, whose parts are numbered from 0.
                 Some(SegmentKind::Checkpoint { part, .. }) => {
                     start.until = seq.saturating_sub(part.into());
                     start.after = start.until.saturating_sub(1);
@@ -208,6 +235,18 @@ impl<L: Log> Replica<L> {
             }
         }
         self.pull(now, session);
+    }
+
+    /// The number of a want's segments that this node still lacks.
+    pub(super) fn missing(&self, want: &Want) -> u64 {
+        want.to
+            .saturating_sub(self.directory.next_wanted(want.node) - 1)
+    }
+
+    /// Whether the log's next segment is here, and waits for another log.
+    pub(super) fn is_blocked(&self, node: NodeId) -> bool {
+        let next = self.directory.next_wanted(node);
+        self.waiting.first_from(node, next) == Some(next)
     }
 }
 
