@@ -10,8 +10,12 @@ use attic_store::{NarHash, StorePath};
 use super::{Closure, Extent, LocalPath, LocalStore, NixError};
 
 impl LocalStore {
-    /// Like [`LocalStore::query`] for a closure. Runs Nix only if the database lacks one of the paths.
+    /// Like [`LocalStore::query`] for a closure. It runs Nix if the store is not local, or if the database
+    /// cannot be read, changes meanwhile, has unknown columns or lacks one of the paths.
     pub(crate) fn read_closure(&self, named: &BTreeSet<StorePath>) -> Result<Closure, NixError> {
+        if !self.is_local {
+            return self.query(named, Extent::Closure);
+        }
         let local = |ValidPath { info, registration }| LocalPath {
             location: self.location(&info.path),
             is_named: named.contains(&info.path),
@@ -20,7 +24,7 @@ impl LocalStore {
         };
         let valid = read_closure(&self.state_dir.join("db/db.sqlite"), named);
         let mut paths: Vec<LocalPath> = valid.into_iter().flatten().map(local).collect();
-        if !self.is_local || paths.iter().filter(|path| path.is_named).count() < named.len() {
+        if paths.iter().filter(|path| path.is_named).count() < named.len() {
             return self.query(named, Extent::Closure);
         }
         paths.sort_by(|a, b| a.info.path.cmp(&b.info.path));

@@ -91,7 +91,8 @@ impl Judge<'_> {
             pusher: self.pusher,
             is_public: !reply.is_private,
         };
-        let decisions = inputs.decide(&self.store, &upstream_keys(&reply).keys, push);
+        let upstream = UpstreamKeys::for_inputs(&reply);
+        let decisions = inputs.decide(&self.store, &upstream.keys, push);
         Ok(Judgement {
             reply,
             planned,
@@ -149,7 +150,7 @@ impl Judge<'_> {
                 }
             }
         }
-        let upstream = upstream_keys(reply);
+        let upstream = UpstreamKeys::for_inputs(reply);
         let quarantined: BTreeSet<_> = reply.quarantined.iter().collect();
         let mut unpublished: BTreeSet<_> = reply.missing.iter().collect();
         for hash in &reply.published {
@@ -207,7 +208,7 @@ impl Judge<'_> {
             HoldCause::Unknown => NOBODY_CAN_TELL.to_owned(),
         };
         if is_input && let Some(valid) = &needed.valid {
-            let upstream = upstream_keys(&judgement.reply);
+            let upstream = UpstreamKeys::for_inputs(&judgement.reply);
             let mut input = valid.info.path.full(&self.store.store_dir);
             if upstream
                 .signer(&valid.info, &self.store.store_dir)
@@ -249,11 +250,6 @@ impl Judgement {
     pub(super) fn uploads(&self, place: usize) -> bool {
         self.decisions[place].verdict == Verdict::Send && self.inputs.all[place].facts.is_missing
     }
-}
-
-fn upstream_keys(reply: &PushSession) -> UpstreamKeys {
-    let keys = [&reply.skip_signed_by[..], &reply.public_upstream_keys].concat();
-    UpstreamKeys::new(&keys, &reply.upstream_key_names)
 }
 
 const NOBODY_CAN_TELL: &str = "no member that can tell is on; it waits for an administrator, or for a \

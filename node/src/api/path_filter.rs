@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::caches::CacheView;
 use crate::api::name_pattern::NamePattern;
+use crate::api::push::PushSession;
 
 /// `--exclude` and `--size-max`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,10 +141,7 @@ impl UpstreamKeys {
     /// ignored.
     pub fn new(keys: &[String], names: &[String]) -> UpstreamKeys {
         UpstreamKeys {
-            keys: keys
-                .iter()
-                .flat_map(|key| key.parse::<PublicKey>())
-                .collect(),
+            keys: parse_keys(keys).collect(),
             names: names.to_vec(),
         }
     }
@@ -159,6 +157,20 @@ impl UpstreamKeys {
     /// Those of a cache, even if it takes their paths too.
     pub fn all_of(cache: &CacheView) -> UpstreamKeys {
         UpstreamKeys::new(&cache.skip_signed_by, &cache.upstream_key_names)
+    }
+
+    /// The keys by which the inputs of a push are judged: those of its cache, and the node's public ones.
+    pub fn for_inputs(session: &PushSession) -> UpstreamKeys {
+        UpstreamKeys::new(&session.skip_signed_by, &session.upstream_key_names)
+            .with_public(parse_keys(&session.public_upstream_keys))
+    }
+
+    /// Adds the keys whose signature makes a path public on a node.
+    pub(crate) fn with_public(self, public: impl Iterator<Item = PublicKey>) -> UpstreamKeys {
+        UpstreamKeys {
+            keys: self.keys.keys().iter().cloned().chain(public).collect(),
+            names: self.names,
+        }
     }
 
     /// Whether one of the keys has this name.
@@ -178,4 +190,8 @@ impl UpstreamKeys {
         let mut names = info.signatures.iter().map(Signature::key_name);
         names.find(|name| self.names.iter().any(|known| known == name))
     }
+}
+
+fn parse_keys(keys: &[String]) -> impl Iterator<Item = PublicKey> {
+    keys.iter().flat_map(|key| key.parse::<PublicKey>())
 }

@@ -21,7 +21,7 @@ use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
 use crate::nix_store::holds::{Privacy, Quarantined, Verdict};
 use crate::nix_store::inputs::Input;
-use crate::nix_store::rebuilt::Quarantine;
+use crate::nix_store::rebuilt::{Quarantine, has_quarantined_contents};
 use crate::push_queue::reservations::ExecReservations;
 use crate::push_queue::{has_stopped_worker, may_push_any};
 use crate::sys::task::blocking;
@@ -279,10 +279,9 @@ impl OwnBuilds {
             let id = cache.settings.shared_as?;
             let at = directory.quarantine_of_build(id, hash, nar)?;
             let builds = directory.quarantined_builds(id, hash);
-            let is_same = builds.iter().any(|(_, quarantined)| *quarantined == nar);
             Some(Quarantine {
                 at: Some(at.0),
-                is_of_these_contents: (!builds.is_empty()).then_some(is_same),
+                is_of_these_contents: has_quarantined_contents(&builds, nar),
             })
         });
         quarantine.map_or(Quarantined::No, |quarantine| {

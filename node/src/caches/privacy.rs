@@ -172,6 +172,11 @@ impl Knowledge<'_> {
 
     /// Who may be told a hash in a message about `cache`.
     pub(crate) fn of_hash(&self, cache: CacheId, hash: &StorePathHash) -> Audience {
+        audience(self.facts_of_hash(cache, hash))
+    }
+
+    /// The facts about a hash in a message about `cache`.
+    pub(crate) fn facts_of_hash(&self, cache: CacheId, hash: &StorePathHash) -> PathFacts {
         let mut facts = self.holders(hash);
         if needs_publication(&facts) {
             // A tenant's cache counts too: its own logs have named the hash to everybody.
@@ -181,7 +186,7 @@ impl Knowledge<'_> {
                     && self.has(asked, hash)
             });
         }
-        audience(facts)
+        facts
     }
 
     /// To whom a Nix store may offer a path that keys of these names have signed. Checking the

@@ -37,7 +37,7 @@ pub struct Facts {
     pub references: Vec<usize>,
     /// The paths that it was built with. Empty if it is published.
     pub inputs: Vec<usize>,
-    /// What sort of path it is.
+    /// The sort of path.
     pub kind: Kind,
     /// Whether it comes from a private cache.
     pub privacy: Privacy,
@@ -109,13 +109,13 @@ pub enum Quarantined {
 /// The answer for one path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// What happens to it.
+    /// The verdict on the path.
     pub verdict: Verdict,
     /// The quarantined and private paths that it was built with, up to 32.
     pub bad_inputs: Vec<usize>,
 }
 
-/// What a push does with a path.
+/// A push sends a path, leaves it out, or holds it back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verdict {
     /// The cache gets it, unless it has it.

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::io;
 
 use attic_p2p::ids::CacheId;
-use attic_store::{PathInfo, StorePathHash, TrustedKeys};
+use attic_store::{PathInfo, StorePathHash};
 use parking_lot::Mutex;
 
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::Cache;
+use crate::caches::audience::audience;
 use crate::caches::privacy::{Knowledge, PrivacyVersion};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::holds::{Decision, Privacy, Push, Pusher};
@@ -71,9 +72,8 @@ pub(super) fn judge(
     info: PathInfo,
     complete: impl Fn(&mut Input),
 ) -> io::Result<Decision> {
-    let mut upstream = UpstreamKeys::all_of(&cache.view());
-    let keys = [upstream.keys.keys(), knowledge.public_keys().keys()];
-    upstream.keys = TrustedKeys::new(keys.concat());
+    let public_keys = knowledge.public_keys().keys().iter().cloned();
+    let upstream = UpstreamKeys::all_of(&cache.view()).with_public(public_keys);
     let registration = Registration {
         is_ultimate: true,
         at: None,
@@ -107,16 +107,17 @@ fn privacy_of(knowledge: &Knowledge, cache: &Cache, input: &Input) -> Privacy {
     let Some(id) = cache.settings.shared_as else {
         return Privacy::Public;
     };
-    let audience = match &input.valid {
-        Some(valid) => knowledge.of_path(&valid.info),
-        None => knowledge.of_hash(id, input.path.hash()),
+    let hash = input.path.hash();
+    let facts = match &input.valid {
+        Some(valid) => knowledge.facts(&valid.info),
+        None => knowledge.facts_of_hash(id, hash),
     };
-    if !audience.excludes(id) {
+    if !audience(facts.clone()).excludes(id) {
         return Privacy::Public;
     }
     Privacy::Private {
-        is_held: knowledge.is_held(input.path.hash()),
-        is_signed: !knowledge.facts(&input.info()).signed_by.is_empty(),
+        is_held: knowledge.has_any(&facts.held_by, hash),
+        is_signed: !facts.signed_by.is_empty(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tells a new build of a quarantined path from the contents that were quarantined. Does no I/O.
 
+use attic_p2p::record::NarTag;
 use attic_store::StorePathHash;
 
 use crate::api::PushSession;
@@ -32,6 +33,14 @@ impl Quarantine {
             Some(_) | None => Quarantined::TheseBytes,
         }
     }
+}
+
+/// Whether `nar` is among the quarantined builds of a path, each with its time. `None` if none is known.
+pub(crate) fn has_quarantined_contents<T>(builds: &[(T, NarTag)], nar: NarTag) -> Option<bool> {
+    if builds.is_empty() {
+        return None;
+    }
+    Some(builds.iter().any(|(_, quarantined)| *quarantined == nar))
 }
 
 fn is_built_since(path: &ValidPath, entry: Option<&QueueEntry>, quarantine: Quarantine) -> bool {

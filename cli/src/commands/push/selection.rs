@@ -72,7 +72,7 @@ impl Wanted {
     }
 }
 
-/// Those of the command line, and of standard input.
+/// The paths from the command line and from standard input.
 pub(super) async fn arguments(args: &PushArgs) -> Result<Vec<PathBuf>> {
     let mut arguments = args.paths.clone();
     if args.stdin {

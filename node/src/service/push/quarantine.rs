@@ -10,6 +10,7 @@ use crate::api::PlanPath;
 use crate::api::failure::Failure;
 use crate::caches::{Cache, SharedCache};
 use crate::local::removals::Quarantines;
+use crate::nix_store::rebuilt::has_quarantined_contents;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
@@ -69,9 +70,9 @@ impl<'a> QuarantineCheck<'a> {
                     .quarantined_builds(shared.id, path.hash);
                 builds.extend(logged.into_iter().map(|(at, nar)| (at.0, nar)));
             }
-            let own = NarTag::of(&path.nar_hash);
-            let is_same = builds.iter().any(|(_, nar)| *nar == own);
-            if is_same || builds.iter().any(|(at, _)| at == latest) {
+            if let Some(is_same) = has_quarantined_contents(&builds, NarTag::of(&path.nar_hash))
+                && (is_same || builds.iter().any(|(at, _)| at == latest))
+            {
                 contents.insert(path.hash, is_same);
             }
         }

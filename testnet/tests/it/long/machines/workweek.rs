@@ -248,7 +248,7 @@ fn machine(lab: &mut Lab, upstream: &NixosCache, key: &KeyPair) -> Machine {
     machine
 }
 
-/// What has happened so far. The team goes on after a fault, so that one does not hide the next.
+/// The week's builds and faults so far. The team goes on after a fault, so that one does not hide the next.
 #[derive(Default)]
 struct Record {
     main: BTreeSet<String>,
