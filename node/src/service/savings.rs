@@ -11,7 +11,7 @@ use crate::api::path_filter::UpstreamKeys;
 use crate::caches::{Cache, samples};
 use crate::metrics::Origin;
 use crate::service::Services;
-use crate::service::state::fetches::ClientIp;
+use crate::service::state::fetches::{ClientIp, Counted};
 use crate::sys::clock::unix_now;
 use crate::sys::task::spawn;
 
@@ -68,26 +68,32 @@ impl Fetch {
             return Ok(());
         }
 
-        // Held to the end, since Nix fetches the outputs of a build at the same time.
-        let mut builds = fetches.builds.lock();
         let derivers = candidates.iter().filter_map(deriver_of).copied().collect();
-        let (build, is_new) = builds.note(self.client, self.nar, derivers, Instant::now());
+        let build = fetches
+            .builds
+            .lock()
+            .note(self.client, self.nar, derivers, Instant::now());
+        // Held to the end, since Nix fetches the outputs of a build at the same time.
+        let mut counted = build.counted.lock();
         let output = build.deriver().and_then(|deriver| {
             candidates
                 .iter()
                 .find(|info| deriver_of(info) == Some(deriver))
         });
         let seconds = match output {
-            Some(output) if !build.is_timed => self.build_seconds(output)?,
+            Some(output) if *counted != Counted::WithTime => self.build_seconds(output)?,
             Some(_) | None => None,
         };
-        build.is_timed |= seconds.is_some();
         savings.build_seconds = seconds.unwrap_or(0);
-        if is_new {
+        if *counted == Counted::No {
+            *counted = Counted::WithoutTime;
             savings.builds = 1;
             savings.untimed_builds = u64::from(seconds.is_none());
         } else if seconds.is_some() {
             local.traffic.remove_untimed_build();
+        }
+        if seconds.is_some() {
+            *counted = Counted::WithTime;
         }
         local.traffic.add_savings(&savings, unix_now());
         Ok(())

@@ -1,7 +1,8 @@
 //! Remembers Nix's latest fetches, so that its retries and ranges count as one.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_store::{NarHash, StorePathHash};
@@ -51,10 +52,17 @@ impl Fetches {
     }
 }
 
-/// The builds that were counted, the oldest first. A build may have several outputs.
+/// The builds whose outputs were fetched. A build may have several.
 #[derive(Default)]
-pub(crate) struct SavedBuilds(VecDeque<SavedBuild>);
+pub(crate) struct SavedBuilds {
+    /// By rising number, so the oldest is first.
+    builds: BTreeMap<u64, SavedBuild>,
+    /// The numbers of the builds that may be of a derivation.
+    by_deriver: HashMap<(ClientIp, StorePathHash), Vec<u64>>,
+    last_number: u64,
+}
 
+#[derive(Clone)]
 pub(crate) struct SavedBuild {
     client: ClientIp,
     at: Instant,
@@ -62,49 +70,105 @@ pub(crate) struct SavedBuild {
     derivers: BTreeSet<StorePathHash>,
     /// The outputs that were fetched.
     nars: BTreeSet<NarHash>,
-    pub(crate) is_timed: bool,
+    /// Has its own lock, so that reading a build's time holds up only the other outputs of that build.
+    pub(crate) counted: Arc<Mutex<Counted>>,
+}
+
+/// How far a build is in the savings.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Counted {
+    #[default]
+    No,
+    WithoutTime,
+    WithTime,
 }
 
 impl SavedBuilds {
-    /// Notes a fetch of an output of one of the `derivers`. Returns its build, and whether that is new.
+    /// Notes a fetch of an output of one of the `derivers`, and returns its build.
     pub(crate) fn note(
         &mut self,
         client: ClientIp,
         nar: NarHash,
         derivers: BTreeSet<StorePathHash>,
         now: Instant,
-    ) -> (&mut SavedBuild, bool) {
-        self.0.retain(|build| now - build.at < REMEMBERED_FOR);
-        // All checks with an empty output have one NAR, and each fetch of it saves another build.
-        let known = self.0.iter().rposition(|build| {
-            build.client == client
-                && (derivers.len() == 1 || !build.nars.contains(&nar))
-                && !build.derivers.is_disjoint(&derivers)
-        });
-        if let Some(place) = known {
-            let build = &mut self.0[place];
+    ) -> SavedBuild {
+        while let Some((&oldest, build)) = self.builds.first_key_value()
+            && now - build.at >= REMEMBERED_FOR
+        {
+            self.remove(oldest);
+        }
+        if let Some(number) = self.find(client, nar, &derivers)
+            && let Some(mut build) = self.remove(number)
+        {
             build.derivers.retain(|deriver| derivers.contains(deriver));
             build.nars.insert(nar);
-            return (build, false);
+            self.insert(number, build.clone());
+            return build;
         }
-        if self.0.len() >= LEN_MAX {
-            self.0.pop_front();
+        if self.builds.len() >= LEN_MAX
+            && let Some((&oldest, _)) = self.builds.first_key_value()
+        {
+            self.remove(oldest);
         }
-        self.0.push_back(SavedBuild {
+        let build = SavedBuild {
             client,
             at: now,
             derivers,
             nars: BTreeSet::from([nar]),
-            is_timed: false,
-        });
-        (self.0.back_mut().expect("it was just added"), true)
+            counted: Arc::default(),
+        };
+        self.last_number += 1;
+        self.insert(self.last_number, build.clone());
+        build
+    }
+
+    /// The number of the latest build that the fetch can belong to.
+    fn find(
+        &self,
+        client: ClientIp,
+        nar: NarHash,
+        derivers: &BTreeSet<StorePathHash>,
+    ) -> Option<u64> {
+        derivers
+            .iter()
+            .filter_map(|deriver| self.by_deriver.get(&(client, *deriver)))
+            .flatten()
+            .copied()
+            // All checks with an empty output have one NAR, and each fetch of it saves another build.
+            .filter(|number| derivers.len() == 1 || !self.builds[number].nars.contains(&nar))
+            .max()
+    }
+
+    fn insert(&mut self, number: u64, build: SavedBuild) {
+        for deriver in &build.derivers {
+            let key = (build.client, *deriver);
+            self.by_deriver.entry(key).or_default().push(number);
+        }
+        self.builds.insert(number, build);
+    }
+
+    fn remove(&mut self, number: u64) -> Option<SavedBuild> {
+        let build = self.builds.remove(&number)?;
+        for deriver in &build.derivers {
+            let key = (build.client, *deriver);
+            let numbers = self.by_deriver.entry(key).or_default();
+            numbers.retain(|other| *other != number);
+            if numbers.is_empty() {
+                self.by_deriver.remove(&key);
+            }
+        }
+        Some(build)
     }
 }
 
 impl SavedBuild {
     /// `None` while it could be any of several.
     pub(crate) fn deriver(&self) -> Option<&StorePathHash> {
-        self.derivers.first().filter(|_| self.derivers.len() == 1)
+        if self.derivers.len() == 1 {
+            self.derivers.first()
+        } else {
+            None
+        }
     }
 }
 
@@ -150,7 +214,7 @@ mod tests {
                 }
                 let number =
                     |build: &SavedBuild| build.deriver().map_or(0, |hash| hash.as_bytes()[0]);
-                let mut counted: Vec<u8> = builds.0.iter().map(number).collect();
+                let mut counted: Vec<u8> = builds.builds.values().map(number).collect();
                 counted.sort_unstable();
                 assert_eq!(counted, expected, "{fetches:?}");
             }
@@ -163,5 +227,26 @@ mod tests {
         check(&[("empty", &[1]), ("empty", &[1])], &[1]);
         let man = ("man", &[1, 2][..]);
         check(&[man, ("old", &[1]), man, ("new", &[2])], &[1, 2]);
+    }
+
+    #[test]
+    fn old_builds_are_forgotten_with_their_derivers() {
+        let mut builds = SavedBuilds::default();
+        let nar = NarHash::of(b"nar");
+        let start = Instant::now();
+        let deriver = |number: usize| {
+            let mut bytes = [0; 20];
+            bytes[..8].copy_from_slice(&(number as u64).to_le_bytes());
+            BTreeSet::from([StorePathHash::from_bytes(bytes)])
+        };
+        for number in 0..=LEN_MAX {
+            builds.note(None, nar, deriver(number), start);
+        }
+        assert_eq!(builds.builds.len(), LEN_MAX);
+        assert_eq!(builds.by_deriver.len(), LEN_MAX);
+        assert_eq!(builds.find(None, nar, &deriver(0)), None);
+        builds.note(None, nar, deriver(1), start + REMEMBERED_FOR);
+        assert_eq!(builds.builds.len(), 1);
+        assert_eq!(builds.by_deriver.len(), 1);
     }
 }
