@@ -184,8 +184,8 @@ pub(crate) enum Verb {
     Rm(RmArgs),
     /// Remove bad or suspect paths from a cache
     ///
-    /// In a cluster cache the paths are removed from all nodes, and a leftover copy does not
-    /// restore them. A new push does.
+    /// In a cluster cache the paths are removed from all nodes. Automatic pushes hold the same contents
+    /// back, but a push by hand or a new build restores them.
     Quarantine(QuarantineArgs),
     /// Protect paths and their closures from eviction and removal
     #[command(subcommand)]

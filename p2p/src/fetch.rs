@@ -17,8 +17,8 @@
 //!   wrong bytes is banned.
 //! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks
 //!   one node to fetch each scarce section. The others wait, and take over if nothing moves.
-//! - Near sources come before far ones. A node announces an *intent* for the sections that it asks of
-//!   a far source, and its neighbours wait for them, so that each crosses their line once.
+//! - Near sources come before far ones, by their [`Tier`]. A node announces an *intent* for the sections
+//!   that it asks of a far source, and its neighbours wait for them, so that each crosses their line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
 //! [`SOURCES_MAX`] and the bytes that may be under way.

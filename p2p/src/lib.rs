@@ -11,6 +11,7 @@
 //!   does not get past the handshake ([`transport::gate`]);
 //! - every node writes a signed **log** ([`segment`], [`record`]); the [`directory`] is derived
 //!   from all logs, and a [`replica`] syncs them by gossip and reconciliation ([`reconcile`]);
+//! - a log's **tip** is its last segment, and to **fold** a segment is to apply it to the directory;
 //! - each keeper writes a **journal** ([`journal`]) to the bucket, and a **collector**
 //!   ([`collector`]) deletes unreferenced packs;
 //! - the records of a **private** cache are encrypted for its readers ([`private`]);

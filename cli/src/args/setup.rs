@@ -31,8 +31,7 @@ pub(crate) struct InstallArgs {
     /// sets mesh.copies [default: leave it as it is]
     #[arg(long, value_name = "WHICH", value_parser = ["all", "some", "own"])]
     pub(crate) copies: Option<String>,
-    /// The most disk space that the node takes, such as 50GiB; sets store.size-cap [default: leave it as
-    /// it is]
+    /// Disk space for stored NARs, such as 50GiB; sets store.size-cap [default: leave it as it is]
     #[arg(long, value_name = "SIZE", value_parser = size_cap_text)]
     pub(crate) size_cap: Option<String>,
     /// Have Nix wait for a member that is building the same derivation, as `build-once on` does
