@@ -46,6 +46,9 @@ pub enum Subject {
     /// warm,cache,store,far,upstream,relayed; by default all but warm), `ATTIC_NODE_BENCH_CORPUS`
     /// (S, L1), `ATTIC_NODE_BENCH_NIX` (system, newer) and `ATTIC_NODE_BENCH_RTT_MS`
     Closure,
+    /// A laptop at home fetches a closure (`ATTIC_NODE_BENCH_CORPUS`) that the public cache and a far
+    /// colleague's Nix store have, against a laptop without a node; not among `all`
+    Home,
     /// Real Nix has a closure and fetches its security update from a member 30 ms away, against nginx
     /// on the same link of 20 Mbit/s (`ATTIC_NODE_BENCH_MBIT`); not among `all`
     Update,
@@ -176,7 +179,7 @@ impl Row {
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 23] = [
+    let benchmarks: [(Subject, bool, Measure); 24] = [
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
@@ -186,6 +189,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::Locators, true, |_| locators::locators()),
         (Subject::Mesh, true, cluster::cluster),
         (Subject::Crowd, false, closure::crowd::crowd),
+        (Subject::Home, false, closure::home::home),
         (Subject::Update, false, closure::update::update),
         (Subject::Lines, false, |_| closure::lines::lines()),
         (Subject::ClosureMemory, false, |_| closure::memory::memory()),

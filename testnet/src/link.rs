@@ -1,11 +1,12 @@
 //! Two hosts and the link between them. Nix and the receiver run on the near one.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
-use std::net::TcpStream;
-use std::path::Path;
+use std::net::{IpAddr, TcpStream};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use attic_node_core::api::sharing::SharingStatus;
+use tempfile::TempDir;
 
 use crate::certificate::Certificate;
 use crate::cluster::{Network, ONE_COPY};
@@ -14,12 +15,14 @@ use crate::nginx::Nginx;
 use crate::nix::{KeyPair, NixClient};
 use crate::node::TestNode;
 use crate::program::until;
+use crate::sys::temp_dir;
 
 /// The two hosts, removed when dropped. Needs root.
 pub struct Link {
     network: Network,
     /// Of the far host.
     pub certificate: Certificate,
+    nix_conf_dir: TempDir,
 }
 
 impl Link {
@@ -44,12 +47,14 @@ impl Link {
         link
     }
 
-    /// See [`Network::use_cubic`].
-    pub fn with_cubic(self) -> Link {
-        for host in [NEAR, FAR] {
-            self.network.use_cubic(host);
-        }
-        self
+    /// Like [`behind`](Link::behind), with a [`colleague`](Link::colleague) behind an `uplink`.
+    pub fn at_home(line: Line, uplink: Line) -> Link {
+        let mut link = Link::behind(line);
+        assert_eq!(link.network.add_host(), HUB);
+        link.network.limit(HUB, Some(uplink.bytes_per_second()));
+        link.network
+            .delay(HUB, uplink.round_trip, uplink.loss_percent);
+        link
     }
 
     /// Like [`long`](Link::long), with a third host halfway: the hub.
@@ -76,6 +81,7 @@ impl Link {
         network.limit(FAR, Some(bytes_per_second));
         Link {
             certificate: Certificate::generate(network.address(FAR)),
+            nix_conf_dir: temp_dir(),
             network,
         }
     }
@@ -83,6 +89,11 @@ impl Link {
     /// The place for running the near host's programs.
     pub fn near(&self) -> Netns {
         self.network.place(NEAR)
+    }
+
+    /// The address of the far host.
+    pub fn far_address(&self) -> IpAddr {
+        self.network.address(FAR)
     }
 
     /// The bytes of all packets on the link so far, in both directions.
@@ -131,6 +142,16 @@ impl Link {
         self.node(NEAR, config)
     }
 
+    /// A new node on the third host of [`at_home`](Link::at_home).
+    pub fn colleague(&self, config: &str) -> TestNode {
+        self.node(HUB, config)
+    }
+
+    /// The file that the nodes take for the system's nix.conf. It does not exist at first.
+    pub fn nix_conf(&self) -> PathBuf {
+        self.nix_conf_dir.path().join("nix.conf")
+    }
+
     /// A receiver that has joined `member` and lists the paths of its cache. It has looked none up.
     pub fn receiver_of_cache(
         &self,
@@ -171,7 +192,11 @@ impl Link {
     /// A receiver with `config`, and a member that shares what `key` has signed in `store`. The
     /// receiver has the filter of that store.
     pub fn share_store(&self, store: &NixClient, key: &KeyPair, config: &str) -> [TestNode; 2] {
-        let member = self.member(&store.sharing_config(key));
+        self.receiver_of_store(self.member(&store.sharing_config(key)), config)
+    }
+
+    /// A receiver that has joined `member` and has the filter of its Nix store, and that member.
+    pub fn receiver_of_store(&self, member: TestNode, config: &str) -> [TestNode; 2] {
         let receiver = self.joined_receiver(&member, config);
         until("the receiver to have the member's filter", || {
             receiver.api_get::<SharingStatus>("nix-store").sources == 1
@@ -190,7 +215,12 @@ impl Link {
 
     fn node(&self, host: usize, config: &str) -> TestNode {
         let config = format!("{ONE_COPY}mdns = false\n{config}");
-        let env = self.certificate.trusting_env();
+        let mut env = self.certificate.trusting_env().to_vec();
+        let nix_conf_dir = self.nix_conf_dir.path().to_str();
+        env.push((
+            "NIX_CONF_DIR",
+            nix_conf_dir.expect("a folder named in UTF-8"),
+        ));
         TestNode::on_host(self.network.place(host), &config, &env)
     }
 }

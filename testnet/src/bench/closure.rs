@@ -15,6 +15,7 @@ use crate::node::TestNode;
 mod case;
 pub(super) mod crowd;
 mod fetch;
+pub(super) mod home;
 pub(super) mod lines;
 pub(super) mod memory;
 mod origin;

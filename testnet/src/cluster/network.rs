@@ -54,6 +54,11 @@ impl Network {
             host.ip(&format!("addr add {} dev eth0", with_prefix(address)));
         }
         host.ip("link set eth0 up");
+        // Cubic is the default of most machines, whatever this kernel's is.
+        host.ip("route replace 10.77.0.0/24 dev eth0 proto kernel congctl cubic");
+        if has_ipv6() {
+            host.ip("route replace fd77::/64 dev eth0 proto kernel metric 256 congctl cubic");
+        }
         self.hosts.push(host);
         number
     }
@@ -130,13 +135,6 @@ impl Network {
             self.take_addresses(host, Family::Six);
             self.hosts[host].ip(&format!("route add blackhole {}", self.address(other)));
         }
-    }
-
-    /// Has the connections of a host use cubic, the default of most machines, whatever this kernel's is.
-    #[track_caller]
-    pub fn use_cubic(&self, host: usize) {
-        self.take_addresses(host, Family::Six);
-        self.hosts[host].ip("route replace 10.77.0.0/24 dev eth0 congctl cubic");
     }
 
     /// Undoes every [`cut`](Network::cut) and [`partition`](Network::partition).

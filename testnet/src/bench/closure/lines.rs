@@ -62,7 +62,7 @@ fn measure(line: Line) -> Vec<Row> {
     };
     let len = (line.bytes_per_second() * TRANSFER_SECONDS).min(len_max);
     let packages = Packages::build(len, Nix::selected().unwrap_or(Nix::Newer).nix_store());
-    let link = || Link::behind(line).with_cubic();
+    let link = || Link::behind(line);
     progress(&format!("{line}, from nginx"));
     let nginx = packages.realise_from_nginx(&link());
     assert!(fetched_all(&nginx), "{line}: {}", nginx.outcome);

@@ -22,9 +22,13 @@ pub(super) struct Origin {
 
 impl Origin {
     pub(super) fn of(corpus: &str) -> Origin {
+        Origin::signed_by(corpus, "public-1")
+    }
+
+    pub(super) fn signed_by(corpus: &str, key_name: &str) -> Origin {
         progress(&format!("copy and sign {corpus}"));
         let root = Closure::load(corpus).root;
-        let key = KeyPair::generate("public-1");
+        let key = KeyPair::generate(key_name);
         let store = NixClient::empty();
         install_signed(&store, &root, &key);
         Origin {

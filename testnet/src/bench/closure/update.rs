@@ -22,7 +22,7 @@ enum HeldIn {
 /// Each place with its name, and its goals at 20 Mbit/s for time and bytes.
 const GOALS: [(HeldIn, &str, f64, f64); 2] = [
     (HeldIn::Cache, "cache", 0.30, 0.22),
-    (HeldIn::NixStore, "/nix/store", 0.50, 0.40),
+    (HeldIn::NixStore, "/nix/store", 0.30, 0.24),
 ];
 
 /// The two versions, and the link between the machine that updates and the one that has both.

@@ -32,7 +32,7 @@ fn sends_with(node: &TestNode, algorithm: &str) {
 
 #[test]
 fn both_ends_choose_bbr_if_the_kernel_has_it() {
-    let link = Link::lan().with_cubic();
+    let link = Link::lan();
     let nodes = connect(&link, "", "");
     let available = fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
     let has_bbr = available.unwrap().contains("bbr");
@@ -43,7 +43,7 @@ fn both_ends_choose_bbr_if_the_kernel_has_it() {
 
 #[test]
 fn each_end_sends_with_the_algorithm_that_it_names() {
-    let link = Link::lan().with_cubic();
+    let link = Link::lan();
     let [member, receiver] = connect(
         &link,
         "congestion-control = 'reno'",
@@ -55,7 +55,7 @@ fn each_end_sends_with_the_algorithm_that_it_names() {
 
 #[test]
 fn members_connect_without_an_algorithm_that_the_kernel_lacks_and_say_so_once() {
-    let link = Link::lan().with_cubic();
+    let link = Link::lan();
     let config = "congestion-control = 'unheard_of'";
     for node in &connect(&link, config, config) {
         sends_with(node, "cubic");
