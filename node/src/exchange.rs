@@ -48,6 +48,7 @@ struct Inner {
     bans: [AtomicU64; BanCause::ALL.len()],
     tasks: Mutex<Tasks>,
     uploads: Uploads,
+    is_wireless: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
 }
 
 /// The stream to a peer, or the pause before the next attempt to open one.
@@ -87,6 +88,7 @@ impl Exchange {
         me: NodeId,
         cluster: ClusterId,
         uploads: Uploads,
+        is_wireless: impl Fn(NodeId) -> bool + Send + Sync + 'static,
     ) -> Exchange {
         Exchange(Arc::new(Inner {
             me,
@@ -102,6 +104,7 @@ impl Exchange {
             bans: Default::default(),
             tasks: Mutex::default(),
             uploads,
+            is_wireless: Box::new(is_wireless),
         }))
     }
 
@@ -180,15 +183,18 @@ impl Exchange {
 
     /// Whether the link to a peer is so slow that deltas save time.
     pub(crate) fn is_slow(&self, node: &NodeId) -> bool {
-        self.link_to(node)
-            .is_some_and(|(speed, round_trip)| speed.is_slow(round_trip, Instant::now()))
+        self.speed(node)
+            .is_some_and(|speed| speed.is_slow(Instant::now()))
     }
 
-    /// The speed and the round trip of the connection to a peer, if there is one.
-    pub(crate) fn link_to(&self, node: &NodeId) -> Option<(LinkSpeed, Option<Duration>)> {
+    /// The speed of the connection to a peer, if there is one.
+    pub(crate) fn speed(&self, node: &NodeId) -> Option<LinkSpeed> {
         let status = self.0.parts.network.status();
         let peer = status.peer(node)?;
-        Some((self.links().to(*node).speed(peer.since), peer.rtt))
+        let round_trip = peer.least_rtt.unwrap_or_default();
+        let mut speed = self.links().to(*node).speed(peer.since, round_trip);
+        speed.is_wireless = (self.0.is_wireless)(self.0.me) || (self.0.is_wireless)(*node);
+        Some(speed)
     }
 
     /// Number of bans since startup.

@@ -171,10 +171,11 @@ impl Link {
         self.peer().speed.note(answer, std::time::Instant::now());
     }
 
-    /// The speed that was measured since `connected_at`.
-    pub fn speed(&self, connected_at: std::time::Instant) -> LinkSpeed {
+    /// The speed of the connection that was made at `connected_at`, whose least round trip is given.
+    pub fn speed(&self, connected_at: std::time::Instant, round_trip: Duration) -> LinkSpeed {
         let mut peer = self.peer();
         peer.speed.forget_before(connected_at);
+        peer.speed.round_trip = round_trip;
         peer.speed
     }
 

@@ -1,12 +1,16 @@
-//! How fast a peer's link is: whether deltas are worth their processor time, and whether another
-//! peer would deliver sooner. Pure: time is an argument.
+//! The one estimate of how fast a peer's link is. Pure: time is an argument.
+//!
+//! A link is *slow* if deltas save time on it, and *outrun* if a rival takes a quarter of its time.
+//! The chunk scheduler has a [goodput](crate::peer_stats) of its own, which includes the round trips.
 
 use std::time::{Duration, Instant};
 
 use crate::progress::FAR_ROUND_TRIP;
 
 /// The rate that is assumed until one is measured, in bytes a second: 50 Mbit/s.
-pub const RATE_UNKNOWN: u64 = 6_250_000;
+pub(crate) const RATE_UNKNOWN: u64 = 6_250_000;
+/// Sources that share a line differ by less than this factor.
+pub const OUTRUN_FACTOR: u32 = 4;
 
 /// A chunk or a piece that a peer has sent.
 #[derive(Clone, Copy, Debug)]
@@ -22,27 +26,97 @@ pub struct Answer {
 /// Measured by plain frames alone, since a delta may have waited for a processor.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkSpeed {
-    /// Bytes per second, and when they were measured.
-    rate: Option<(u64, Instant)>,
-    last_answer_at: Option<Instant>,
-    /// The sample that is being taken.
-    bytes: u64,
-    waited: Duration,
-    latest: LatestAnswers,
+    /// Whether either end is on Wi-Fi.
+    pub is_wireless: bool,
+    /// The least one of the connection.
+    pub(crate) round_trip: Duration,
+    plain: Throughput,
+    /// The time that deltas have taken since the last plain frame.
+    delta_time: Duration,
+    answered_at: Option<Instant>,
 }
 
-/// The answers of the last two seconds or megabyte, of any length. They show a slow link sooner
-/// than a sample does.
+impl LinkSpeed {
+    pub(crate) fn note(&mut self, answer: Answer, now: Instant) {
+        // The round trip is all the time of a short answer, and says nothing about the rate.
+        let due_at = answer.asked_at + self.round_trip.max(FAR_ROUND_TRIP);
+        let previous = self.answered_at.replace(now).unwrap_or(due_at);
+        let waited = now.saturating_duration_since(previous.max(due_at));
+        if answer.is_delta {
+            self.delta_time += waited;
+        } else {
+            self.delta_time = Duration::ZERO;
+            self.plain.add(answer.len, waited);
+        }
+    }
+
+    /// Forgets what was measured on an earlier connection.
+    pub(crate) fn forget_before(&mut self, connected_at: Instant) {
+        if self.answered_at.is_some_and(|at| at < connected_at) {
+            *self = LinkSpeed::default();
+        }
+    }
+
+    /// Bytes per second, once enough has arrived to tell.
+    pub fn rate(&self) -> Option<u64> {
+        if self.plain.bytes < MEMORY_LEN / 2 && self.plain.waited < MEMORY_TIME {
+            return None;
+        }
+        Some(self.plain.rate())
+    }
+
+    /// How long a request for `len` bytes takes.
+    pub fn time_for(&self, len: u64) -> Duration {
+        let rate = self.rate().unwrap_or(RATE_UNKNOWN);
+        self.round_trip + Duration::from_micros(len.saturating_mul(1_000_000) / rate)
+    }
+
+    /// Whether the rate is below 120 Mbit/s. Until it is measured, a far or wireless link is slow.
+    ///
+    /// A busy machine makes a link look slow, and deltas would never correct that. So a low rate
+    /// counts only for a while, after which a near link gets plain frames again.
+    pub fn is_slow(&self, now: Instant) -> bool {
+        let is_current = self.has_answered_within(SLOW_FOR, now)
+            && self.delta_time < DELTA_TIME_FACTOR * self.time_for(MEMORY_LEN);
+        match self.rate() {
+            Some(FAST_RATE..) => false,
+            Some(_) if is_current => true,
+            Some(_) | None => self.is_wireless || self.round_trip >= FAR_ROUND_TRIP,
+        }
+    }
+
+    /// Whether this link keeps downloads waiting, and one of the `rivals` is four times as fast, or
+    /// none was tried. If this node's own line is the slow part, the rivals turn out to be slow too.
+    pub fn is_outrun(&self, rivals: impl FnOnce() -> Vec<LinkSpeed>, now: Instant) -> bool {
+        let Some(rate @ ..AMPLE_RATE) = self.rate() else {
+            return false;
+        };
+        if !self.has_answered_within(OUTRUN_FOR, now) {
+            return false;
+        }
+        let mut tried = rivals();
+        tried.retain(|rival| rival.plain.bytes > 0 && rival.has_answered_within(SLOW_FOR, now));
+        let rate_to_beat = rate * u64::from(OUTRUN_FACTOR);
+        tried.is_empty() || tried.iter().any(|rival| rival.plain.rate() > rate_to_beat)
+    }
+
+    fn has_answered_within(&self, time: Duration, now: Instant) -> bool {
+        self.answered_at
+            .is_some_and(|at| now.saturating_duration_since(at) < time)
+    }
+}
+
+/// Bytes over the time that they were waited for. Older ones weigh less.
 #[derive(Clone, Copy, Debug, Default)]
-struct LatestAnswers {
+struct Throughput {
     bytes: u64,
-    /// Without the round trip within a building, which is all the time of a short answer.
     waited: Duration,
 }
 
-impl LatestAnswers {
+impl Throughput {
     fn add(&mut self, len: u64, waited: Duration) {
-        if self.bytes >= LATEST_LEN || self.waited >= SAMPLE_TIME {
+        let is_full = self.bytes >= MEMORY_LEN && self.waited >= MEMORY_TIME;
+        if is_full || self.waited >= MEMORY_TIME_MAX {
             self.bytes /= 2;
             self.waited /= 2;
         }
@@ -50,98 +124,26 @@ impl LatestAnswers {
         self.waited += waited;
     }
 
-    /// Bytes per second. Infinite if no answer was waited for.
-    fn rate(&self) -> f64 {
-        self.bytes.max(1) as f64 / self.waited.as_secs_f64()
-    }
-
-    fn is_below(&self, rate: f64) -> bool {
-        self.waited >= LATEST_TIME_MIN && self.rate() < rate
+    /// Bytes per second, at least one.
+    fn rate(&self) -> u64 {
+        let micros = self.waited.as_micros().max(1) as u64;
+        (self.bytes.saturating_mul(1_000_000) / micros).max(1)
     }
 }
 
-impl LinkSpeed {
-    pub(crate) fn note(&mut self, answer: Answer, now: Instant) {
-        let previous = self.last_answer_at.replace(now);
-        if answer.is_delta {
-            return;
-        }
-        let waited_since =
-            |at: Instant| now.saturating_duration_since(previous.unwrap_or(at).max(at));
-        self.latest
-            .add(answer.len, waited_since(answer.asked_at + FAR_ROUND_TRIP));
-        if answer.len < ANSWER_LEN_MIN {
-            return;
-        }
-        self.waited += waited_since(answer.asked_at);
-        self.bytes += answer.len;
-        if self.bytes >= SAMPLE_LEN || self.waited >= SAMPLE_TIME {
-            let sample = (self.bytes as f64 / self.waited.as_secs_f64()) as u64;
-            // A low sample may be the fault of a busy machine, while a high one is never wrong.
-            let before = self.rate().unwrap_or(0) / 4 * 3;
-            self.rate = Some((sample.max(before), now));
-            self.bytes = 0;
-            self.waited = Duration::ZERO;
-        }
-    }
-
-    /// Forgets what was measured on an earlier connection.
-    pub(crate) fn forget_before(&mut self, connected_at: Instant) {
-        if self.last_answer_at.is_some_and(|at| at < connected_at) {
-            *self = LinkSpeed::default();
-        }
-    }
-
-    /// Bytes per second, if they are known.
-    pub fn rate(&self) -> Option<u64> {
-        self.rate.map(|(rate, _)| rate)
-    }
-
-    /// While the rate is unknown, a long round trip stands for a slow link. A low rate is forgotten
-    /// after a while, as deltas would never correct it.
-    pub fn is_slow(&self, round_trip: Option<Duration>, now: Instant) -> bool {
-        match self.rate {
-            Some((rate, _)) if rate >= FAST_RATE => false,
-            Some((_, at)) if now.saturating_duration_since(at) < SLOW_FOR => true,
-            Some(_) | None => round_trip.is_some_and(|time| time >= FAR_ROUND_TRIP),
-        }
-    }
-
-    /// Whether the latest answers came slowly. Unlike [`LinkSpeed::is_slow`], this shows within a
-    /// megabyte, but may be the fault of a busy machine.
-    pub fn is_lagging(&self, now: Instant) -> bool {
-        self.has_answered_within(SLOW_FOR, now) && self.latest.is_below(FAST_RATE as f64)
-    }
-
-    /// Whether this link keeps downloads waiting, and one of the `rivals` is four times as fast, or
-    /// none was tried. If this node's own line is the slow part, the rivals turn out to be slow too.
-    pub fn is_outrun(&self, rivals: impl FnOnce() -> Vec<LinkSpeed>, now: Instant) -> bool {
-        if !self.has_answered_within(OUTRUN_FOR, now) || !self.latest.is_below(AMPLE_RATE) {
-            return false;
-        }
-        let rate = self.latest.rate();
-        let mut tried = rivals();
-        tried.retain(|rival| rival.latest.bytes > 0 && rival.has_answered_within(SLOW_FOR, now));
-        tried.is_empty() || tried.iter().any(|rival| rival.latest.rate() > 4.0 * rate)
-    }
-
-    fn has_answered_within(&self, time: Duration, now: Instant) -> bool {
-        self.last_answer_at
-            .is_some_and(|at| now.saturating_duration_since(at) < time)
-    }
-}
-
-/// 120 Mbit/s, so that a link of 100 is clearly slow. At 300, frames arrive sooner than deltas.
+/// 120 Mbit/s, so that a link of 100 is clearly slow.
 const FAST_RATE: u64 = 15_000_000;
 const SLOW_FOR: Duration = Duration::from_secs(10 * 60);
-/// A shorter answer shows the round trip rather than the rate.
-const ANSWER_LEN_MIN: u64 = 16 << 10;
-const SAMPLE_LEN: u64 = 4 << 20;
-const SAMPLE_TIME: Duration = Duration::from_secs(2);
-const LATEST_LEN: u64 = 1 << 20;
-const LATEST_TIME_MIN: Duration = Duration::from_millis(200);
+/// Deltas run for this many times as long as it takes to measure the link again.
+const DELTA_TIME_FACTOR: u32 = 30;
+/// A rate is that of about this many bytes,
+const MEMORY_LEN: u64 = 1 << 20;
+/// but of this time at least, so that a short pause does not make a fast link slow,
+const MEMORY_TIME: Duration = Duration::from_millis(200);
+/// and of this time at most.
+const MEMORY_TIME_MAX: Duration = Duration::from_secs(4);
 /// At this rate, the requests that a source holds take half a second.
-const AMPLE_RATE: f64 = 2e6;
+const AMPLE_RATE: u64 = 2_000_000;
 /// A link that has been outrun is no longer measured, so it is tried again after this time.
 const OUTRUN_FOR: Duration = Duration::from_secs(30);
 
@@ -149,74 +151,119 @@ const OUTRUN_FOR: Duration = Duration::from_secs(30);
 mod tests {
     use super::*;
 
-    const NEAR: Option<Duration> = Some(Duration::from_micros(300));
-    const FAR: Option<Duration> = Some(Duration::from_millis(30));
+    const FAR: Duration = Duration::from_millis(30);
 
-    /// Receives 8 MiB that were asked for at once.
-    fn receive(speed: &mut LinkSpeed, now: &mut Instant, mbit: u64, is_delta: bool) {
-        let answer = Answer {
-            len: 128 << 10,
-            is_delta,
-            asked_at: *now,
-        };
-        for _ in 0..64 {
-            *now += Duration::from_micros(answer.len * 8 / mbit);
-            speed.note(answer, *now);
+    struct Line {
+        speed: LinkSpeed,
+        now: Instant,
+    }
+
+    impl Line {
+        fn new(round_trip: Duration) -> Line {
+            let speed = LinkSpeed {
+                round_trip,
+                ..LinkSpeed::default()
+            };
+            let now = Instant::now();
+            Line { speed, now }
         }
-    }
 
-    #[test]
-    fn the_round_trip_decides_until_a_rate_is_measured() {
-        let mut now = Instant::now();
-        let mut speed = LinkSpeed::default();
-        assert!(speed.is_slow(FAR, now));
-        assert!(!speed.is_slow(NEAR, now));
-        receive(&mut speed, &mut now, 20, false);
-        assert!(speed.is_slow(NEAR, now));
-        assert!(!speed.is_slow(NEAR, now + SLOW_FOR));
-        receive(&mut speed, &mut now, 300, false);
-        assert!(!speed.is_slow(FAR, now + SLOW_FOR));
-    }
+        /// Receives mebibytes that were asked for at once.
+        fn receive(&mut self, mib: u64, mbit: u64, is_delta: bool) {
+            let answer = Answer {
+                len: 128 << 10,
+                is_delta,
+                asked_at: self.now,
+            };
+            self.now += self.speed.round_trip;
+            for _ in 0..8 * mib {
+                self.now += Duration::from_micros(answer.len * 8 / mbit);
+                self.speed.note(answer, self.now);
+            }
+        }
 
-    #[test]
-    fn a_link_lags_as_soon_as_it_turns_slow_and_only_until_it_is_fast_again() {
-        let mut now = Instant::now();
-        let mut speed = LinkSpeed::default();
-        assert!(!speed.is_lagging(now));
-        receive(&mut speed, &mut now, 1000, false);
-        assert!(!speed.is_lagging(now));
-        receive(&mut speed, &mut now, 20, false);
-        assert!(speed.is_lagging(now));
-        assert!(!speed.is_slow(NEAR, now));
-        assert!(!speed.is_lagging(now + SLOW_FOR));
-        receive(&mut speed, &mut now, 300, false);
-        assert!(!speed.is_lagging(now));
-    }
-
-    /// After 400 answers of 2 kB, each asked for when the one before had come.
-    fn one_by_one(end: Instant, micros_each: u64) -> LinkSpeed {
-        let each = Duration::from_micros(micros_each);
-        let mut speed = LinkSpeed::default();
-        for left in (1..=400).rev() {
-            let asked_at = end - each * left;
-            speed.note(
-                Answer {
+        /// Receives 400 answers of 2 kB, each asked for when the one before had come.
+        fn one_by_one(mut self, millis_each: u64) -> LinkSpeed {
+            for _ in 0..400 {
+                let answer = Answer {
                     len: 2000,
                     is_delta: false,
-                    asked_at,
-                },
-                asked_at + each,
-            );
+                    asked_at: self.now,
+                };
+                self.now += Duration::from_millis(millis_each);
+                self.speed.note(answer, self.now);
+            }
+            self.speed
         }
-        speed
+
+        fn is_slow(&self) -> bool {
+            self.speed.is_slow(self.now)
+        }
+    }
+
+    #[test]
+    fn a_far_or_wireless_link_is_slow_until_it_is_measured() {
+        let mut wireless = Line::new(Duration::ZERO);
+        assert!(!wireless.is_slow());
+        wireless.speed.is_wireless = true;
+        for mut line in [Line::new(FAR), wireless] {
+            assert!(line.is_slow());
+            line.receive(1, 300, false);
+            line.now += SLOW_FOR;
+            assert!(!line.is_slow());
+        }
+    }
+
+    #[test]
+    fn a_near_link_is_slow_within_a_megabyte_and_until_it_is_fast_again() {
+        let mut line = Line::new(Duration::ZERO);
+        line.receive(1, 40, false);
+        assert!(line.is_slow());
+        assert!(!line.speed.is_slow(line.now + SLOW_FOR));
+        line.receive(4, 1000, false);
+        assert!(!line.is_slow());
+        line.receive(4, 40, false);
+        assert!(line.is_slow());
+    }
+
+    #[test]
+    fn a_near_link_is_measured_again_after_many_deltas() {
+        for (round_trip, stays_slow) in [(Duration::ZERO, false), (FAR, true)] {
+            let mut line = Line::new(round_trip);
+            line.receive(1, 40, false);
+            line.receive(20, 40, true);
+            assert!(line.is_slow());
+            line.receive(20, 40, true);
+            assert_eq!(line.is_slow(), stays_slow);
+            line.receive(1, 40, false);
+            assert!(line.is_slow());
+        }
+    }
+
+    #[test]
+    fn neither_deltas_nor_pauses_make_a_link_slow() {
+        let mut line = Line::new(FAR);
+        for _ in 0..20 {
+            line.receive(8, 1000, false);
+            line.receive(1, 80, false);
+            line.receive(8, 1, true);
+            line.now += Duration::from_secs(60);
+            assert!(!line.is_slow());
+        }
+    }
+
+    #[test]
+    fn short_answers_do_not_count_the_round_trip_as_a_low_rate() {
+        let time = Line::new(FAR).one_by_one(31).time_for(200_000);
+        assert_eq!(time, FAR + Duration::from_millis(100));
     }
 
     #[test]
     fn only_a_slow_link_is_outrun_and_only_by_a_faster_or_untried_one() {
-        let now = Instant::now() + Duration::from_secs(60);
-        let slow = one_by_one(now, 16_000);
-        let fast = one_by_one(now, 3_000);
+        let slow = Line::new(Duration::ZERO).one_by_one(16);
+        let fast = Line::new(Duration::ZERO).one_by_one(3);
         let untried = LinkSpeed::default();
+        let now = slow.answered_at.unwrap();
         assert!(slow.is_outrun(|| vec![untried], now));
         assert!(slow.is_outrun(|| vec![slow, fast], now));
         assert!(!slow.is_outrun(|| vec![slow, untried], now));
@@ -225,26 +272,13 @@ mod tests {
     }
 
     #[test]
-    fn neither_deltas_nor_pauses_make_a_link_slow() {
-        let mut now = Instant::now();
-        let mut speed = LinkSpeed::default();
-        for _ in 0..20 {
-            receive(&mut speed, &mut now, 300, false);
-            receive(&mut speed, &mut now, 1, true);
-            now += Duration::from_secs(60);
-        }
-        assert!(!speed.is_slow(FAR, now));
-    }
-
-    #[test]
     fn a_new_connection_is_measured_anew() {
-        let mut now = Instant::now();
-        let connected_at = now;
-        let mut speed = LinkSpeed::default();
-        receive(&mut speed, &mut now, 300, false);
-        speed.forget_before(connected_at);
-        assert!(!speed.is_slow(FAR, now));
-        speed.forget_before(now + Duration::from_secs(1));
-        assert!(speed.is_slow(FAR, now));
+        let mut line = Line::new(FAR);
+        let connected_at = line.now;
+        line.receive(1, 300, false);
+        line.speed.forget_before(connected_at);
+        assert!(line.speed.rate().is_some());
+        line.speed.forget_before(line.now + Duration::from_secs(1));
+        assert_eq!(line.speed.rate(), None);
     }
 }

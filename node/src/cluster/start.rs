@@ -215,7 +215,9 @@ pub(crate) async fn start(
         owners.applier.settle();
     }
     let uploads = Uploads::new(config.upload_rate_max.and_then(NonZeroU64::new));
-    let exchange = Exchange::new(network.clone(), context.me, cluster, uploads);
+    let view = context.view.clone();
+    let is_wireless = move |node| view.is_wireless(node);
+    let exchange = Exchange::new(network.clone(), context.me, cluster, uploads, is_wireless);
 
     let (news_sender, in_order) = mpsc::channel(NEWS_MAX);
     let (read_sender, reads) = mpsc::channel(PENDING_MAX);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
-use attic_p2p::link_speed::RATE_UNKNOWN;
+use attic_p2p::link_speed::OUTRUN_FACTOR;
 use tokio::time::timeout;
 use url::Url;
 
@@ -27,7 +27,8 @@ pub(crate) struct FarMembers {
 }
 
 impl FarMembers {
-    /// The same build at an upstream, if that is the better source. Takes a second at most.
+    /// The same build at an upstream, if no member is near or fast, or outruns it. Nix fetches many
+    /// paths at once, so a member that would be a little sooner with each has a long queue.
     pub(crate) async fn bypass(&self, cache: &Arc<Cache>, path: &RemotePath) -> Option<RemotePath> {
         if !self.upstreams.has_any_for(cache) {
             return None;
@@ -48,6 +49,10 @@ impl FarMembers {
         if !is_upstream(&self.context.local, cache, &path.info) {
             return None;
         }
+        if time < Duration::MAX && !path.nar.comes_whole().await {
+            return None;
+        }
+        let time = time.saturating_mul(OUTRUN_FACTOR);
         let lookup = self.upstreams.path_sooner_than(cache, &path.info, time);
         timeout(time.min(LOOKUP_MAX), lookup).await.ok()?
     }
@@ -72,23 +77,16 @@ impl FarMembers {
             && self.exchange.is_slow(node)
     }
 
-    /// How long `len` bytes take from a member; `None` if it is near.
+    /// How long `len` bytes take from a member; `None` if it is near or fast.
     fn time_from(&self, node: &NodeId, len: u64) -> Option<Duration> {
         match self.context.source_tier(node) {
-            Some(Tier::Lan | Tier::Crowded | Tier::Wireless | Tier::Origin) => None,
             Some(Tier::Paused) | None => Some(Duration::MAX),
-            Some(Tier::Site | Tier::Wan) => {
-                let (speed, round_trip) = self.exchange.link_to(node).unwrap_or_default();
-                let rate = speed.rate().unwrap_or(RATE_UNKNOWN).max(1);
-                let transfer = Duration::from_millis(len.saturating_mul(1000) / rate);
-                Some(ROUND_TRIPS * round_trip.unwrap_or_default() + transfer)
-            }
+            Some(_) if self.is_far_and_slow(node) => Some(self.exchange.speed(node)?.time_for(len)),
+            Some(_) => None,
         }
     }
 }
 
-/// For the manifest, and for the chunks.
-const ROUND_TRIPS: u32 = 2;
 /// A guess for a NAR from a Nix store, whose compressed length is unknown.
 const COMPRESSION_RATIO: u64 = 2;
 const LOOKUP_MAX: Duration = Duration::from_secs(1);

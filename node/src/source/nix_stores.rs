@@ -120,7 +120,7 @@ impl NixStores {
     ) -> Arc<NixStores> {
         let (end, has_synced) = watch::channel(false);
         let stores = Arc::new(NixStores {
-            bases: Arc::new(PieceBases::new(context.clone(), exchange.clone())),
+            bases: Arc::new(PieceBases::new(context.clone())),
             local,
             context,
             exchange,

@@ -91,7 +91,9 @@ impl Peer {
             Serving::Slowly(rate) => NonZeroU64::new(rate),
             Serving::Honestly | Serving::By(_) => None,
         };
-        let exchange = Exchange::new(network.clone(), node, CLUSTER, Uploads::new(rate));
+        let exchange = Exchange::new(network.clone(), node, CLUSTER, Uploads::new(rate), |_| {
+            false
+        });
         let holders = Arc::new(ListedHolders::default());
         let access = Arc::new(Switch::default());
         let (fetcher, gained) = Fetcher::new(&store, dir.path(), &exchange, holders.clone());
@@ -385,7 +387,7 @@ pub(super) fn slow_down(exchange: &Exchange, peer: NodeId) {
     };
     let link = exchange.links().to(peer);
     // As for a new connection, this forgets the earlier samples.
-    link.speed(std::time::Instant::now());
+    link.speed(std::time::Instant::now(), Duration::ZERO);
     link.measure(answer);
     assert!(exchange.is_slow(&peer));
 }

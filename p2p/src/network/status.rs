@@ -57,6 +57,8 @@ pub struct PeerInfo {
     pub since: Instant,
     /// The last round trip that was measured; `None` in the first moments.
     pub rtt: Option<Duration>,
+    /// The least round trip, which neither a full queue nor a busy machine has lengthened.
+    pub least_rtt: Option<Duration>,
     /// The peer's reported name and version, empty until received. At most 128 characters.
     pub agent: String,
     /// Open connections. Normally one, briefly two.

@@ -276,6 +276,7 @@ mod tests {
             direction,
             since: Instant::now(),
             rtt: None,
+            least_rtt: None,
             agent: String::new(),
             connections: 1,
             relay: None,

@@ -81,7 +81,7 @@ impl ClusterHolders {
         if holders.iter().all(|(_, tier)| *tier != Tier::Wireless) {
             return;
         }
-        let speed = |node: &NodeId| self.exchange.link_to(node).unwrap_or_default().0;
+        let speed = |node: &NodeId| self.exchange.speed(node).unwrap_or_default();
         let wireless = || {
             let members = self.context.source_tiers(&self.context.connected());
             members

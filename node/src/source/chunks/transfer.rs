@@ -271,22 +271,10 @@ impl ChunkSession {
             return true;
         };
         // The other holders are not asked for chunks, so their links never show their speed.
-        holders
-            .filter(|(_, peer)| peer.tier == nearest)
-            .any(|(node, _)| !self.is_near_and_fast(node, nearest) || self.is_lagging(node))
-    }
-
-    fn is_lagging(&self, node: &NodeId) -> bool {
-        let link = self.context.exchange.link_to(node);
-        link.is_some_and(|(speed, _)| speed.is_lagging(Instant::now().into_std()))
-    }
-
-    fn is_near_and_fast(&self, node: &NodeId, tier: Tier) -> bool {
-        let Some((speed, _)) = self.context.exchange.link_to(node) else {
-            return false;
-        };
-        // The round trip of a near member shows only how busy it is.
-        tier <= Tier::Wireless && !speed.is_slow(None, Instant::now().into_std())
+        nearest > Tier::Wireless
+            || holders
+                .filter(|(_, peer)| peer.tier == nearest)
+                .any(|(node, _)| self.context.exchange.is_slow(node))
     }
 
     /// Looks for a base (an older version for deltas), the first time that a peer's link is slow.
@@ -345,6 +333,7 @@ impl ChunkSession {
                     if scheduler.outcome.is_none() && self.should_search_nix_store() {
                         self.reuse_local_chunks(scheduler).await?;
                     }
+                    self.find_base(scheduler).await;
                 }
                 () = self.download_changed.next() => {
                     self.add_downloaders(self.download.take_requesters());
@@ -395,7 +384,7 @@ impl ChunkSession {
     /// Whether a holder's stream has just broken while its link lives. That happens when the link changes its route.
     fn is_resuming(&self) -> bool {
         self.stream_broke_at.iter().any(|(node, at)| {
-            at.elapsed() < RESUME_MAX && self.context.exchange.link_to(node).is_some()
+            at.elapsed() < RESUME_MAX && self.context.exchange.speed(node).is_some()
         })
     }
 

@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::bases::{Candidate, candidates, choose};
-use crate::exchange::Exchange;
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::member::MemberStore;
 use crate::sys::recent::{Recent, recent};
@@ -21,16 +20,14 @@ use crate::sys::task::blocking;
 
 pub(super) struct PieceBases {
     context: ClusterContext,
-    exchange: Exchange,
     /// By cache and family, from new to old.
     fetched: Mutex<Recent<(CacheId, u64), Vec<Candidate>>>,
 }
 
 impl PieceBases {
-    pub(super) fn new(context: ClusterContext, exchange: Exchange) -> PieceBases {
+    pub(super) fn new(context: ClusterContext) -> PieceBases {
         PieceBases {
             context,
-            exchange,
             fetched: Mutex::new(recent(REMEMBERED_FOR, FAMILIES_MAX)),
         }
     }
@@ -76,7 +73,7 @@ impl PieceBases {
         members: &[Arc<MemberStore>],
     ) -> Option<Candidate> {
         let mut members = members.to_vec();
-        members.retain(|member| self.exchange.is_slow(&member.link.node));
+        members.retain(|member| member.link.is_slow());
         if members.is_empty() {
             return None;
         }

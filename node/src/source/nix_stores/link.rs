@@ -72,8 +72,23 @@ impl StoreLink {
     }
 
     pub(super) fn round_trip(&self) -> Duration {
-        let (_, round_trip) = self.exchange.link_to(&self.node).unwrap_or_default();
-        round_trip.unwrap_or_default().min(ROUND_TRIP_MAX)
+        let status = self.context.network.status();
+        let latest = status.peer(&self.node).and_then(|peer| peer.rtt);
+        latest.unwrap_or_default().min(ROUND_TRIP_MAX)
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        self.exchange.is_slow(&self.node)
+    }
+
+    /// How long a piece would take if it were asked for now.
+    pub(super) fn piece_time(&self) -> Duration {
+        let speed = self.exchange.speed(&self.node).unwrap_or_default();
+        let expected = match speed.rate() {
+            Some(_) => speed.time_for(self.window.bytes_in_flight() + PIECE_LEN),
+            None => PIECE_TIME_AT_FIRST,
+        };
+        expected.max(self.window.longest_wait())
     }
 
     /// How long a look-up waits while the link makes no progress. The link allows for one lost
@@ -115,7 +130,7 @@ impl StoreLink {
     pub(super) async fn permit(&self, piece: Piece) -> Permit {
         let bounds = if self.is_older() {
             // All must arrive in time, even if none of them compresses.
-            let (speed, _) = self.exchange.link_to(&self.node).unwrap_or_default();
+            let speed = self.exchange.speed(&self.node).unwrap_or_default();
             let in_time = |rate| rate * OLDER_ANSWER_TIME.as_secs() / PIECE_LEN;
             1..=speed.rate().map_or(2, in_time).clamp(1, PIECES_MAX)
         } else {
@@ -200,6 +215,7 @@ impl StoreLink {
     }
 }
 
+const PIECE_TIME_AT_FIRST: Duration = Duration::from_millis(500);
 const PATIENCE_MIN: Duration = Duration::from_millis(750);
 /// Shows a full line before a look-up gives up. A link counts as congested only after a second or two.
 const LATE_AFTER: Duration = Duration::from_millis(400);

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::link_speed::OUTRUN_FACTOR;
 use attic_p2p::peer_stats::Urgency;
 use attic_store::PathInfo;
 use attic_store::delta::{Region, scaled_region};
@@ -18,6 +19,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -89,18 +91,17 @@ impl PieceTransfer {
             .iter()
             .any(|member| member.suspected_of() == Some(nar));
         // Only the first run takes a short cut, since nobody can be blamed for a wrong NAR then.
-        let mut decoder = None;
-        let mut check = Check::Hash;
-        if self.fetcher.is_none() {
-            decoder = self.bases.open(self.cache, &self.info, &self.members).await;
-            if decoder.is_none() && !is_suspect {
-                check = self.first_check;
-            }
-        }
+        let is_first = self.fetcher.is_none();
+        let check = if is_first && !is_suspect {
+            self.first_check
+        } else {
+            Check::Hash
+        };
         let ranked = Arc::clone(download);
         let fetcher = Arc::new(PieceFetcher {
             precedence: Precedence::new(move || ranked.urgency() == Urgency::Client),
-            decoder: decoder.map(Arc::new),
+            bases: is_first.then(|| Arc::clone(&self.bases)),
+            decoder: OnceCell::new(),
             unhashed: UnhashedSenders::new(self.cache, &self.info, check, download.spec.holdback),
             download: Arc::clone(download),
             cache: self.cache,
@@ -110,7 +111,9 @@ impl PieceTransfer {
         });
         self.fetcher = Some(Arc::clone(&fetcher));
         let alternative = self.alternative.clone();
-        if fetcher.is_slow() && fetcher.is_at(alternative.as_ref()).await {
+        // The search for a base would otherwise hold a permit.
+        fetcher.seek_base().await;
+        if fetcher.all_crawl() && fetcher.is_at(alternative.as_ref()).await {
             return Err(too_slow());
         }
         tokio::select! {
@@ -159,7 +162,7 @@ impl Transfer for PieceTransfer {
         let (DownloadError::WrongNar, Some(fetcher)) = (error, &self.fetcher) else {
             return false;
         };
-        if fetcher.unhashed.suspect() || fetcher.decoder.is_some() {
+        if fetcher.unhashed.suspect() || fetcher.decoder().is_some() {
             // A sender's copy may be damaged, or the base here.
             self.runs = 0;
             return true;
@@ -178,7 +181,10 @@ impl Transfer for PieceTransfer {
 struct PieceFetcher {
     precedence: Arc<Precedence>,
     download: Arc<Download>,
-    decoder: Option<Arc<DeltaDecoder>>,
+    /// `None` if this run takes no deltas.
+    bases: Option<Arc<PieceBases>>,
+    /// Set once a base has been sought.
+    decoder: OnceCell<Option<Arc<DeltaDecoder>>>,
     unhashed: UnhashedSenders,
     cache: CacheId,
     info: PathInfo,
@@ -203,9 +209,30 @@ impl PieceFetcher {
         }
     }
 
-    /// Returns when all members are slow, if the alternative has the NAR.
+    /// Looks for a base, the first time that a member's link is slow. A near link shows that only
+    /// once it is used, so this may be at any piece.
+    async fn seek_base(&self) {
+        let members = self.members.lock().clone();
+        if let Some(bases) = &self.bases
+            && members.iter().any(|member| member.link.is_slow())
+        {
+            let open = || async {
+                bases
+                    .open(self.cache, &self.info, &members)
+                    .await
+                    .map(Arc::new)
+            };
+            self.decoder.get_or_init(open).await;
+        }
+    }
+
+    fn decoder(&self) -> Option<&Arc<DeltaDecoder>> {
+        self.decoder.get()?.as_ref()
+    }
+
+    /// Returns when all members crawl, if the alternative has the NAR.
     async fn outrun_by(&self, alternative: Option<&Alternative>) -> DownloadError {
-        while !self.is_slow() {
+        while !self.all_crawl() {
             sleep(HEDGE_AFTER).await;
         }
         if self.is_at(alternative).await {
@@ -215,11 +242,11 @@ impl PieceFetcher {
         }
     }
 
-    fn is_slow(&self) -> bool {
+    fn all_crawl(&self) -> bool {
         self.members
             .lock()
             .iter()
-            .all(|member| member.link.window.is_slow())
+            .all(|member| member.link.window.crawls())
     }
 
     fn is_delivering(&self) -> bool {
@@ -306,13 +333,13 @@ impl PieceFetcher {
         let mut sources = self.members.lock().clone();
         sources.retain(|peer| !peer.link.is_banned());
         sources.truncate(self.width);
-        sources.sort_by_cached_key(|peer| peer.link.window.is_slow());
+        sources.sort_by_cached_key(|peer| peer.link.window.crawls());
         let (asked, others): (Vec<_>, Vec<_>) = sources
             .iter()
             .cloned()
             .partition(|peer| asked.contains(&peer.link.node));
         let is_worth_asking = |other: &MemberStore| {
-            let overdue_after = HEDGE_AFTER.max(other.link.window.piece_time() * HEDGE_SPEEDUP);
+            let overdue_after = HEDGE_AFTER.max(other.link.piece_time() * OUTRUN_FACTOR);
             let tier = other.link.tier();
             let has_nearer = sources
                 .iter()
@@ -351,10 +378,10 @@ impl PieceFetcher {
         {
             return (peer, None, None);
         }
+        self.seek_base().await;
         let decoder = self
-            .decoder
-            .as_ref()
-            .filter(|decoder| decoder.is_for(&peer.link.node));
+            .decoder()
+            .filter(|decoder| decoder.is_for(&peer.link.node) && peer.link.is_slow());
         let base = decoder.map(|decoder| {
             let range = piece_range(piece, self.info.nar_size);
             (
@@ -362,17 +389,24 @@ impl PieceFetcher {
                 scaled_region(range, self.info.nar_size, decoder.base.size),
             )
         });
+        let check = self.unhashed.check_for(&peer);
         let query = StoreQuery::Nar {
             cache: self.cache,
             hash: *self.info.path.hash(),
             nar: self.info.nar_hash,
             piece,
             base,
-            check: self.unhashed.check_for(&peer),
+            check,
             takes_any_region: true,
         };
         let mut reply = peer.link.fetch_piece(query, permit).await;
-        if matches!(reply, Some(StoreReply::Unhashed(_))) && !self.unhashed.admit(&peer).await {
+        let is_unhashed = match reply {
+            Some(StoreReply::Unhashed(_)) => true,
+            // A delta does not say how its sender has checked the path.
+            Some(StoreReply::Delta(_) | StoreReply::PlacedDelta(..)) => check == Check::Size,
+            Some(_) | None => false,
+        };
+        if is_unhashed && !self.unhashed.admit(&peer).await {
             reply = Some(StoreReply::Nothing);
         }
         match reply {
@@ -397,7 +431,7 @@ impl PieceFetcher {
         delta: Bytes,
         len: u64,
     ) -> Option<Result<Block, DownloadError>> {
-        let decoder = Arc::clone(self.decoder.as_ref()?);
+        let decoder = Arc::clone(self.decoder()?);
         let download = Arc::clone(&self.download);
         let decode = move || {
             let decoded = decoder.decode(region, &delta, len as usize, |_| true)?;
@@ -449,7 +483,5 @@ const AHEAD: usize = 16;
 /// Failed requests for one piece, after which a connected member is given up.
 const RETRIES_MAX: u32 = 3;
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
-/// Members that share a line differ by less than this factor.
-const HEDGE_SPEEDUP: u32 = 4;
 /// How long a member may put all pieces off. It ends before a client's wait for the first bytes.
 const STALL_MAX: Duration = Duration::from_secs(230);

@@ -30,10 +30,8 @@ struct Pieces {
     limit_min: u64,
     limit_max: u64,
     answered_at: Option<Instant>,
-    /// What a whole piece would have taken, by the last long answer.
-    piece_time: Option<Duration>,
-    /// When that answer came, if it was a slow one.
-    slow_at: Option<Instant>,
+    /// When the last long answer came, if it took [`CRAWL_TIME`].
+    crawled_at: Option<Instant>,
 }
 
 #[derive(Clone)]
@@ -84,18 +82,20 @@ impl Window {
         permit.await.expect("a piece waits until it has a permit")
     }
 
-    /// How long a piece would take now.
-    pub(super) fn piece_time(&self) -> Duration {
-        let pieces = self.0.lock();
-        let measured = pieces.piece_time.unwrap_or(PIECE_TIME_AT_FIRST);
-        measured.max(pieces.longest_wait())
+    /// Whether pieces take so long that any other source is worth a try.
+    pub(super) fn crawls(&self) -> bool {
+        let crawled_at = self.0.lock().crawled_at;
+        self.longest_wait() >= CRAWL_TIME || crawled_at.is_some_and(|at| at.elapsed() < CRAWLS_FOR)
     }
 
-    /// Whether pieces take so long that any other source is worth a try.
-    pub(super) fn is_slow(&self) -> bool {
+    pub(super) fn longest_wait(&self) -> Duration {
         let pieces = self.0.lock();
-        pieces.longest_wait() >= SLOW_TIME
-            || pieces.slow_at.is_some_and(|at| at.elapsed() < SLOW_FOR)
+        let oldest = pieces.in_flight.values().next();
+        oldest.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
+
+    pub(super) fn bytes_in_flight(&self) -> u64 {
+        self.0.lock().bytes_in_flight()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -145,11 +145,6 @@ impl Pieces {
     fn bytes_in_flight(&self) -> u64 {
         self.in_flight.values().map(|(len, _)| len).sum()
     }
-
-    fn longest_wait(&self) -> Duration {
-        let oldest = self.in_flight.values().next();
-        oldest.map_or(Duration::ZERO, |(_, since)| since.elapsed())
-    }
 }
 
 impl Precedence {
@@ -182,8 +177,7 @@ impl Permit {
         let took = since.elapsed();
         pieces.answered_at = Some(Instant::now());
         if received >= SAMPLE_LEN {
-            pieces.piece_time = Some(took.mul_f64(PIECE_LEN as f64 / received as f64));
-            pieces.slow_at = (took >= SLOW_TIME).then(Instant::now);
+            pieces.crawled_at = (took >= CRAWL_TIME).then(Instant::now);
         }
         // Even on an empty line a long answer takes up to two round trips.
         let wanted = DELAY_WANTED + 4 * round_trip;
@@ -211,10 +205,9 @@ const DELAY_WANTED: Duration = Duration::from_millis(100);
 const SHORT_LEN: u64 = 64 << 10;
 /// A shorter answer shows the round trip rather than the speed.
 const SAMPLE_LEN: u64 = 16 << 10;
-const PIECE_TIME_AT_FIRST: Duration = Duration::from_millis(500);
-const SLOW_TIME: Duration = Duration::from_secs(5);
+const CRAWL_TIME: Duration = Duration::from_secs(5);
 /// A member that was left is not measured, so it gets another chance after this time.
-const SLOW_FOR: Duration = Duration::from_secs(300);
+const CRAWLS_FOR: Duration = Duration::from_secs(300);
 
 #[cfg(test)]
 mod tests {

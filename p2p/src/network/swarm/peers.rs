@@ -252,6 +252,7 @@ impl Peer {
             direction: best.direction,
             since: self.since,
             rtt: best.rtt,
+            least_rtt: best.least_rtt,
             agent: self.agent.clone(),
             connections: self.connections.len(),
             relay: best.relay,

@@ -18,8 +18,7 @@ struct Update {
 
 impl Update {
     fn new() -> Update {
-        let slow = format!("{LONG_DEADLINE}upload-rate-max = \"3 MiB\"");
-        let sharing = SharingCluster::new(&[&slow, LONG_DEADLINE]);
+        let sharing = with_slow_owner();
         let other = sharing.install(&[0], "other-1.0", &noise(LEN + 1));
         sharing.await_offer(1, 1, &other);
         sharing.nodes[1].read_whole(&other);
@@ -45,8 +44,27 @@ impl Update {
         let saved = || self.sharing.nodes[1].status().delta_saved_bytes;
         let before = saved();
         self.sharing.stores[1].realise(&[path]).succeeds();
-        (saved() - before) as f64 / LEN as f64
+        (saved() - before) as f64 / self.contents.len() as f64
     }
+}
+
+fn with_slow_owner() -> SharingCluster {
+    let slow = format!("{LONG_DEADLINE}upload-rate-max = \"3 MiB\"");
+    SharingCluster::new(&[&slow, LONG_DEADLINE])
+}
+
+#[test]
+fn the_first_transfer_over_a_slow_near_link_turns_to_deltas() {
+    let mut update = Update {
+        sharing: with_slow_owner(),
+        contents: noise(4 * LEN),
+    };
+    update.install(&[0, 1], 1);
+    update
+        .sharing
+        .await_status(1, |status| status.offer.paths == 1);
+    let second = update.install(&[0], 2);
+    assert!(update.fetch(&second) > 0.5);
 }
 
 #[test]

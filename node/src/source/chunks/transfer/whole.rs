@@ -21,7 +21,7 @@ use crate::source::chunks::manifest_requests::ManifestRequests;
 use crate::source::chunks::transfer::ChunkSession;
 
 impl ChunkSession {
-    /// Asks a near, fast holder for manifest and chunks at once. With others, deltas and neighbours save more.
+    /// Asks a near holder for manifest and chunks at once, unless deltas or neighbours would save more.
     pub(super) fn request_whole(&self, requests: &mut ManifestRequests) -> Option<CallId> {
         let (_, len) = self.nar.file;
         if len >= SMALL_LEN.start || self.nar.nar_size > NAR_LEN_MAX {
@@ -37,7 +37,7 @@ impl ChunkSession {
         let (node, tier) = holders
             .into_iter()
             .min_by_key(|(node, tier)| (*tier, weight(exchange.me().as_bytes(), node)))?;
-        if !self.is_near_and_fast(&node, tier) {
+        if tier > Tier::Wireless || exchange.speed(&node)?.time_for(len) > TIME_MAX {
             return None;
         }
         let call = exchange.send(node, Request::Whole(self.nar.object()), &self.listener)?;
@@ -99,5 +99,8 @@ impl ChunkSession {
 
 /// Bounds the number of chunks, however well they compress.
 const NAR_LEN_MAX: u64 = 512 << 10;
+/// A delta saves less time than its requests take. `is_slow` would not do here: many small NARs keep
+/// both nodes so busy that any link looks slow.
+const TIME_MAX: Duration = Duration::from_millis(20);
 /// The chunks soon follow the manifest, unless the holder withholds them.
 const WAIT_MAX: Duration = Duration::from_secs(20);
