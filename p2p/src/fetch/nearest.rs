@@ -6,6 +6,7 @@ use super::requests::Request;
 use super::sources::Source;
 use super::{Action, Fetch, STALLED_AFTER, Tier};
 use crate::ids::NodeId;
+use crate::link_speed::OUTRUN_FACTOR;
 use crate::peer_stats::{PeerSnapshot, PeerTable, Urgency};
 
 impl Fetch {
@@ -145,7 +146,7 @@ fn is_stalled(now: Duration, request: &Request, peers: &PeerTable) -> bool {
 /// Whether a near source has a queue of over half a second, and a far one may be four times as fast.
 fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
     let has_queue = near.goodput > 0 && near.outstanding > near.goodput / 2;
-    has_queue && (far_goodput == 0 || far_goodput / 4 > near.goodput)
+    has_queue && (far_goodput == 0 || far_goodput / u64::from(OUTRUN_FACTOR) > near.goodput)
 }
 
 /// How long a nearer source may be busy before the other is asked.
