@@ -12,9 +12,13 @@
 //! A *pass-through* does without the spool and the third step: its blocks stay in memory until its
 //! one reader has taken them. It serves NARs for which there is no room, and large ones that are
 //! not kept.
+//!
+//! The node of a CI job [keeps only on request](Downloads::set_keeps_served). It uses the spool like
+//! any other, which is faster than a pass-through, and skips the third step.
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use attic_store::{Store, StorePathHash};
@@ -94,6 +98,11 @@ impl Downloads {
         &self.storage.store
     }
 
+    /// With false, a NAR is stored only if somebody waits for that, and not because a client has read it.
+    pub(crate) fn set_keeps_served(&self, keeps: bool) {
+        self.storage.keeps_served.store(keeps, Ordering::Relaxed);
+    }
+
     /// Starts or joins a download for a client. Waits while the node is busy, so the caller needs a
     /// deadline. Cancel safe.
     pub(crate) async fn for_client(
@@ -134,11 +143,17 @@ impl Downloads {
     }
 
     pub(crate) async fn can_keep(&self, spec: &DownloadSpec) -> bool {
-        spec.keep_as.is_some() && self.has_room(spec).await
+        spec.keep_as.is_some() && self.has_room_beside_others(spec).await
     }
 
-    /// Whether a NAR fits beside all others that are in the spool.
+    /// Whether a NAR for a client fits beside all others that are in the spool.
     pub(crate) async fn has_room(&self, spec: &DownloadSpec) -> bool {
+        let keep_as = spec.keep_as.filter(|_| self.storage.keeps(spec));
+        let spec = DownloadSpec { keep_as, ..*spec };
+        self.has_room_beside_others(&spec).await
+    }
+
+    async fn has_room_beside_others(&self, spec: &DownloadSpec) -> bool {
         let len = {
             let table = self.table.lock();
             if table.find(&spec.key).is_some() {
@@ -229,13 +244,13 @@ impl Downloads {
         mark: Mark,
         is_wanted: impl Fn(&DownloadSpec) -> bool,
     ) -> bool {
-        let is_kept = |spec: &DownloadSpec| spec.keep_as.is_some() && is_wanted(spec);
-        self.store_verified(is_kept, STORE_FOR_CLIENT_MAX).await;
+        self.store_verified(is_wanted, STORE_FOR_CLIENT_MAX).await;
         self.mark() != mark
     }
 
     async fn store_verified(&self, is_wanted: impl Fn(&DownloadSpec) -> bool, wait_max: Duration) {
-        let verified = self.table.lock().waiting_to_be_stored(is_wanted);
+        let is_kept = |spec: &DownloadSpec| self.storage.keeps(spec) && is_wanted(spec);
+        let verified = self.table.lock().waiting_to_be_stored(is_kept);
         for download in &verified {
             download.hurry();
         }
@@ -294,10 +309,10 @@ impl DownloadTask {
         let nar = download.spec.key.nar;
         match outcome {
             Ok(_) if download.is_pass_through() => {}
-            Ok(_) if download.spec.keep_as.is_none() => {
-                downloads.stop.run_until_cancelled(self.abandoned()).await;
-            }
             Ok(verified) => {
+                if !download.is_kept() && !self.is_requested_before_abandoned().await {
+                    return;
+                }
                 let stored = self.store_and_publish(source, verified).await;
                 if let Err(error) = &stored {
                     tracing::info!(%nar, cause = chain(error), "store downloaded NAR");
@@ -308,6 +323,17 @@ impl DownloadTask {
                 tracing::info!(%nar, cause = chain(&error), "download NAR");
                 downloads.store_queue.salvage(download).await;
             }
+        }
+    }
+
+    /// Leaves a NAR that is not kept to its readers. Returns true if somebody waits for it to be stored.
+    async fn is_requested_before_abandoned(&self) -> bool {
+        let DownloadTask(downloads, download) = self;
+        let requested = download.until(|state| state.is_urgent.then_some(()));
+        tokio::select! {
+            () = requested, if download.spec.keep_as.is_some() => true,
+            () = self.abandoned() => false,
+            () = downloads.stop.cancelled() => false,
         }
     }
 

@@ -27,6 +27,7 @@ mod escrow;
 mod following;
 mod frames;
 mod full_disk;
+mod jobs;
 mod lifetimes;
 mod long_paths;
 mod losses;

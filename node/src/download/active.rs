@@ -65,6 +65,11 @@ impl Download {
         self.window.is_some()
     }
 
+    /// Whether the NAR goes into the store even if nobody waits for that.
+    pub(crate) fn is_kept(&self) -> bool {
+        !self.is_pass_through() && self.storage.keeps(&self.spec)
+    }
+
     /// Whether the NAR is too small to be worth the spool, another thread or a delta.
     pub(crate) fn is_tiny(&self) -> bool {
         self.spec.nar_size <= TINY_LEN_MAX

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use attic_store::frame::{FrameDecoder, FrameError};
@@ -70,6 +71,8 @@ impl Block {
 /// The places for blocks, which all downloads share. Its methods block.
 pub(super) struct BlockStorage {
     pub(super) store: Store,
+    /// Whether the store takes the NARs that were downloaded for clients.
+    pub(super) keeps_served: AtomicBool,
     spool: Arc<Spool>,
     /// Bytes that blocks may cache.
     cache: Arc<Semaphore>,
@@ -81,10 +84,15 @@ impl BlockStorage {
     pub(super) fn new(store: Store, spool_dir: PathBuf) -> BlockStorage {
         BlockStorage {
             store,
+            keeps_served: AtomicBool::new(true),
             spool: Arc::new(Spool::new(spool_dir)),
             cache: Arc::new(Semaphore::new(CACHE_MAX)),
             client_active_at: Mutex::default(),
         }
+    }
+
+    pub(super) fn keeps(&self, spec: &DownloadSpec) -> bool {
+        spec.keep_as.is_some() && self.keeps_served.load(Ordering::Relaxed)
     }
 
     pub(super) fn note_client(&self) {
@@ -104,9 +112,15 @@ impl BlockStorage {
 
     /// Whether `len` bytes fit into the spool and, if the NAR is kept, into the store as well.
     pub(super) fn has_room(&self, spec: &DownloadSpec, len: u64) -> Result<bool, StoreError> {
-        let fits_twice = self.spool.free_bytes() / 2 >= len;
+        let free = self.spool.free_bytes();
+        let fits_twice = free / 2 >= len;
         if spec.keep_as.is_none() {
-            return Ok(fits_twice);
+            let is_of_job = !self.keeps_served.load(Ordering::Relaxed);
+            return Ok(if is_of_job {
+                free / JOB_SHARE >= len
+            } else {
+                fits_twice
+            });
         }
         Ok(self.store.nar(&spec.key.nar)?.is_some() || (fits_twice && self.store.admits(len)?))
     }
@@ -210,3 +224,5 @@ pub(crate) fn decode_frame(frame: &[u8], plain_len: u32) -> Result<Vec<u8>, Fram
 }
 
 const CACHE_MAX: usize = 64 << 20;
+/// A job's spool takes at most this fraction of the free disk, which a runner needs for Nix.
+const JOB_SHARE: u64 = 32;

@@ -70,7 +70,7 @@ impl StoreQueue {
     /// Stores the chunks of a failed download, so that the next attempt need not fetch them.
     pub(super) async fn salvage(&self, download: &Arc<Download>) {
         if let Some(map) = download.chunk_map().cloned()
-            && !download.is_pass_through()
+            && download.is_kept()
         {
             let task = self.task(download, Instant::now());
             // They can be fetched again.

@@ -218,6 +218,9 @@ impl Cluster {
             collector,
             tasks,
         };
+        // A CI job's runner has little disk, and its node is gone before anybody asks for a copy.
+        let is_job = cluster.members.files.is_temporary();
+        resolver.downloads.set_keeps_served(!is_job);
         cluster.start_jobs();
         Ok((cluster, started.news))
     }

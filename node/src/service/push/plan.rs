@@ -5,6 +5,7 @@ use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 use std::time::Instant;
 
+use attic_p2p::ids::CacheId;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::NarTag;
 use attic_store::chunker::{CHUNK_LEN_MAX, ChunkerParams};
@@ -22,6 +23,7 @@ use crate::cluster::requests::nix_store_request::is_removed;
 use crate::local::Local;
 use crate::local::removals::Quarantines;
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 use crate::service::push::hindrance::Hindrance;
 use crate::service::push::own_builds::not_with_team;
 use crate::service::push::private;
@@ -40,7 +42,7 @@ pub(crate) fn plan(
     let local = &services.local;
     let check = QuarantineCheck::of(services, cache)?;
     let quarantines = check.among(&plan.paths)?;
-    let mut paths = split(local, plan, &quarantines, plan.recheck)?;
+    let mut paths = split(services, cache, plan, &quarantines, plan.recheck)?;
     if !plan.dry_run {
         let sizes = paths.absent.iter().filter_map(|path| path.nar_size);
         services.make_room(sizes.fold(0, u64::saturating_add))?;
@@ -63,7 +65,7 @@ pub(crate) fn plan(
             };
             local.publisher.reannounce(cache, present, &push)?;
         }
-        Ok(split(local, plan, &quarantines, false)?)
+        Ok(split(services, cache, plan, &quarantines, false)?)
     };
     if paths.absent.is_empty() {
         paths = reannounce(&hashes(&paths.present))?;
@@ -80,6 +82,13 @@ pub(crate) fn plan(
             touch(&hashes(&paths.present));
             // Also finds paths evicted before the hold.
             paths = reannounce(&hashes(&paths.present))?;
+        }
+    }
+    if !plan.dry_run
+        && let Some(cluster) = services.cluster.get()
+    {
+        for path in &paths.with_members {
+            cluster.owners.retention.note_read(cache, path.hash);
         }
     }
     let mut unannounced = hashes(&paths.present);
@@ -142,27 +151,56 @@ pub(crate) fn plan(
 #[derive(Default)]
 struct Split<'a> {
     present: Vec<&'a PlanPath>,
+    /// Not stored here, and not wanted either: see [`is_with_members`].
+    with_members: Vec<&'a PlanPath>,
     absent: Vec<&'a PlanPath>,
 }
 
 fn split<'a>(
-    local: &Local,
+    services: &Services,
+    cache: &Cache,
     plan: &'a PushPlan,
     quarantines: &Quarantines,
     recheck: bool,
 ) -> Result<Split<'a>, StoreError> {
+    let store = &services.local.store;
+    let of_job = services
+        .shared(cache)
+        .filter(|(_, cluster)| cluster.members.files.is_temporary());
     let mut paths = Split::default();
     for path in &plan.paths {
-        let row = local.store.path(&plan.cache, &path.hash)?;
-        let is_stored = row.is_some_and(|row| row.info.nar_hash == path.nar_hash)
-            && !quarantines.contains_key(&path.hash);
-        if is_stored && (!recheck || local.store.recheck(&path.nar_hash)?) {
+        let row = store.path(&plan.cache, &path.hash)?;
+        let is_stored = row.is_some_and(|row| row.info.nar_hash == path.nar_hash);
+        if quarantines.contains_key(&path.hash) {
+            paths.absent.push(path);
+        } else if is_stored && (!recheck || store.recheck(&path.nar_hash)?) {
             paths.present.push(path);
+        } else if let Some((shared, cluster)) = &of_job
+            && !plan.recheck
+            && is_with_members(cluster, shared.id, path)
+        {
+            paths.with_members.push(path);
         } else {
             paths.absent.push(path);
         }
     }
     Ok(paths)
+}
+
+/// Whether a CI job's node could fetch this build now, from the bucket or a member that outlasts it.
+/// A job that had to build a path because its holders are off still pushes it.
+fn is_with_members(cluster: &Cluster, cache: CacheId, path: &PlanPath) -> bool {
+    let view = &cluster.view;
+    let Some(record) = view.path(cache, &path.hash) else {
+        return false;
+    };
+    if record.info.nar_hash != path.nar_hash {
+        return false;
+    }
+    let holders = cluster.finder.holders(&path.nar_hash);
+    let has_bucket = cluster.bucket().is_some_and(|bucket| bucket.is_reachable());
+    holders.into_iter().any(|node| !view.is_temporary(node))
+        || (has_bucket && view.is_durable(cache, path.hash))
 }
 
 fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {

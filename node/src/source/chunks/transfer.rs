@@ -260,7 +260,7 @@ impl ChunkSession {
 
     /// Whether to look for chunks in an older version in the Nix store. A near holder on a fast link is quicker.
     fn should_search_nix_store(&self) -> bool {
-        if !self.reuses || self.has_searched_nix_store || self.download.is_pass_through() {
+        if !self.reuses || self.has_searched_nix_store || !self.download.is_kept() {
             return false;
         }
         let holders = self
