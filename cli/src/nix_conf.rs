@@ -23,7 +23,7 @@ use self::block::{Adjustment, Block, body_of};
 
 pub(crate) use self::block::MARKER;
 pub use self::substituter::Substituter;
-pub(crate) use self::substituter::{cache_name, is_same_cache, node_url};
+pub(crate) use self::substituter::{KEYS, URLS, cache_name, is_same_cache, node_url};
 
 mod block;
 mod substituter;

@@ -4,6 +4,8 @@ inputs:
   cache:
     description: Cache to use and push to
     default: main
+  pull:
+    description: Further caches to fetch from, such as main for a pull request, one a line
   ticket:
     description: A ticket from `attic-node invite --open`; the job then joins the cluster with a node of its own
   endpoint:

@@ -56,7 +56,9 @@ if (process.env.STATE_phase === undefined) {
   const save = (phase) => appendFileSync(process.env.GITHUB_STATE ?? "", `phase=${phase}\n`);
   save("started");
   const options = input("audience") ? [`--audience=${input("audience")}`] : [];
-  for (const pattern of input("exclude").split(/[\s,]+/).filter(Boolean)) options.push(`--exclude=${pattern}`);
+  for (const name of ["pull", "exclude"]) {
+    for (const word of input(name).split(/[\s,]+/).filter(Boolean)) options.push(`--${name}=${word}`);
+  }
   if (input("size-max")) options.push(`--size-max=${input("size-max")}`);
   if (input("allow-read-only").toLowerCase() === "true" || getsNoSecrets()) options.push("--allow-read-only");
   process.exitCode = run(["start", ...options, "--", input("cache") || "main"]);

@@ -57,10 +57,13 @@ pub(crate) struct CiStartArgs {
     /// Cache to use and push to, or NAME:CACHE for that of a login
     #[arg(value_parser = cache_name)]
     pub(crate) cache: CacheName,
+    /// Further cache to fetch from, such as `main` for a pull request; may be repeated
+    #[arg(long, value_name = "CACHE", value_delimiter = ',')]
+    pub(crate) pull: Vec<CacheName>,
     /// Audience of the identity token that GitHub is asked for [default: the endpoint]
     #[arg(long, value_name = "NAME")]
     pub(crate) audience: Option<String>,
-    /// Go on if the job may not push, as for a pull request from a fork: use the cache if it can be
+    /// Go on if the job may not push, as for a pull request from a fork: use the caches that can be
     /// read, and push nothing
     #[arg(long)]
     pub(crate) allow_read_only: bool,

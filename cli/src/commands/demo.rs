@@ -84,6 +84,7 @@ async fn start_cluster(ui: &Ui, dir: &Path) -> Result<[Member; 3]> {
             ticket,
             temporary,
             cache: None,
+            pull: Vec::new(),
         };
         member.client.join(&request).await?;
     }

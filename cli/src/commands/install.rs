@@ -352,6 +352,7 @@ async fn join_with(changes: Changes<'_>, client: &Client, ticket: Option<String>
         ticket,
         temporary: false,
         cache: None,
+        pull: Vec::new(),
     };
     let joined = joining::for_install(ui, client, &request).await;
     joined.inspect_err(|_| {

@@ -29,6 +29,7 @@ pub(super) async fn run(mut context: Context, args: &JoinArgs) -> Result<()> {
     let request = JoinRequest {
         temporary: false,
         cache: None,
+        pull: Vec::new(),
         ticket: ticket::read(&args.ticket.join(" "))?,
     };
     if args.share.share_builds == Some(true) && ticket_is_keyless(&request.ticket) {

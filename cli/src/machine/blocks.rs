@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use attic_node_core::nix_conf::syntax::lines;
 
 use crate::machine::offline;
-use crate::nix_conf::{NixConf, SettingsBlock, Substituter};
+use crate::nix_conf::{KEYS, NixConf, SettingsBlock, Substituter, URLS};
 
 /// Writes the general settings, which stay for as long as a cache does.
 pub(super) fn set_defaults(conf: &mut NixConf, is_offline: bool) {
@@ -15,7 +15,7 @@ pub(super) fn set_defaults(conf: &mut NixConf, is_offline: bool) {
     if is_offline && has_caches {
         text.insert_str(0, offline::NIX_LINES);
     }
-    let is_needed = has_caches || job_cache(conf).is_some();
+    let is_needed = has_caches || !job_caches(conf).is_empty();
     conf.set_settings(&DEFAULTS, is_needed.then_some(&text));
 }
 
@@ -25,27 +25,31 @@ pub(super) fn is_offline(conf: &NixConf) -> bool {
         .any(|line| line == offline::NO_SUBSTITUTERS)
 }
 
-pub(super) fn job_cache(conf: &NixConf) -> Option<Substituter> {
-    let mut values = conf.settings(&JOB).into_iter().filter_map(|text| {
-        let line = lines(text.as_bytes()).next()?;
-        Some(line.setting()?.1.to_vec())
-    });
-    Some(Substituter {
-        url: values.next()?.concat(),
-        public_keys: values.next().unwrap_or_default(),
-    })
+/// Each cache has a line with its URL, and then one with its keys.
+pub(super) fn job_caches(conf: &NixConf) -> Vec<Substituter> {
+    let mut caches: Vec<Substituter> = Vec::new();
+    for line in lines(conf.settings(&JOB).join("\n").as_bytes()) {
+        match (line.setting(), caches.last_mut()) {
+            (Some((URLS, urls)), _) => caches.push(Substituter {
+                url: urls.concat(),
+                public_keys: Vec::new(),
+            }),
+            (Some((KEYS, keys)), Some(cache)) => cache.public_keys = keys.to_vec(),
+            _ => {}
+        }
+    }
+    caches
 }
 
-pub(super) fn set_job_cache(conf: &mut NixConf, cache: Option<&Substituter>) {
-    match cache {
-        Some(cache) => {
-            // Otherwise Nix before 2.32 fails all builds once the job's node has been killed.
-            let text = format!("{}fallback = true\n", cache.nix_conf_lines())
-                .replace('\n', &format!(" {OF_JOB}\n"));
-            conf.set_last_settings(&JOB, &text);
-        }
-        None => conf.set_settings(&JOB, None),
+pub(super) fn set_job_caches(conf: &mut NixConf, caches: &[Substituter]) {
+    if caches.is_empty() {
+        conf.set_settings(&JOB, None);
+        return;
     }
+    let mut text: String = caches.iter().map(Substituter::nix_conf_lines).collect();
+    // Otherwise Nix before 2.32 fails all builds once the job's node has been killed.
+    text += "fallback = true\n";
+    conf.set_last_settings(&JOB, &text.replace('\n', &format!(" {OF_JOB}\n")));
 }
 
 /// The target of the link that this file has replaced.

@@ -103,7 +103,7 @@ impl Observed {
         let setup = Setup {
             caches: caches_in(&conf),
             netrcs: netrcs.map(|file| self.tokens(file, &conf)).collect(),
-            job_cache: blocks::job_cache(&conf),
+            job_caches: blocks::job_caches(&conf),
             job_hook: self.hook(&hook::JOB, &conf),
             ..Setup::default()
         };

@@ -39,7 +39,7 @@ pub(crate) struct Setup {
     pub(crate) queue_hook: Option<String>,
     pub(crate) build_hook: BuildHook,
     /// A job has lines of its own, so that its end leaves those of the machine.
-    pub(crate) job_cache: Option<Substituter>,
+    pub(crate) job_caches: Vec<Substituter>,
     pub(crate) job_hook: Hook,
     /// `None` until `install` has finished.
     pub(crate) new_caches: Option<NewCaches>,
@@ -168,7 +168,7 @@ impl Setup {
 
     /// Takes out the lines and the token of a job.
     pub(crate) fn end_job(&mut self) {
-        self.job_cache = None;
+        self.job_caches.clear();
         self.job_hook = Hook::default();
         for tokens in &mut self.netrcs {
             tokens.remove(|login, _| login == Login::Job);

@@ -85,8 +85,8 @@ fn nix_string(text: &str) -> String {
     format!("\"{}\"", escaped.replace("${", r"\${"))
 }
 
-pub(super) const URLS: &str = "extra-substituters";
-pub(super) const KEYS: &str = "extra-trusted-public-keys";
+pub(crate) const URLS: &str = "extra-substituters";
+pub(crate) const KEYS: &str = "extra-trusted-public-keys";
 
 #[cfg(test)]
 mod tests {

@@ -45,7 +45,7 @@ pub(crate) struct Job {
     pub(crate) endpoint: Option<String>,
     /// Set if the token was exchanged for the job's identity.
     pub(crate) audience: Option<String>,
-    /// The substituter, once it is in nix.conf.
+    /// The first substituter, once it is in nix.conf.
     pub(crate) url: Option<String>,
     #[serde(default)]
     pub(crate) identity: Identity,

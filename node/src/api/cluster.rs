@@ -113,9 +113,12 @@ pub struct JoinRequest {
     /// Whether the node leaves again soon, like that of a CI job. It then promises to keep nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub temporary: bool,
-    /// The only cache that the node will use. The join then waits for the key of no other.
+    /// The only cache that the node will use, besides `pull`. The join then waits for the key of no other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheName>,
+    /// Further caches that it will read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pull: Vec<CacheName>,
 }
 
 impl Debug for JoinRequest {
@@ -856,6 +859,7 @@ mod tests {
         let request = JoinRequest {
             temporary: false,
             cache: None,
+            pull: Vec::new(),
             ticket: ticket.clone(),
         };
         let reply = InviteReply { ticket };

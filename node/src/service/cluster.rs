@@ -88,8 +88,8 @@ pub(crate) struct Cluster {
     pub(crate) collector: Option<Arc<BucketCollector>>,
     pub(crate) tasks: ClusterTasks,
     pub(crate) join_state: watch::Sender<JoinState>,
-    /// Set if the join needs no other cache, like that of a CI job.
-    pub(crate) only_cache: OnceLock<CacheName>,
+    /// Set if the join needs no other caches, like that of a CI job.
+    pub(crate) only_caches: OnceLock<Vec<CacheName>>,
     counters: watch::Receiver<Counters>,
     /// The queries that members have sent, encoded.
     #[cfg(test)]
@@ -202,7 +202,7 @@ impl Cluster {
                 exchange: exchange.clone(),
             }),
             counters: started.counters,
-            only_cache: OnceLock::new(),
+            only_caches: OnceLock::new(),
             #[cfg(test)]
             queries: Default::default(),
             join_state: watch::Sender::new(join_state),

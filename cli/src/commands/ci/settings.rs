@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::{env, fs};
 
 use attic_node_core::data_dir::DataDir;
+use attic_store::CacheName;
 use rustix::process::geteuid;
 
 use crate::client::Client;
@@ -54,13 +55,20 @@ fn lock(ui: &Ui) -> Result<Machine<'_>> {
     Machine::lock(changes, scope()?)
 }
 
-/// `private` is the client whose token Nix needs for the cache.
+/// A cache that the job fetches from.
+pub(super) struct JobCache {
+    pub(super) name: CacheName,
+    pub(super) substituter: Substituter,
+    pub(super) is_private: bool,
+}
+
+/// Nix gets the token of `client` if a cache is private.
 pub(super) fn add(
     ui: &Ui,
     job: &Job,
     store: &LocalStore,
-    substituter: Substituter,
-    private: Option<&Client>,
+    client: &Client,
+    caches: &[JobCache],
 ) -> Result<()> {
     let machine = lock(ui)?;
     let mut wanted = machine.setup();
@@ -70,14 +78,20 @@ pub(super) fn add(
         _ => (Settings::of_system(), None),
     };
     let settings = settings.map_err(CliError::NixSettings)?;
-    if let Some(client) = private {
-        token::lend(client, &settings, own_conf, &mut wanted, &job.cache)?;
+    let mut other = None;
+    for cache in caches.iter().filter(|cache| cache.is_private) {
+        token::lend(client, &settings, own_conf, &mut wanted, &cache.name)?;
         let owner = store.state_dir.metadata().map_or(0, |dir| dir.uid());
         if geteuid().is_root() && owner != 0 {
-            ui.warn("a single-user Nix cannot read root's token for this private cache: run `ci` without sudo");
+            ui.warn(format_args!(
+                "a single-user Nix cannot read root's token for the private cache \"{}\": run `ci` without sudo",
+                cache.name
+            ));
+        }
+        if cache.name == job.cache {
+            other = OtherPusher::find(&settings, &job.cache);
         }
     }
-    let other = private.and_then(|_| OtherPusher::find(&settings, &job.cache));
     // The script could never be removed again beside a daemon that keeps its settings.
     if !job.is_read_only && !daemon::is_run_by_hand() {
         let hook = RunHook {
@@ -91,7 +105,10 @@ pub(super) fn add(
             hook.script(hook::configured(&settings).filter(|next| !hook::is_of_job(next))),
         );
     }
-    wanted.job_cache = Some(substituter);
+    wanted.job_caches = caches
+        .iter()
+        .map(|cache| cache.substituter.clone())
+        .collect();
     let applied = machine.apply(&wanted, Restart::AfterBuilds);
     if let Some(other) = other
         && (!wanted.job_hook.is_wanted() || matches!(applied, Err(CliError::LeftToOwner(_))))

@@ -1,12 +1,16 @@
 //! `ci start`
 
+use std::iter::once;
 use std::{env, fs};
 
 use attic_node_core::api::cluster::ticket_may_write;
 use attic_node_core::api::{JoinRequest, ticket_cluster};
+use attic_store::CacheName;
 
+use super::settings::JobCache;
 use super::{finish, identity, settings};
 use crate::args::unattended::CiStartArgs;
+use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
@@ -138,7 +142,7 @@ async fn set_up(
         fs::copy(file, job.ca_file()).map_err(CliError::file("read", file))?;
     }
     let may_push = match ticket {
-        Some(ticket) => join(ui, job, ticket, args.allow_read_only).await?,
+        Some(ticket) => join(ui, job, ticket, args).await?,
         None => log_in(given, job).await,
     };
     let may_push = match may_push {
@@ -151,45 +155,33 @@ async fn set_up(
         Err(error) => return Err(error),
     };
     job.is_read_only = why_not.is_some();
-    let mut client = job.context(ui).client()?;
-    let cache = match client.cache(&job.cache).await {
+    let (client, caches) = match readable_caches(ui, job, args).await {
         // A token that has expired must not keep the job from a public cache.
         Err(_) if job.is_read_only && fs::remove_file(job.token_file()).is_ok() => {
-            client = job.context(ui).client()?;
-            client.cache(&job.cache).await?
+            readable_caches(ui, job, args).await?
         }
-        cache => cache?,
+        found => found?,
     };
-    if job.has_node() && !cache.shared {
-        return Err(CliError::Incomplete(format!(
-            "the cluster has no cache \"{}\" that the ticket may read: see `sudo attic-node cache list` on a member, and share a private cache with `sudo attic-node cache configure --share`",
-            job.cache
-        )));
-    }
-    let Some(substituter) = substituter(client.endpoint(), &cache) else {
-        return Err(CliError::Usage(
-            "Nix needs an http or https endpoint".to_owned(),
-        ));
-    };
-    job.url = Some(substituter.url.clone());
+    job.url = caches.first().map(|cache| cache.substituter.url.clone());
     job.save()?;
-    settings::add(
-        ui,
-        job,
-        store,
-        substituter,
-        (!cache.public).then_some(&client),
-    )?;
-    if !cache.public {
+    settings::add(ui, job, store, &client, &caches)?;
+    if caches
+        .iter()
+        .any(|cache| cache.is_private && cache.name == job.cache)
+    {
         warn_of_shared_builds(given, &job.cache).await;
     }
     if !job.has_node() && given.global_args().ca_file.is_some() {
         ui.hint("Nix does not read --ca-file: it needs that certificate among the system's, or in its daemon's NIX_SSL_CERT_FILE");
     }
+    let names: Vec<_> = caches
+        .iter()
+        .map(|cache| format!("\"{}\"", cache.name))
+        .collect();
+    let used = names.join(", ");
     if let Some(why_not) = why_not {
         ui.note(format_args!(
-            "Nix uses \"{}\", and this job pushes nothing: {why_not}",
-            job.cache
+            "Nix uses {used}, and this job pushes nothing: {why_not}"
         ));
         return Ok(());
     }
@@ -201,22 +193,72 @@ async fn set_up(
     job.pusher()
         .start(&job.global_args(), &["ci", "push"], &[])?;
     ui.note(format_args!(
-        "✅ Nix uses \"{}\" and pushes each build to it, until `attic-node ci finish`",
+        "✅ Nix uses {used} and pushes each build to \"{}\", until `attic-node ci finish`",
         job.cache
     ));
     ui.note("That includes the builds of other users. On a shared runner, use `attic-node exec` instead.");
     Ok(())
 }
 
+/// The job's cache and those of `--pull`. A job that pushes nothing makes do with one of them.
+async fn readable_caches(
+    ui: &Ui,
+    job: &Job,
+    args: &CiStartArgs,
+) -> Result<(Client, Vec<JobCache>)> {
+    let client = job.context(ui).client()?;
+    let mut caches: Vec<JobCache> = Vec::new();
+    let mut errors = Vec::new();
+    for name in once(&job.cache).chain(&args.pull) {
+        if caches.iter().any(|cache| cache.name == *name) {
+            continue;
+        }
+        match look_up(&client, job, name).await {
+            Ok(cache) => caches.push(cache),
+            Err(error) if job.is_read_only => errors.push((name, error)),
+            Err(error) => return Err(error),
+        }
+    }
+    if caches.is_empty() {
+        return Err(errors.remove(0).1);
+    }
+    for (name, error) in errors {
+        ui.note(format_args!(
+            "This job cannot read \"{name}\": {}",
+            chain(&error)
+        ));
+    }
+    Ok((client, caches))
+}
+
+async fn look_up(client: &Client, job: &Job, name: &CacheName) -> Result<JobCache> {
+    let cache = client.cache(name).await?;
+    if job.has_node() && !cache.shared {
+        return Err(CliError::Incomplete(format!(
+            "the cluster has no cache \"{name}\" that the ticket may read: see `sudo attic-node cache list` on a member, and share a private cache with `sudo attic-node cache configure --share`"
+        )));
+    }
+    let Some(substituter) = substituter(client.endpoint(), &cache) else {
+        return Err(CliError::Usage(
+            "Nix needs an http or https endpoint".to_owned(),
+        ));
+    };
+    Ok(JobCache {
+        name: name.clone(),
+        substituter,
+        is_private: !cache.public,
+    })
+}
+
 /// The inner result says whether the job may push.
-async fn join(ui: &Ui, job: &Job, ticket: String, may_only_read: bool) -> Result<Result<()>> {
+async fn join(ui: &Ui, job: &Job, ticket: String, args: &CiStartArgs) -> Result<Result<()>> {
     let cache = &job.cache;
     let mut may_push = Ok(());
     if !ticket_may_write(&ticket, cache) {
         may_push = Err(CliError::Incomplete(format!(
             "the ticket may not write \"{cache}\"; one from `sudo attic-node invite --write {cache} --open` may"
         )));
-        if !may_only_read {
+        if !args.allow_read_only {
             return Ok(may_push);
         }
     }
@@ -224,6 +266,7 @@ async fn join(ui: &Ui, job: &Job, ticket: String, may_only_read: bool) -> Result
         ticket,
         temporary: true,
         cache: Some(cache.clone()),
+        pull: args.pull.clone(),
     };
     let client = job.start_node(ui).await?;
     let joined = joining::join(ui, &client, &request).await?;

@@ -130,8 +130,8 @@ fn set_caches(conf: &mut NixConf, present: &Setup, wanted: &Setup) {
             conf.add(&cache.name, &cache.substituter);
         }
     }
-    if wanted.job_cache != present.job_cache {
-        blocks::set_job_cache(conf, wanted.job_cache.as_ref());
+    if wanted.job_caches != present.job_caches {
+        blocks::set_job_caches(conf, &wanted.job_caches);
     }
 }
 
@@ -164,7 +164,7 @@ fn set_defaults(conf: &mut NixConf, present: &Setup, wanted: &Setup) {
     let is_due = (wanted.has_current_defaults && !present.has_current_defaults)
         || wanted.is_offline != present.is_offline
         || wanted.caches.is_empty() != present.caches.is_empty()
-        || (wanted.caches.is_empty() && wanted.job_cache != present.job_cache);
+        || (wanted.caches.is_empty() && wanted.job_caches != present.job_caches);
     if is_due {
         blocks::set_defaults(conf, wanted.is_offline);
     }

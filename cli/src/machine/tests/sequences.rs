@@ -86,7 +86,7 @@ impl Verb {
                 wanted.build_hook = BuildHook { hook, has_variable };
             }
             (Verb::StartJob(index), _) => {
-                wanted.job_cache = Some(job_cache(index));
+                wanted.job_caches = job_caches(index);
                 wanted.job_hook = Hook::running("job".to_owned());
                 wanted.netrcs[0].set(Login::Job, HOST, Some("of-the-job"));
             }
@@ -99,11 +99,12 @@ impl Verb {
     }
 }
 
-fn job_cache(index: usize) -> Substituter {
-    Substituter {
+fn job_caches(last: usize) -> Vec<Substituter> {
+    let cache = |index| Substituter {
         url: format!("https://ci.example/job{index}"),
         public_keys: vec![format!("job{index}:AAAA")],
-    }
+    };
+    (0..=last).map(cache).collect()
 }
 
 /// A machine, and what its owner expects of it.
@@ -246,7 +247,7 @@ impl Trial {
             .filter(|cache| self.agreed.contains(&cache.name))
             .map(|cache| cache.substituter.clone())
             .collect();
-        used.extend(self.job.map(job_cache));
+        used.extend(self.job.into_iter().flat_map(job_caches));
         let keys = used
             .iter()
             .flat_map(|cache| cache.public_keys.clone())

@@ -148,11 +148,12 @@ fn has_all_keys(cluster: &Cluster) -> bool {
         return true;
     };
     let directory = cluster.view.directory();
-    let has_only_cache = cluster
-        .only_cache
-        .get()
-        .is_some_and(|name| directory.cache_by_name(name).is_some());
-    has_only_cache || !directory.may_cover_unopened(&certificate.scopes)
+    let has_only_caches = cluster.only_caches.get().is_some_and(|names| {
+        names
+            .iter()
+            .all(|name| directory.cache_by_name(name).is_some())
+    });
+    has_only_caches || !directory.may_cover_unopened(&certificate.scopes)
 }
 
 /// How long to wait for keys once the logs are here. They may not be meant for this node, or their

@@ -42,7 +42,9 @@ pub(crate) async fn join(
         new_identity,
     } = enter_or_wait(services, &ticket, request.temporary, |_| {}).await?;
     if let Some(cache) = &request.cache {
-        cluster.only_cache.get_or_init(|| cache.clone());
+        let mut caches = request.pull.clone();
+        caches.push(cache.clone());
+        cluster.only_caches.get_or_init(|| caches);
     }
     let changes = first_sync::wait(services, &cluster).await?;
     let incomplete = changes.is_none();

@@ -549,3 +549,66 @@ fn a_job_names_its_excluded_builds_and_passes_although_one_is_collected() {
         [false, false, true]
     );
 }
+
+#[test]
+fn a_job_fetches_from_further_caches_and_pushes_only_to_its_own() {
+    let site = Site::new();
+    let office = &site.office;
+    let runner = &site.runner;
+    office.run_ok(&["cache", "create", "pr"]);
+    office.run_ok(&["cache", "create", "vault", "--private"]);
+    let ticket = printed(office.run(&["invite", "--write", "pr", "--open"]));
+    let token = office.issue_token("pr", &["--pull", "*", "--push", "pr"]);
+    let settings = || printed(runner.root("cat /etc/nix/nix.conf; ls /etc/nix"));
+    let before = settings();
+    for (way, access) in [
+        ("ticket", &[("INPUT_TICKET", &*ticket)][..]),
+        (
+            "token",
+            &[
+                ("INPUT_ENDPOINT", &*site.endpoint),
+                ("INPUT_TOKEN", &*token),
+            ],
+        ),
+    ] {
+        let caches = [("INPUT_CACHE", "pr"), ("INPUT_PULL", "main\nvault")];
+        let inputs = [access, &caches].concat();
+        let paths = ["main", "vault"].map(|cache| {
+            let name = format!("{way}-{cache}");
+            let path = NixClient::host().add_file(&name, name.as_bytes());
+            office.run_ok(&["push", cache, &path]);
+            path
+        });
+        run_action(&site.lab, runner, "root", &inputs).succeeds();
+        runner
+            .user(&format!("nix-store --realise {}", paths.join(" ")))
+            .succeeds();
+        let app = build(runner, &format!("app-{way}"));
+        run_action(&site.lab, runner, "root", &inputs).succeeds();
+        assert_eq!(office.narinfo("pr", &app).status, 200);
+        assert!(!site.has(&app));
+        assert_eq!(settings(), before);
+    }
+    runner
+        .root(&format!(
+            "{}; attic-node ci start main --pull mistyped",
+            site.variables(true)
+        ))
+        .fails()
+        .prints("mistyped");
+    assert_eq!(settings(), before);
+}
+
+#[test]
+fn a_job_that_pushes_nothing_uses_the_caches_that_it_may_read() {
+    let site = Site::new();
+    site.office.run_ok(&["cache", "create", "pr", "--private"]);
+    site.runner
+        .root_ok(&format!(
+            "attic-node --endpoint {} ci start pr --pull main --allow-read-only",
+            site.endpoint
+        ))
+        .prints("cannot read \"pr\"")
+        .prints("Nix uses \"main\"");
+    site.runner.root_ok("grep -q /main /etc/nix/nix.conf");
+}
