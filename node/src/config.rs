@@ -461,6 +461,7 @@ fn exclude_fault(table: &Table, patterns: &[String]) -> Option<ConfigError> {
 
 /// Section `[s3]`, if it names a bucket. Without one, its two periods go unchecked.
 fn bucket(table: &Table) -> Result<Option<S3Config>, ConfigError> {
+    let table = &table.with_unquoted("s3.");
     if !table.set.contains_key("s3.bucket") {
         let mut rest = table.clone();
         rest.set.remove("s3.grace");

@@ -15,7 +15,7 @@ use thiserror::Error;
 
 use crate::api::ticket_cluster;
 use crate::sys::file::{FileError, read_secret};
-use crate::sys::text;
+use crate::sys::text::{self, is_invisible};
 
 /// An error extracting a key. Messages never include the text, which may be secret.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -234,14 +234,6 @@ fn words(text: &str) -> Vec<String> {
         word.trim_end_matches(SENTENCE_ENDS).to_owned()
     });
     words.filter(|word| !word.is_empty()).collect()
-}
-
-/// Zero-width characters: word-break hints and byte order marks.
-fn is_invisible(c: char) -> bool {
-    matches!(
-        c,
-        '\u{AD}' | '\u{200B}'..='\u{200F}' | '\u{2060}' | '\u{FEFF}'
-    )
 }
 
 /// Whether this is a whole JSON web token, or an admin token as a node makes it.

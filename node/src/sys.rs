@@ -1,5 +1,6 @@
 //! Small tools that know nothing about the node.
 
+pub(crate) mod access_key;
 pub mod clock;
 pub mod decode;
 pub(crate) mod encode;

@@ -19,7 +19,7 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::sync::Arc;
 
-use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options};
+use attic_store::bucket::s3::{Policy, S3Bucket, S3Options};
 use attic_store::bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use thiserror::Error;
@@ -28,6 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
 use crate::bucket::s3::S3Error;
+use crate::sys::access_key;
 use crate::sys::task::spawn;
 use crate::sys::tls::client_config;
 
@@ -61,15 +62,14 @@ impl Objects {
             .query_pairs()
             .find(|(name, _)| name == "region")
             .map_or("us-east-1".into(), |(_, region)| region);
-        let tls = client_config(Vec::new());
         let mut options = S3Options {
             endpoint: None,
             region: None,
             bucket: host.ok_or_else(malformed)?.to_owned(),
             prefix,
             path_style: None,
-            credentials: Credentials::chain(&region, tls.clone()),
-            tls,
+            credentials: access_key::from_aws_settings(&region),
+            tls: client_config(Vec::new()),
             page_len: None,
             policy: Policy::default(),
         };

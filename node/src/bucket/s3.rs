@@ -8,8 +8,8 @@ use thiserror::Error;
 
 use crate::config::S3Config;
 use crate::config::s3::options;
-use crate::sys::file::{FileError, read_secret};
-use crate::sys::tls::client_config;
+use crate::sys::access_key;
+use crate::sys::file::FileError;
 
 /// A local error that prevents using the bucket.
 #[derive(Debug, Error)]
@@ -36,12 +36,9 @@ pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String),
 
 fn credentials(config: &S3Config) -> Result<Credentials, FileError> {
     let Some((id, secret)) = config.key_files.clone() else {
-        return Ok(Credentials::chain(
-            &config.region,
-            client_config(Vec::new()),
-        ));
+        return Ok(access_key::from_aws_settings(&config.region));
     };
-    let read = move || -> Result<_, FileError> { Ok((read_secret(&id)?, read_secret(&secret)?)) };
+    let read = move || access_key::read_files(&id, &secret);
     // A bad file stops the start, with its own error.
     read()?;
     Ok(Credentials::read_with(read))

@@ -256,7 +256,7 @@ sections! {
         /// nodes need just read access. Unset means none.
         bucket: String = Unset("nix-cache") => one(value::trimmed);
         /// URL of the server. Unset means AWS's for the region.
-        endpoint: Option<String> = Unset("https://s3.example.org") => optional(value::server_url);
+        endpoint: Option<String> = Unset("https://s3.example.org") => optional(value::s3_endpoint);
         /// Region that requests are signed for.
         region: String = Text("us-east-1") => one(value::trimmed);
         /// Prefix of all keys in the bucket, such as "nix/"; no slash is added. Each cluster has

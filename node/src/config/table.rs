@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::config::error::{ConfigError, Origin};
 use crate::config::value::{self, Parsed, UnixSocket};
+use crate::sys::text::unquote;
 
 pub(super) const ENV_PREFIX: &str = "ATTIC_NODE_";
 
@@ -93,6 +94,19 @@ impl Table {
             name,
             text,
         }
+    }
+
+    /// The same, with the values of the keys that begin with `prefix` [unquoted](unquote).
+    pub(super) fn with_unquoted(&self, prefix: &str) -> Table {
+        let mut table = self.clone();
+        for (name, (setting, _)) in &mut table.set {
+            if name.starts_with(prefix)
+                && let Setting::Text(text) = setting
+            {
+                *text = unquote(text);
+            }
+        }
+        table
     }
 
     pub(super) fn bad_value(&self, name: &str, value: &str, wanted: &str) -> ConfigError {

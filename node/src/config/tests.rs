@@ -513,3 +513,32 @@ fn a_pattern_that_matches_no_name_is_a_fault_and_excludes_everything() {
         ["secret-*", "*.key", "g++-?", ".*", "*g++-**"]
     );
 }
+
+#[test]
+fn the_settings_of_a_bucket_are_read_as_an_env_file_passes_them_on() {
+    let env = [
+        ("ATTIC_NODE_S3_BUCKET", "\u{feff}\"nix-cache\"\r"),
+        ("ATTIC_NODE_S3_ENDPOINT", "'http://h:3900/' "),
+        ("ATTIC_NODE_S3_REGION", "“garage”"),
+        ("ATTIC_NODE_S3_PREFIX", "\"\""),
+        ("ATTIC_NODE_S3_PATH_STYLE", "\"true\""),
+        ("ATTIC_NODE_S3_ACCESS_KEY_ID_FILE", "\"/id\"\r"),
+        ("ATTIC_NODE_S3_SECRET_ACCESS_KEY_FILE", "/secret\u{200b}"),
+    ];
+    let s3 = load("", &env).unwrap().s3.unwrap();
+    assert_eq!(
+        [s3.bucket, s3.region, s3.prefix],
+        ["nix-cache", "garage", ""]
+    );
+    assert_eq!(s3.endpoint.as_deref(), Some("http://h:3900"));
+    assert_eq!(s3.path_style, Some(true));
+    assert_eq!(s3.key_files, Some(("/id".into(), "/secret".into())));
+
+    for (name, value) in [
+        ("ATTIC_NODE_S3_REGION", "eu\nwest"),
+        ("ATTIC_NODE_S3_ENDPOINT", "http://h:3900\\"),
+    ] {
+        let error = load("", &[env[0], (name, value)]).unwrap_err().to_string();
+        assert!(error.starts_with(name), "{error}");
+    }
+}

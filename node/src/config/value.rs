@@ -9,6 +9,7 @@ use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::network::is_node_address;
 use attic_p2p::record::CopyPolicy;
 use attic_store::{CacheName, PublicKey};
+use hyper::Uri;
 use url::{Host, Url};
 
 /// A value, or a phrase that describes the accepted ones.
@@ -292,6 +293,17 @@ pub(crate) fn server_url(text: &str) -> Parsed<String> {
     require(text.trim_end_matches('/').to_owned(), fits, wanted)
 }
 
+/// The SDK takes the text as it is, so it must need no escaping.
+pub(crate) fn s3_endpoint(text: &str) -> Parsed<String> {
+    let url = server_url(text)?;
+    let fits = url.parse::<Uri>().is_ok();
+    require(
+        url,
+        fits,
+        "a URL with only the characters that URLs may have",
+    )
+}
+
 pub(crate) fn is_http(url: &Url) -> bool {
     matches!(url.scheme(), "http" | "https") && url.has_host()
 }
@@ -429,6 +441,10 @@ pub(crate) fn bucket_location(url: &Url) -> Parsed<(Url, String)> {
         return Err("a URL without profile: set AWS_PROFILE, or access-key-id-file".to_owned());
     }
     let region = parameter("region").unwrap_or_else(|| "us-east-1".to_owned());
+    // It stands in a header of each request.
+    if region.is_empty() || !region.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("a URL with a region such as eu-central-1".to_owned());
+    }
     let scheme = parameter("scheme").unwrap_or_else(|| "https".to_owned());
     let endpoint = parameter("endpoint").unwrap_or_else(|| format!("s3.{region}.amazonaws.com"));
     let server = if endpoint.contains("://") {
@@ -661,6 +677,7 @@ mod tests {
             "addressing-style=virtual",
             "priority=x",
             "regoin=eu",
+            "region=eu%0A&endpoint=h",
         ] {
             let error = upstream_url(&format!("s3://b?{parameter}")).unwrap_err();
             assert!(

@@ -34,6 +34,25 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     }
 }
 
+/// One value, without invisible characters and the white space and quotes around it. Docker's
+/// `--env-file` and some secret stores pass quotes and line ends on.
+pub(crate) fn unquote(text: &str) -> String {
+    let visible = text.replace(is_invisible, "");
+    let value = visible.trim();
+    let unquoted = QUOTES
+        .into_iter()
+        .find_map(|(open, close)| value.strip_prefix(open)?.strip_suffix(close));
+    unquoted.unwrap_or(value).trim().to_owned()
+}
+
+/// Zero-width characters: word-break hints and byte order marks.
+pub(crate) fn is_invisible(c: char) -> bool {
+    matches!(
+        c,
+        '\u{AD}' | '\u{200B}'..='\u{200F}' | '\u{2060}' | '\u{FEFF}'
+    )
+}
+
 /// The complaint about the line of TOML around `offset`, if it has white space as from a web page.
 pub fn odd_space(text: &str, offset: usize) -> Option<&'static str> {
     let before = text.bytes().take(offset);
@@ -99,6 +118,8 @@ impl Display for NotText {
         )
     }
 }
+
+const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
 #[cfg(test)]
 mod tests {

@@ -13,6 +13,7 @@
 //! Lengths, ranges and listing order are validated in each response. No more of a body is buffered
 //! than was requested.
 
+mod aws_settings;
 mod clock;
 mod connector;
 mod credentials;
@@ -47,6 +48,7 @@ use super::{Bucket, BucketError, BucketFuture, Counters, Health, Object, Operati
 use crate::breaker::{Breaker, BreakerPolicy};
 use crate::lock::Mutex;
 
+pub use aws_settings::AwsSettings;
 pub use credentials::{Credentials, CredentialsError};
 pub use options::{S3Options, S3OptionsError};
 pub use policy::Policy;

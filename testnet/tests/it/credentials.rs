@@ -1,5 +1,6 @@
-//! A node reads its key for the bucket again when it has expired or is refused.
+//! A node reads its key for the bucket as people save it, and again when it has expired or is refused.
 
+use std::fs;
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
@@ -74,6 +75,70 @@ fn a_new_key_in_a_profile_or_in_files_is_used_once_the_old_is_refused_with_garag
     for node in &nodes {
         node.run_ok(&["cluster", "init"]);
         node.run_ok(&["push", "main", &path, "--wait=durable"]);
+    }
+}
+
+#[test]
+fn a_key_in_variables_or_a_profile_is_used_however_it_was_saved_with_garage() {
+    let garage = Garage::start();
+    let S3Access { key_id, secret, .. } = garage.access();
+    let dir = temp_dir();
+    let profile = dir.path().join("profile");
+    let text = format!(
+        "\u{feff}[work]\r\naws_access_key_id = \"{key_id}\"\r\naws_secret_access_key = '{secret}' \r\n"
+    );
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    fs::write(&profile, utf16).unwrap();
+    let path = NixClient::host().add_file("with-a-saved-key", b"x");
+    for variables in [
+        [
+            ("AWS_ACCESS_KEY_ID", &*format!("\"{key_id}\"\r")),
+            ("AWS_SECRET_ACCESS_KEY", &*format!("{secret}\n")),
+        ],
+        [
+            ("AWS_SHARED_CREDENTIALS_FILE", &*format!("{profile:?}\r")),
+            ("AWS_PROFILE", "work\r"),
+        ],
+    ] {
+        let config = without_key(garage.access());
+        let node = TestNode::on_host(Netns::machine(), &config, &variables);
+        node.run_ok(&["cluster", "init"]);
+        node.run_ok(&["push", "main", &path, "--wait=durable"]);
+    }
+}
+
+#[test]
+fn a_key_that_cannot_stand_in_a_header_is_named_at_the_start() {
+    let mut node = TestNode::start();
+    node.stop();
+    let server = serve_http(|_, _| ("403 Forbidden".into(), Vec::new()));
+    node.configure(&format!(
+        "{ISOLATED}[s3]\nbucket = \"nix\"\nendpoint = \"http://{server}\"\n"
+    ));
+    let key = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "s")];
+    for name in ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"] {
+        program::run(node.up_command().envs(key).env(name, "two\nlines"))
+            .exits_with(1)
+            .prints(&format!("{name} has several lines"));
+    }
+
+    let dir = temp_dir();
+    let profile = dir.path().join("profile");
+    for (text, fault) in [
+        (
+            "[default]\naws_access_key_id = i\u{1}d\naws_secret_access_key = s",
+            "the access key ID has",
+        ),
+        ("aws_access_key_id = id", "could not parse"),
+    ] {
+        write_private(&profile, text);
+        program::run(
+            node.up_command()
+                .env("AWS_SHARED_CREDENTIALS_FILE", &profile),
+        )
+        .exits_with(1)
+        .prints(profile.to_str().unwrap())
+        .prints(fault);
     }
 }
 

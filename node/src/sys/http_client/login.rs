@@ -11,12 +11,12 @@ use hyper::header::{AUTHORIZATION, HeaderValue};
 use parking_lot::Mutex;
 use url::Url;
 
+use crate::sys::access_key;
 use crate::sys::file::read_secret;
 use crate::sys::http_client::error::FetchError;
 use crate::sys::log::chain;
 use crate::sys::netrc;
 use crate::sys::stamp::Stamp;
-use crate::sys::tls::client_config;
 
 /// Signs in at one scheme, host and port, and nowhere else.
 #[derive(Debug)]
@@ -126,8 +126,12 @@ impl Login {
             }
             LoginSource::S3 { region, key_files } => {
                 let key = match key_files {
-                    Some((id, secret)) => Credentials::new(&read(id)?, &read(secret)?),
-                    None => Credentials::chain(region, client_config(Vec::new())),
+                    Some((id, secret)) => {
+                        let (id, secret) =
+                            access_key::read_files(id, secret).map_err(|error| chain(&error))?;
+                        Credentials::new(&id, &secret)
+                    }
+                    None => access_key::from_aws_settings(region),
                 };
                 Ok(Secret::S3(Arc::new(Signer::new(key, region.clone()))))
             }

@@ -1,11 +1,10 @@
 //! The access key of a bucket, which is read again when it expires or the server refuses it.
 
 use std::error::Error;
-use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
+use std::{fmt, io};
 
-use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::provider_config::ProviderConfig;
 use aws_credential_types::Credentials as Key;
 use aws_credential_types::provider::error::CredentialsError as SdkError;
@@ -16,6 +15,7 @@ use thiserror::Error;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use super::aws_settings::{AwsSettings, checked};
 use super::connector;
 
 /// A source of access keys, and the key in use, which clones share. `Debug` omits secrets.
@@ -38,14 +38,20 @@ struct CurrentKey {
 
 /// No source of access keys is set up, or one is set up wrongly.
 #[derive(Debug, Error)]
-#[error("{NO_CREDENTIALS}")]
-pub struct CredentialsError(#[source] Option<SdkError>);
+pub enum CredentialsError {
+    /// No source has a key.
+    #[error("{NO_CREDENTIALS}")]
+    Missing,
+    /// A source cannot be read, or has something other than a key.
+    #[error(transparent)]
+    Invalid(SdkError),
+}
 
 impl Credentials {
     /// A fixed key. Surrounding white space is ignored.
     pub fn new(key_id: &str, secret: &str) -> Credentials {
         let key = key(key_id, secret);
-        Credentials::of(move || future::ProvideCredentials::ready(Ok(key.clone())))
+        Credentials::of(move || future::ProvideCredentials::ready(checked(key.clone(), "the key")))
     }
 
     /// The key whose id and secret `read` returns. It runs on the caller's thread.
@@ -54,22 +60,26 @@ impl Credentials {
     ) -> Credentials {
         Credentials::of(move || {
             let key = read().map(|(key_id, secret)| key(&key_id, &secret));
-            future::ProvideCredentials::ready(key.map_err(SdkError::invalid_configuration))
+            let key = key.map_err(SdkError::invalid_configuration);
+            future::ProvideCredentials::ready(key.and_then(|key| checked(key, "the key")))
         })
     }
 
     /// The first that has a key of: environment, profile, web identity, container, instance. A role
-    /// is assumed in `region`.
-    pub fn chain(region: &str, tls: ClientConfig) -> Credentials {
-        let region = Region::new(region.to_owned());
-        let http = connector::unpooled(tls);
+    /// is assumed in `region`. `read` runs on the caller's thread, each time that a key is needed.
+    pub fn chain(
+        region: &str,
+        tls: ClientConfig,
+        read: fn() -> io::Result<AwsSettings>,
+    ) -> Credentials {
+        let config = ProviderConfig::without_region()
+            .with_region(Some(Region::new(region.to_owned())))
+            .with_http_client(connector::unpooled(tls));
         Credentials::of(move || {
-            // A new chain each time, since one reads the profile only once.
-            let chain = DefaultCredentialsChain::builder()
-                .region(region.clone())
-                .configure(ProviderConfig::without_region().with_http_client(http.clone()));
+            let config = config.clone();
             future::ProvideCredentials::new(async move {
-                timeout(SOURCE_TIME_MAX, chain.build().await.provide_credentials())
+                let settings = read().map_err(SdkError::invalid_configuration)?;
+                timeout(SOURCE_TIME_MAX, settings.find_key(&config))
                     .await
                     .unwrap_or_else(|_| Err(SdkError::provider_timed_out(SOURCE_TIME_MAX)))
             })
@@ -88,8 +98,8 @@ impl Credentials {
     /// Checks that a source is set up. One that fails just now passes, since it may recover.
     pub async fn check(&self) -> Result<(), CredentialsError> {
         match self.key().await {
-            Err(SdkError::CredentialsNotLoaded(_)) => Err(CredentialsError(None)),
-            Err(error @ SdkError::InvalidConfiguration(_)) => Err(CredentialsError(Some(error))),
+            Err(SdkError::CredentialsNotLoaded(_)) => Err(CredentialsError::Missing),
+            Err(error @ SdkError::InvalidConfiguration(_)) => Err(CredentialsError::Invalid(error)),
             Ok(_) | Err(_) => Ok(()),
         }
     }

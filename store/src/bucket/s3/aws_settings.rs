@@ -1,0 +1,110 @@
+//! Finds an access key in the places of AWS's tools.
+//!
+//! The SDK's default chain does the same, but reads the variables and files itself, and only as
+//! plain UTF-8.
+
+// The SDK has moved the types of the profile's files to a crate that is meant for its own use.
+#![expect(deprecated)]
+
+use std::error::Error;
+
+use aws_config::ecs::EcsCredentialsProvider;
+use aws_config::imds::credentials::ImdsCredentialsProvider;
+use aws_config::meta::credentials::CredentialsProviderChain;
+use aws_config::profile::ProfileFileCredentialsProvider;
+use aws_config::profile::profile_file::{ProfileFileKind, ProfileFiles};
+use aws_config::provider_config::ProviderConfig;
+use aws_config::web_identity_token::WebIdentityTokenCredentialsProvider;
+use aws_credential_types::Credentials as Key;
+use aws_credential_types::provider::ProvideCredentials;
+use aws_credential_types::provider::error::CredentialsError as SdkError;
+
+/// What the environment and the user's files say. It has secrets, and so no `Debug`.
+pub enum AwsSettings {
+    /// The environment has a key.
+    Key {
+        /// The key's ID.
+        id: String,
+        /// Its secret.
+        secret: String,
+        /// The token of a temporary key.
+        session_token: Option<String>,
+    },
+    /// The key is in a profile, or else comes from a role.
+    Profile {
+        /// The profile's name.
+        name: String,
+        /// The text of `~/.aws/config`.
+        config: String,
+        /// The text of `~/.aws/credentials`.
+        credentials: String,
+        /// The profile and its files, for errors.
+        origin: String,
+    },
+}
+
+impl AwsSettings {
+    pub(super) async fn find_key(self, provider: &ProviderConfig) -> Result<Key, SdkError> {
+        match self {
+            AwsSettings::Key {
+                id,
+                secret,
+                session_token,
+            } => {
+                let key = Key::new(id, secret, session_token, None, "environment");
+                checked(key, "the environment")
+            }
+            AwsSettings::Profile {
+                name,
+                config,
+                credentials,
+                origin,
+            } => {
+                let files = ProfileFiles::builder()
+                    .with_contents(ProfileFileKind::Config, config)
+                    .with_contents(ProfileFileKind::Credentials, credentials);
+                let profile = ProfileFileCredentialsProvider::builder()
+                    .configure(provider)
+                    .profile_files(files.build())
+                    .profile_name(name)
+                    .build();
+                match profile.provide_credentials().await {
+                    Ok(key) => checked(key, &origin),
+                    Err(SdkError::CredentialsNotLoaded(_)) => key_of_role(provider).await,
+                    Err(error @ SdkError::InvalidConfiguration(_)) => {
+                        let cause = error.source().unwrap_or(&error);
+                        let message = format!("{origin}: {cause}");
+                        Err(SdkError::invalid_configuration(message))
+                    }
+                    Err(error) => Err(error),
+                }
+            }
+        }
+    }
+}
+
+async fn key_of_role(provider: &ProviderConfig) -> Result<Key, SdkError> {
+    let web_identity = WebIdentityTokenCredentialsProvider::builder().configure(provider);
+    let container = EcsCredentialsProvider::builder().configure(provider);
+    let instance = ImdsCredentialsProvider::builder().configure(provider);
+    let roles = CredentialsProviderChain::first_try("WebIdentityToken", web_identity.build())
+        .or_else("EcsContainer", container.build())
+        .or_else("Ec2InstanceMetadata", instance.build());
+    checked(roles.provide_credentials().await?, "the machine's role")
+}
+
+/// Refuses a key that cannot stand in the headers of a request, where the SDK would panic.
+pub(super) fn checked(key: Key, origin: &str) -> Result<Key, SdkError> {
+    let parts = [
+        ("access key ID", key.access_key_id()),
+        ("session token", key.session_token().unwrap_or_default()),
+    ];
+    for (part, text) in parts {
+        if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(SdkError::invalid_configuration(format!(
+                "{origin}: the {part} has a space, a control character or one outside ASCII"
+            )));
+        }
+    }
+    Ok(key)
+}
