@@ -320,6 +320,10 @@ fn refusal_hint(error: &ClientError, shell: &Shell) -> Option<String> {
         }
         Some(ErrorKind::BadTicket) => COPY_HINT,
         Some(ErrorKind::NobodyReached) => REACH_HINT,
+        Some(ErrorKind::BucketFailed) => &format!(
+            "check [s3] in the configuration, and test the server with: {}",
+            shell.command("s3 check")
+        ),
         Some(ErrorKind::NoBucket) => BUCKET_HINT,
         Some(ErrorKind::NoCluster) => &format!(
             "make one with: {}; join one with: {}",

@@ -40,6 +40,7 @@ pub(crate) mod examine;
 pub(crate) mod journals;
 pub(crate) mod losses;
 pub mod objects;
+pub(crate) mod order;
 pub(crate) mod outage;
 pub(crate) mod prefixed;
 pub(crate) mod refresh;

@@ -88,6 +88,8 @@ kinds! {
     Busy = 503,
     /// No member that was needed has answered.
     NobodyReached = 504,
+    /// The bucket's server has not answered, or its answer is of no use.
+    BucketFailed = 504,
     /// The node's disk is full.
     DiskFull = 507,
     /// There is no room below `store.size-cap`.

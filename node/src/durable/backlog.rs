@@ -187,6 +187,10 @@ pub(crate) enum WriteError {
         "nothing is written, because this is not the cluster's bucket: correct [s3], or run `attic-node s3 adopt`"
     )]
     OtherBucket,
+    #[error(
+        "nothing is written, because no cluster could be restored from this server: use another one"
+    )]
+    BadListing(#[source] BucketError),
     #[error("condemnations {0} cannot be read")]
     Condemnations(String),
     #[error(transparent)]

@@ -43,7 +43,7 @@ impl BucketChecker {
         };
         if !is_answered(&report) {
             let message = format!("{name} does not always answer: {}", step.verdict);
-            return Err(Failure::new(ErrorKind::NobodyReached, message));
+            return Err(Failure::new(ErrorKind::BucketFailed, message));
         }
         let message = format!(
             "the bucket does not keep a guarantee that collection relies on ({}: {}): see `s3 check`",
@@ -119,7 +119,7 @@ pub(crate) fn no_bucket() -> Failure {
 }
 
 pub(crate) fn unanswered(error: &(dyn std::error::Error + 'static)) -> Failure {
-    Failure::new(ErrorKind::NobodyReached, chain(error))
+    Failure::new(ErrorKind::BucketFailed, chain(error))
 }
 
 const AT_QUOTA: &str = "A collection writes before it deletes. To free a bucket at its quota, raise the \

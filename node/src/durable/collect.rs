@@ -132,7 +132,7 @@ impl BucketCollector {
         let answer = timeout(ANSWER_MAX, shared.probe()).await;
         if matches!(answer, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
             let message = format!("{} does not answer", shared.name);
-            return Err(Failure::new(ErrorKind::NobodyReached, message));
+            return Err(Failure::new(ErrorKind::BucketFailed, message));
         }
         if !request.dry_run {
             self.checker.allow_collection().await?;

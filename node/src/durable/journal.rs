@@ -8,11 +8,11 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::journal::{Entry, Reference, entry_key, journal_prefix, read_entry_key};
 use attic_p2p::signed::Signed;
-use attic_store::bucket::BucketError;
+use attic_store::bucket::{BucketError, Operation};
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::journals::{last_entry, number_of};
-use crate::bucket::{SharedBucket, keys};
+use crate::bucket::{SharedBucket, keys, order};
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::replica::writer::Writes;
@@ -66,6 +66,9 @@ impl Journal {
             && !may_fill(configs, shared, last_saved.is_some()).await
         {
             return Err(WriteError::OtherBucket);
+        }
+        if end.last.is_none() {
+            check_order(configs).await?;
         }
         let is_lost = last_saved.is_some() && (end.lacks_hint || !has_genesis);
         if is_lost {
@@ -190,6 +193,20 @@ async fn may_fill(configs: &Arc<CacheConfigs>, shared: &SharedBucket, has_writte
     }
     let is_first = |configs: &CacheConfigs| configs.view.paths_made_durable().next().is_none();
     !has_written && configs.blocking(is_first).await
+}
+
+/// Nothing may count as durable on a server from which it could not be restored.
+async fn check_order(configs: &CacheConfigs) -> Result<(), WriteError> {
+    let Some((whole, _)) = configs.local.bucket.get() else {
+        return Ok(());
+    };
+    order::check(&**whole).await.map_err(|error| match error {
+        BucketError::InvalidResponse {
+            operation: Operation::List,
+            ..
+        } => WriteError::BadListing(error),
+        error => error.into(),
+    })
 }
 
 async fn has_genesis(configs: &CacheConfigs) -> Result<bool, BucketError> {

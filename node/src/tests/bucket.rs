@@ -44,6 +44,7 @@ mod outage;
 mod rotated;
 mod slow;
 mod throttled;
+mod unordered;
 mod unreadable;
 
 /// A member that shares a bucket.

@@ -1,6 +1,8 @@
 //! A remedy reaches the node of the command that has printed it. `long/machines/advice.rs` has those
 //! for the service.
 
+use testnet::http::serve_http;
+use testnet::netns::Netns;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::Outcome;
 
@@ -97,4 +99,20 @@ fn doctor_does_not_advise_sharing_builds_that_are_shared() {
     ));
     assert!(!shown.stdout.contains("share on"), "{shown}");
     shown.prints("has its reference library, but does not offer it now");
+}
+
+#[test]
+fn a_rebuild_that_the_bucket_refuses_advises_to_test_the_bucket() {
+    let server = serve_http(|_, _| ("403 Forbidden".into(), Vec::new()));
+    let config = format!("{ISOLATED}[s3]\nbucket = \"nix\"\nendpoint = \"http://{server}\"\n");
+    let access_key = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "s")];
+    let node = TestNode::on_host(Netns::machine(), &config, &access_key);
+    let founder = TestNode::founding(ISOLATED);
+    let key = founder.data_dir().join("cluster/cluster.key");
+    let key = key.to_str().unwrap();
+    let failed = node
+        .run(&["cluster", "rebuild", "--from-s3", "--cluster-key", key])
+        .fails();
+    assert!(!failed.stderr.contains("mesh.listen"), "{failed}");
+    failed.prints("s3 check");
 }

@@ -1,0 +1,44 @@
+//! Tests whether a server lists keys in order. Otherwise a rebuild could not find what it holds.
+
+use attic_store::bucket::{Bucket, BucketError, Operation};
+use bytes::Bytes;
+use futures::future::join_all;
+
+use crate::bucket::keys;
+use crate::sys::random::random;
+
+/// Writes a few objects, lists them, and deletes them. Passes for a bucket that has no server.
+///
+/// **Errors**: those of the bucket; [`BucketError::InvalidResponse`] if the listing is wrong.
+pub(crate) async fn check(bucket: &dyn Bucket) -> Result<(), BucketError> {
+    let Some(client) = bucket.another_client(PAGE_LEN) else {
+        return Ok(());
+    };
+    let folder = format!("check/{:016x}/", u64::from_le_bytes(random()));
+    let mut written = Vec::new();
+    let listed = async {
+        for name in NAMES {
+            let key = format!("{folder}{name}");
+            client.put(&key, Bytes::from_static(b"x")).await?;
+            written.push(key);
+        }
+        keys(&*client, &folder).await
+    };
+    let listed = listed.await;
+    // An object that stays takes one byte.
+    join_all(written.iter().map(|key| client.delete(key))).await;
+    written.sort();
+    if listed? != written {
+        return Err(BucketError::InvalidResponse {
+            operation: Operation::List,
+            key: folder,
+            reason: "the listing is out of order or incomplete".to_owned(),
+        });
+    }
+    Ok(())
+}
+
+/// Written in this order, so that a listing by age is wrong in either direction.
+const NAMES: [&str; 4] = ["c", "a", "d", "b"];
+/// The listing takes two pages.
+const PAGE_LEN: u16 = 3;
