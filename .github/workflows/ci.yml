@@ -12,6 +12,8 @@ permissions:
 env:
   # A check that lacks its tool fails the job.
   ATTIC_NODE_TEST_STRICT: "1"
+  # The Nix of Debian unstable changes any day, which must not hold a release back.
+  ATTIC_NODE_TEST_NIX_SUITES: ${{ github.ref_type == 'tag' && 'trixie' || 'trixie sid' }}
 
 jobs:
   test:

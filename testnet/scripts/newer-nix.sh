@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Puts Nix clients newer than the machine's into a cache folder, for tests; installs nothing.
 #
-#   testnet/scripts/newer-nix.sh [SUITE...]      Debian suites to take nix-bin from: trixie sid
+#   testnet/scripts/newer-nix.sh [SUITE...]      Debian suites to take nix-bin from. The default is
+#                                                $ATTIC_NODE_TEST_NIX_SUITES, or else trixie sid
 #
 # Result, per suite, below ${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-nix:
 #   <version>/bin/{nix,nix-store,…}   run that version with its own loader and libraries
@@ -15,7 +16,7 @@ set -euo pipefail
 export LC_ALL=C
 
 suites=("$@")
-[ ${#suites[@]} -gt 0 ] || suites=(trixie sid)
+[ ${#suites[@]} -gt 0 ] || read -ra suites <<<"${ATTIC_NODE_TEST_NIX_SUITES:-trixie sid}"
 for suite in "${suites[@]}"; do
   # It becomes the name of a link, and a word of a sources.list.
   if ! [[ $suite =~ ^[a-z][a-z-]*$ ]]; then echo "newer-nix: invalid suite: $suite" >&2; exit 2; fi
