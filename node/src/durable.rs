@@ -19,6 +19,7 @@ pub(crate) mod collect;
 pub(crate) mod index;
 pub(crate) mod journal;
 mod logs;
+mod lost_paths;
 mod missing_nars;
 mod missing_segments;
 mod packing;

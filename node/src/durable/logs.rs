@@ -11,9 +11,10 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::journal::read_entry_key;
 use attic_p2p::segment::Segment;
 use attic_store::bucket::BucketError;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::bucket::refresh::Stretch;
+use crate::cluster::network::context::ClusterContext;
 use crate::durable::missing_segments::MissingSegments;
 use crate::durable::write_behind::WriteBehind;
 use crate::sys::log::chain;
@@ -29,8 +30,33 @@ pub(super) enum NewsRoute {
     Bucket,
 }
 
+impl NewsRoute {
+    pub(super) fn of(context: &ClusterContext) -> NewsRoute {
+        let keepers = context.view.other_keepers_with_bucket();
+        let present = keepers
+            .iter()
+            .filter(|keeper| context.answers(keeper))
+            .count();
+        // In a large cluster few members are connected to a keeper, and those pass its news on.
+        let hears_from_others =
+            context.network.dials_on_demand() && !context.network.peers().is_empty();
+        if present == keepers.len() {
+            NewsRoute::Members
+        } else if context.am_keeper() {
+            NewsRoute::Bucket
+        } else if hears_from_others {
+            NewsRoute::Members
+        } else if present > 0 {
+            NewsRoute::Both
+        } else {
+            NewsRoute::Bucket
+        }
+    }
+}
+
 pub(super) struct JournalLogs {
     writer: Arc<WriteBehind>,
+    opened_at: Instant,
     /// For each keeper, the last entry whose segments are in the logs or in `missing`.
     positions: BTreeMap<NodeId, String>,
     /// The positions that hold once a comparison with their keeper has ended.
@@ -51,6 +77,7 @@ impl JournalLogs {
             .collect();
         JournalLogs {
             writer: Arc::clone(writer),
+            opened_at: Instant::now(),
             positions: saved.clone(),
             unconfirmed: BTreeMap::new(),
             missing: MissingSegments::default(),
@@ -84,8 +111,24 @@ impl JournalLogs {
         }
     }
 
+    /// Reads some of the entries that the logs lack. Returns whether there are more.
+    pub(super) async fn read_news(&mut self, keepers: &[NodeId]) -> Result<bool, BucketError> {
+        let context = &self.writer.context;
+        if !self.writer.paths.finder.has_synced() {
+            // A keeper that is about to connect sends its logs in fewer requests.
+            let awaited = context.view.other_keepers_with_bucket();
+            let connected = context
+                .network
+                .until(move |status| awaited.iter().all(|keeper| status.peer(keeper).is_some()));
+            let _ = timeout_at(self.opened_at + KEEPERS_CONNECT_WITHIN, connected).await;
+        }
+        self.confirm();
+        let route = NewsRoute::of(&self.writer.context);
+        self.catch_up(keepers, route).await
+    }
+
     /// Brings the positions to the journals' known ends. Returns whether there is more to read.
-    pub(super) async fn catch_up(
+    async fn catch_up(
         &mut self,
         keepers: &[NodeId],
         route: NewsRoute,
@@ -181,3 +224,5 @@ impl JournalLogs {
 /// The key of an entry on each line.
 const POSITIONS: &str = "bucket/log-positions";
 const SAVE_EVERY: Duration = Duration::from_secs(10);
+/// After the start. It leaves time to read the journals before the first answers are due.
+const KEEPERS_CONNECT_WITHIN: Duration = Duration::from_millis(500);

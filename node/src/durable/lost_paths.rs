@@ -1,0 +1,137 @@
+//! Finds the durable paths that the bucket lacks.
+//!
+//! Comparing all paths with the index takes long. So each refresh of the index checks a sample, and
+//! all paths are counted only after a sign of a [loss](crate::bucket::losses).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use attic_p2p::collector::Liveness;
+use attic_p2p::copies::Knowledge;
+use attic_p2p::ids::{Dot, NodeId};
+use tokio::time::Instant;
+
+use crate::durable::write_behind::WriteBehind;
+use crate::sys::worker::CpuShare;
+
+pub(super) struct LostPaths {
+    writer: Arc<WriteBehind>,
+    /// The last segment of each keeper's log that was sampled.
+    sampled: BTreeMap<NodeId, u64>,
+    /// The number of vanished packs when the directory was last searched for their paths.
+    vanished: u64,
+    count_at: Instant,
+}
+
+/// Durable records that the index must have after its next refresh.
+pub(super) struct Sample {
+    records: Vec<Dot>,
+    /// The number of vanished packs when it was taken.
+    vanished: u64,
+}
+
+impl LostPaths {
+    pub(super) fn new(writer: &Arc<WriteBehind>) -> LostPaths {
+        LostPaths {
+            writer: Arc::clone(writer),
+            sampled: BTreeMap::new(),
+            vanished: 0,
+            count_at: Instant::now(),
+        }
+    }
+
+    /// Call it before a refresh, and [`LostPaths::check`] after it.
+    pub(super) async fn sample(&mut self, keepers: Vec<NodeId>) -> Sample {
+        let mut records = self.sample_durable(keepers).await;
+        let vanished = self.writer.bucket.losses.vanished();
+        if vanished != self.vanished {
+            records.extend(self.writer.blocking(sample_missing).await);
+        }
+        Sample { records, vanished }
+    }
+
+    /// Notes a loss if the index lacks a record of the sample.
+    pub(super) async fn check(&mut self, sample: Sample) {
+        let Sample { records, vanished } = sample;
+        self.vanished = vanished;
+        if self.writer.bucket.losses.is_open() || records.is_empty() {
+            return;
+        }
+        let lacks_one =
+            move |writer: &WriteBehind| records.into_iter().any(|dot| is_missing(writer, dot));
+        if self.writer.blocking(lacks_one).await {
+            self.writer.bucket.note_loss().await;
+        }
+    }
+
+    /// After a loss, counts the paths that are still missing, and has a keeper write them.
+    pub(super) async fn count(&mut self) {
+        let losses = &self.writer.bucket.losses;
+        let begun = Instant::now();
+        if !losses.is_suspected() || !losses.is_listed() || begun < self.count_at {
+            return;
+        }
+        let count = |writer: &WriteBehind| {
+            let view = &writer.context.view;
+            let losses = &writer.bucket.losses;
+            let signs = losses.signs();
+            let missing: Vec<_> = view.paths_missing_in_bucket().collect();
+            let named = missing
+                .iter()
+                .filter_map(|(cache, hash)| view.path(*cache, hash))
+                .map(|record| record.info.path.to_string())
+                .take(NAMED_MAX);
+            losses.note_count(signs, missing.len() as u64, named.collect());
+            // After a new sign, the index is out of date until the next listing.
+            if losses.signs() == signs && losses.is_listed() {
+                writer.write_again(missing);
+            }
+        };
+        self.writer.blocking(count).await;
+        self.count_at = Instant::now() + CpuShare::Unhurried.rest(begun.elapsed());
+    }
+
+    /// A record that each keeper has made durable since the last call. If the next refresh does not find
+    /// it, that keeper writes to another bucket, as during a move.
+    async fn sample_durable(&mut self, keepers: Vec<NodeId>) -> Vec<Dot> {
+        let mut sampled = std::mem::take(&mut self.sampled);
+        let sample = move |writer: &WriteBehind| {
+            let view = &writer.context.view;
+            let mut samples = Vec::new();
+            for keeper in keepers {
+                let last = view.directory().seq(keeper);
+                let before = sampled.insert(keeper, last).unwrap_or(0);
+                let first = before.max(last.saturating_sub(SAMPLED_SEGMENTS_MAX)) + 1;
+                samples.extend(view.made_durable_in(keeper, first..=last));
+            }
+            (sampled, samples)
+        };
+        let (sampled, samples) = self.writer.blocking(sample).await;
+        self.sampled = sampled;
+        samples
+    }
+}
+
+/// Some durable records whose NAR the index lacks. A full scan.
+fn sample_missing(writer: &WriteBehind) -> Vec<Dot> {
+    let records = writer.context.view.live_records().into_iter();
+    records
+        .filter(|(dot, is_durable)| *is_durable && is_missing(writer, *dot))
+        .map(|(dot, _)| dot)
+        .take(SAMPLED_MISSING_MAX)
+        .collect()
+}
+
+/// Whether the index lacks a live, durable record's NAR. Blocks.
+fn is_missing(writer: &WriteBehind, dot: Dot) -> bool {
+    let view = &writer.context.view;
+    view.knowledge() != Knowledge::CatchingUp
+        && view.liveness(dot) == Liveness::Durable
+        && view
+            .path_of(dot)
+            .is_some_and(|record| !writer.bucket.has(&record.manifest))
+}
+
+const NAMED_MAX: usize = 8;
+const SAMPLED_SEGMENTS_MAX: u64 = 32;
+const SAMPLED_MISSING_MAX: usize = 1024;
