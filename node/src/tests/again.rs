@@ -3,9 +3,7 @@
 //! A removal lists the records its author had seen. If it lists only records older than a push, it
 //! is concurrent with that push, whenever it arrives.
 
-use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
 
 use attic_p2p::copies::Depth;
 use attic_p2p::ids::{CacheId, Dot};
@@ -206,13 +204,15 @@ async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
     let cache = pair.one.cache("main");
     let hash = StorePathHash::from_bytes([2; 20]);
     let push = move || {
-        let _locks = cache.lifecycle.paths.lock(&[hash]);
+        let locks = &cache.lifecycle.paths;
+        let _held = locks.lock(&[hash]);
         announcer.note(id, &[hash], Cause::Pushed).unwrap();
         let retrier = announcer.clone();
-        let (done, is_done) = mpsc::channel();
-        thread::spawn(move || done.send(retrier.announce_noted(&[(id, hash)]).is_ok()));
-        // A correct retry waits for the lock, so this times out.
-        let _ = is_done.recv_timeout(Duration::from_millis(300));
+        let retry = thread::spawn(move || retrier.announce_noted(&[(id, hash)]).is_ok());
+        // A correct retry gets as far as the lock, and a wrong one to its end.
+        while !retry.is_finished() && !locks.askers.lock().contains(&retry.thread().id()) {
+            thread::yield_now();
+        }
         announcer.is_noted(id, &hash)
     };
     assert!(spawn_blocking(push).await.unwrap());
