@@ -20,9 +20,10 @@ impl Waiting {
 
     /// A `total` of 0 means that it is unknown.
     pub(crate) fn show(&self, step: &str, done: u64, total: u64) {
+        // Paths and packs differ in size, so their count tells nothing of the time that is left.
         let template = match total {
             0 => "{spinner} {msg} ({elapsed})",
-            _ => "{spinner} {msg} {wide_bar:.green/blue} {human_pos}/{human_len} ({eta} left)",
+            _ => "{spinner} {msg} {wide_bar:.green/blue} {human_pos}/{human_len} ({elapsed})",
         };
         self.0.set_style(
             ProgressStyle::with_template(template).expect("the template is well-formed"),
