@@ -14,6 +14,7 @@ use crate::cluster::paths::promises::Promises;
 use crate::local::Local;
 
 /// The role that this node's copy of a path has in the cluster.
+#[derive(Clone, Copy, Debug)]
 enum CopyState {
     /// The cluster is starting, or the cache is not reconciled since this node rejoined.
     Unknown,
@@ -89,4 +90,34 @@ pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: 
 /// With no bucket and no other member, the node evicts like a standalone one.
 pub(crate) fn is_alone(context: &ClusterContext) -> bool {
     context.local.bucket.get().is_none() && context.view.is_only_member()
+}
+
+#[cfg(test)]
+mod tests {
+    use attic_store::Clearance::{Granted, Refused, Unconfirmed};
+
+    use super::*;
+
+    #[test]
+    fn a_copy_goes_only_if_it_is_spare_or_the_bucket_or_an_upstream_has_it() {
+        let rows = [
+            (CopyState::Spare, Granted),
+            (CopyState::Needed(Granted), Granted),
+            (CopyState::Needed(Unconfirmed), Unconfirmed),
+            (CopyState::Needed(Refused), Refused),
+            (CopyState::Unannounced, Refused),
+            (CopyState::Unknown, Refused),
+        ];
+        for (copy, without_upstream) in rows {
+            assert_eq!(may_evict(copy, || false), without_upstream, "{copy:?}");
+            assert_eq!(may_evict(copy, || true), Granted, "{copy:?}");
+        }
+    }
+
+    #[test]
+    fn no_signature_is_checked_for_a_copy_that_may_go_anyway() {
+        for copy in [CopyState::Spare, CopyState::Needed(Granted)] {
+            may_evict(copy, || panic!("checked for {copy:?}"));
+        }
+    }
 }
