@@ -1,27 +1,31 @@
 //! Gives each path enough copies, and hands them over when this node is full or leaves.
 //!
 //! [`attic_p2p::copies::plan()`] decides what happens to a path. `follow` runs it on the queue of
-//! changed paths, and `sweep` finds all others. `promiser` answers the requests of members.
+//! changed paths. The others are found by `sweep` if they differ from the directory, and by `census` if
+//! they lack copies. `promiser` answers the requests of members.
 
 use std::sync::Arc;
 
 use crate::cluster::paths::planner::Planner;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::attachments::AttachmentCopier;
+use crate::jobs::copies::census::Census;
 use crate::jobs::copies::follow::PathFollower;
 use crate::jobs::copies::handover::HandoverJob;
 use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::copies::repair::Repair;
-use crate::jobs::copies::sweep::Sweeper;
+use crate::jobs::copies::scans::Scans;
 
 mod ask;
 pub(crate) mod attachments;
+mod census;
 mod follow;
 mod handover;
 pub(crate) mod leave;
 pub(crate) mod lost;
 pub(crate) mod promiser;
 pub(crate) mod repair;
+mod scans;
 mod schedule;
 pub(crate) mod shortfalls;
 mod sweep;
@@ -33,7 +37,8 @@ pub(crate) fn start(
     planner: &Arc<Planner>,
 ) {
     tasks.start(PathFollower::new(planner, promiser, copier));
-    tasks.start(Sweeper::new(Repair::new(planner, promiser), tasks));
+    let census = Census::new(Repair::new(planner, promiser), tasks);
+    tasks.start(Scans::new(planner, census));
     if promiser.context.local.store.usage().size_cap.is_some() {
         tasks.start(HandoverJob::new(planner, promiser));
     }

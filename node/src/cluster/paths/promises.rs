@@ -58,9 +58,9 @@ pub(crate) struct Promises {
     pub(crate) bucket_copies: Arc<BucketCopies>,
     /// Answers of members that log no promises. `ask.rs` adds; `planner.rs` and `promiser.rs` drop.
     pub(crate) older: OlderCopies,
-    /// Paths to look at again. Anybody adds; `follow.rs` and `sweep.rs` take.
+    /// Paths to look at again. Anybody adds; `follow.rs`, `sweep.rs` and `census.rs` take.
     pub(crate) queue: PathQueue,
-    /// Counts for `status`, from `sweep.rs` and `lost.rs`.
+    /// Counts for `status`, from `census.rs` and `lost.rs`.
     pub(crate) shortage: Shortage,
     /// Room below the size cap. `promiser.rs` and pushes reserve it, and `handover.rs` frees it.
     pub(crate) space: Space,

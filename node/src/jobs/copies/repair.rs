@@ -1,4 +1,4 @@
-//! Plans the paths in which a sweep has found too few copies, and asks members for them.
+//! Plans the paths in which a count has found too few copies, and asks members for them.
 //!
 //! A member answers when it has begun the copies, which paces the repair.
 

@@ -1,4 +1,4 @@
-//! When to sweep the store, to count the paths that lack copies, and to repair them.
+//! When to count the paths that lack copies, and when to repair them.
 //!
 //! Each looks at all paths, so it is followed by a *rest* that grows with the time that it took. While no member takes
 //! the missing copies, repairs become rare.
@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::copies::Depth;
 use attic_p2p::ids::NodeId;
 use attic_store::Backoff;
 use tokio::time::Instant;
@@ -15,8 +14,6 @@ use crate::jobs::copies::repair::Outcome;
 use crate::sys::worker::CpuShare;
 
 pub(super) struct Schedule {
-    /// When the last sweep of the store ended, and how long it took.
-    store_swept: (Instant, Duration),
     count_at: Instant,
     repair_at: Instant,
     /// The earliest time that a change can move the count and the repair to.
@@ -36,7 +33,6 @@ impl Schedule {
     pub(super) fn new() -> Schedule {
         let settled_at = Instant::now() + SETTLE;
         Schedule {
-            store_swept: (Instant::now(), Duration::ZERO),
             count_at: settled_at,
             repair_at: settled_at,
             rested_at: settled_at,
@@ -46,21 +42,6 @@ impl Schedule {
             members: BTreeSet::new(),
             hurried_until: Instant::now(),
         }
-    }
-
-    /// Whether a sweep may begin. One that reads the records may find removals, so it rests only as long as it works.
-    pub(super) fn has_rested_for(&self, depth: Depth) -> bool {
-        let (ended_at, took) = self.store_swept;
-        let rest = if depth == Depth::Records {
-            took
-        } else {
-            CpuShare::Unhurried.rest(took)
-        };
-        ended_at.elapsed() >= rest
-    }
-
-    pub(super) fn after_store(&mut self, took: Duration) {
-        self.store_swept = (Instant::now(), took);
     }
 
     pub(super) fn until_count(&self) -> Duration {
@@ -191,18 +172,5 @@ mod tests {
         schedule.after_count(took);
         schedule.count_before_repair();
         assert_eq!(schedule.until_count(), took);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn removals_wait_less_for_a_sweep_than_evictions() {
-        let mut schedule = Schedule::new();
-        let took = Duration::from_secs(5);
-        schedule.after_store(took);
-        assert!(!schedule.has_rested_for(Depth::Records));
-        advance(took).await;
-        assert!(schedule.has_rested_for(Depth::Records));
-        assert!(!schedule.has_rested_for(Depth::Store));
-        advance(CpuShare::Unhurried.rest(took)).await;
-        assert!(schedule.has_rested_for(Depth::Store));
     }
 }

@@ -1,0 +1,127 @@
+//! Counts the paths that lack copies, as when promises end or lapse, and starts their [`Repair`].
+//!
+//! The counts are for `status`. The repair runs as a task of its own, one at a time, so a long one
+//! delays neither a removal nor a push's copy. The [`Schedule`] says when each is due.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use attic_p2p::copies::Depth;
+use attic_p2p::directory::Directory;
+use attic_p2p::ids::NodeId;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::paths::promises::Promises;
+use crate::cluster::replica::writer::Writes;
+use crate::cluster::tasks::ClusterTasks;
+use crate::jobs::copies::lost::count_lost;
+use crate::jobs::copies::repair::{Outcome, Repair};
+use crate::jobs::copies::schedule::Schedule;
+use crate::jobs::copies::shortfalls::{ByCache, find_shortfalls};
+
+pub(super) struct Census {
+    pub(super) schedule: Schedule,
+    promises: Arc<Promises>,
+    repair: Repair,
+    tasks: ClusterTasks,
+    peers_changed: Subscription,
+    copies_changed: Subscription,
+    running_repair: Option<oneshot::Receiver<Outcome>>,
+}
+
+impl Census {
+    pub(super) fn new(repair: Repair, tasks: &ClusterTasks) -> Census {
+        let events = &repair.planner.context.events;
+        Census {
+            schedule: Schedule::new(),
+            promises: Arc::clone(&repair.planner.promises),
+            tasks: tasks.clone(),
+            peers_changed: events.subscribe(ClusterEvent::PeersChanged),
+            copies_changed: events.subscribe(ClusterEvent::CopiesChanged),
+            running_repair: None,
+            repair,
+        }
+    }
+
+    pub(super) async fn run_if_due(&mut self) {
+        let members = self.promises.context.view.with_directory(lasting_members);
+        self.schedule.set_members(members);
+        let is_repairing = self.running_repair.is_some();
+        if is_repairing {
+            self.schedule.count_for_progress();
+        } else if self.promises.queue.take_sweep(Depth::Copies) {
+            self.schedule.bring_forward();
+        }
+        if !self.schedule.until_count().is_zero() {
+            return;
+        }
+        let due = self.count().await;
+        if due.is_empty() || is_repairing {
+            return;
+        }
+        if self.schedule.is_repair_due() {
+            self.start_repair(due);
+        } else {
+            self.schedule.count_before_repair();
+        }
+    }
+
+    /// Waits for an event that changes the schedule. Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        // A change during a repair counts after it, since the repair has missed it for some paths.
+        if let Some(running) = &mut self.running_repair {
+            let outcome = running.await.unwrap_or_default();
+            self.running_repair = None;
+            self.promises.shortage.set_stuck(outcome.stuck);
+            self.schedule.after_repair(&outcome);
+        } else {
+            tokio::select! {
+                () = self.peers_changed.next() => {}
+                () = self.copies_changed.next() => {}
+            }
+            self.schedule.after_change();
+        }
+    }
+
+    /// Returns the paths to repair. An administrator also counts those that have no copy at all.
+    async fn count(&mut self) -> ByCache {
+        let promises = &self.promises;
+        let begun = Instant::now();
+        let found = promises.blocking(find_shortfalls).await;
+        promises.shortage.set_lacking(found.lacking, found.missed);
+        promises.shortage.set_sole(found.sole);
+        self.schedule.after_count(begun.elapsed());
+        let is_admin = promises.writer.keys.members.issues();
+        if is_admin && self.schedule.has_rested_for_losses() {
+            let begun = Instant::now();
+            promises.blocking(count_lost).await;
+            self.schedule.after_losses(begun.elapsed());
+        }
+        found.due
+    }
+
+    fn start_repair(&mut self, paths: ByCache) {
+        let (done, outcome) = oneshot::channel();
+        let repair = self.repair.clone();
+        self.tasks.spawn(async move {
+            // The node may be stopping.
+            let _ = done.send(repair.run(paths).await);
+        });
+        self.running_repair = Some(outcome);
+    }
+}
+
+/// The members that have said that they are no CI job.
+fn lasting_members(directory: &Directory) -> BTreeSet<NodeId> {
+    directory
+        .current_members()
+        .map(|member| member.node)
+        .filter(|node| {
+            directory
+                .presence(*node)
+                .is_some_and(|presence| !presence.is_temporary)
+        })
+        .collect()
+}

@@ -1,0 +1,70 @@
+//! The worker that looks at all paths. The [`Sweeper`] and the [`Census`] take turns in it, so only one
+//! of them scans at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::copies::Depth;
+
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::planner::Planner;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::Writes;
+use crate::jobs::copies::census::Census;
+use crate::jobs::copies::schedule::Schedule;
+use crate::jobs::copies::sweep::Sweeper;
+use crate::sys::clock::until_next_second;
+use crate::sys::worker::Worker;
+
+pub(super) struct Scans {
+    planner: Arc<Planner>,
+    sweeper: Sweeper,
+    census: Census,
+    /// False until the log is writable.
+    has_begun: bool,
+}
+
+impl Scans {
+    pub(super) fn new(planner: &Arc<Planner>, census: Census) -> Scans {
+        Scans {
+            planner: Arc::clone(planner),
+            sweeper: Sweeper::new(planner),
+            census,
+            has_begun: false,
+        }
+    }
+}
+
+impl Worker for Scans {
+    type Error = ShareError;
+
+    fn name(&self) -> &'static str {
+        "sweeper of paths"
+    }
+
+    async fn step(&mut self) -> Result<Duration, ShareError> {
+        if !self.has_begun {
+            let announcer = &self.planner.announcer;
+            announcer.writer.written().await;
+            announcer.blocking(PathAnnouncer::review_removals).await;
+            self.census.schedule = Schedule::new();
+            self.has_begun = true;
+        }
+        let mut swept = Ok(());
+        if let Some(depth) = self.sweeper.take_due() {
+            swept = self.sweeper.run(depth).await;
+            if depth == Depth::Records {
+                self.census.schedule.bring_forward();
+            }
+        }
+        self.census.run_if_due().await;
+        swept.map(|()| until_next_second().min(self.census.schedule.until_count()))
+    }
+
+    async fn woken(&mut self) {
+        tokio::select! {
+            () = self.planner.promises.queue.sweep_requested.notified() => {}
+            () = self.census.changed() => {}
+        }
+    }
+}
