@@ -357,6 +357,12 @@ impl Plan {
         paths.iter().any(|path| only_here.contains(path.hash()))
     }
 
+    /// Whether another member has any of these paths, but neither a server nor the bucket does.
+    pub(crate) fn is_any_not_on_server(&self, paths: &[StorePath]) -> bool {
+        let not_on_server: BTreeSet<_> = self.reply.not_on_server.iter().collect();
+        paths.iter().any(|path| not_on_server.contains(path.hash()))
+    }
+
     /// Whether build logs that this push sends would reach no other member.
     pub(crate) fn keeps_logs_local(&self) -> bool {
         self.reply.logs_stay_local && self.to_send().any(|path| path.info.deriver.is_some())

@@ -16,7 +16,7 @@
 //! - The promises of a member that has given no sign of life for [`LAPSE_AFTER`] do not count.
 
 pub use crate::copies::cache_members::{
-    CacheMembers, Copies, LAPSE_AFTER, PRESENCE_EVERY, Viewpoint,
+    CacheMembers, Copies, LAPSE_AFTER, PRESENCE_EVERY, Viewpoint, Whereabouts,
 };
 pub use crate::copies::plan::{Action, asks_for_copies, plan};
 pub use crate::copies::request::{Holding, Request, Step};

@@ -180,6 +180,6 @@ pub(crate) struct QueueFlushArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum FlushWait {
-    /// Also wait until another member or the bucket has all that was pushed here to the cache
+    /// Also wait for copies of all that was pushed here to the cache, as `push` does
     Copied,
 }

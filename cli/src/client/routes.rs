@@ -200,9 +200,20 @@ impl Client {
         name: &CacheName,
         hash: &StorePathHash,
     ) -> Result<Diagnosis> {
-        self.get(&format!("caches/{name}/diagnosis/{hash}"))
+        self.get(&format!("caches/{name}/diagnosis/{hash}?brief=true"))
             .await?
             .json()
+    }
+
+    /// The rest of a diagnosis, for which the node reads the path's whole closure.
+    pub(crate) async fn not_with_team(
+        &self,
+        name: &CacheName,
+        hash: &StorePathHash,
+    ) -> Result<Option<OwnBuilds>> {
+        let route = format!("caches/{name}/diagnosis/{hash}");
+        let diagnosis: Diagnosis = self.get(&route).await?.json()?;
+        Ok(diagnosis.only_here)
     }
 
     /// The narinfo as Nix gets it.

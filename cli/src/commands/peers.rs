@@ -79,8 +79,15 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
             };
             lines.push(format!("{mark} {name}: {}", problem.title));
         }
-        if let Some(builds) = &verdict.own_builds {
-            only_there.push(format!("Builds of {name}: {}", own_builds::line(builds)));
+        if let Some(builds) = &verdict.own_builds
+            && builds.paths() > 0
+        {
+            let line = if peer.is_self {
+                own_builds::line(builds)
+            } else {
+                own_builds::line_of_member(builds)
+            };
+            only_there.push(format!("Builds of {name}: {line}"));
         }
     }
     if !lines.is_empty() {

@@ -6,6 +6,7 @@ use attic_node_core::nix_store::inputs::Inputs;
 use attic_store::{CacheName, StorePath};
 
 use self::selection::{Selection, Unusable, arguments, may_build, select};
+use self::wait::Waited;
 use crate::args::{PushArgs, PushWait};
 use crate::client::Client;
 use crate::context::Context;
@@ -148,15 +149,22 @@ impl Push<'_> {
             .filter(|planned| !matches!(planned.verdict, SendVerdict::Upstream { .. }))
             .map(|planned| planned.path.info.path.clone())
             .collect();
-        let is_only_here = self.client.is_of_machine()
-            && plan
-                .as_ref()
-                .is_some_and(|plan| plan.is_any_only_here(&awaited));
+        let outlook = match &plan {
+            _ if !self.client.is_of_machine() => None,
+            Some(plan) if plan.is_any_only_here(&awaited) => Some("only here so far"),
+            Some(plan) if plan.is_any_not_on_server(&awaited) => {
+                Some("not known to be on a server yet")
+            }
+            Some(_) | None => None,
+        };
         let observer = observer(ui, args.json, true);
         let failed = self.upload(plan, builds, &observer).await?;
         awaited.retain(|path| failed.iter().all(|(failed, _)| failed != path));
         let awaits_any = !awaited.is_empty();
-        let not_durable = wait::after_push(ui, &self.client, args, awaited).await?;
+        let Waited {
+            is_with_team,
+            not_durable,
+        } = wait::after_push(ui, &self.client, args, awaited).await?;
         if excluded > 0 && !args.json {
             ui.note(format_args!("Excluded {}", count(excluded, "path")));
         }
@@ -166,10 +174,14 @@ impl Push<'_> {
             ui.hint(left_out);
         }
         concluded?;
-        match args.wait {
+        match (args.wait, outlook) {
             _ if args.json => {}
-            Some(PushWait::Copied) if awaits_any => ui.note("The paths are with the team."),
-            None if is_only_here => ui.note(ui.advice(ONLY_HERE)),
+            (Some(PushWait::Copied), _) if awaits_any && is_with_team => {
+                ui.note("The paths are with the team.")
+            }
+            (None, Some(outlook)) => {
+                ui.note(format_args!("The paths are {outlook}. {HOW_TO_WAIT}"))
+            }
             _ => {}
         }
         for path in &not_durable {
@@ -221,4 +233,5 @@ impl Push<'_> {
     }
 }
 
-const ONLY_HERE: &str = "The paths are only here so far. `attic-node status` tells when they are with the team; --wait=copied waits for that.";
+const HOW_TO_WAIT: &str =
+    "`attic-node status` tells when they are with the team; --wait=copied waits for that.";

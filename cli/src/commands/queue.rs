@@ -183,11 +183,13 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     if !awaits_copies || !pushed.failed.is_empty() {
         return conclude(ui, args, &send, &pushed);
     }
-    copies::wait(ui, &context.client()?, cache, None, deadline).await?;
+    let is_with_team = copies::wait(ui, &context.client()?, cache, None, deadline).await?;
     conclude(ui, args, &send, &pushed)?;
-    ui.note(format_args!(
-        "All that was pushed here to \"{cache}\" is with the team."
-    ));
+    if is_with_team {
+        ui.note(format_args!(
+            "All that was pushed here to \"{cache}\" is with the team."
+        ));
+    }
     Ok(())
 }
 

@@ -108,25 +108,25 @@ impl<'a> Search<'a> {
         Ok((facts, problems))
     }
 
-    /// For a build of this machine that colleagues cannot get while it is off.
+    /// For a path here that colleagues cannot get whole while this machine and other laptops are off.
     async fn only_here(&self, path: &StorePath, severity: Severity) -> Option<Problem> {
         if !is_here(path) || !self.client.is_of_machine() {
             return None;
         }
         for cache in self.caches {
-            if let Ok(diagnosis) = self.viewer.diagnosis(&cache.name, path.hash()).await
-                && let Some(builds) = diagnosis.only_here
-            {
+            if let Ok(Some(builds)) = self.viewer.not_with_team(&cache.name, path.hash()).await {
                 let remedy = if builds.count(&[OnlyHere::HeldBack]) > 0 {
                     "`attic-node queue list` shows why, and the way out."
                 } else if builds.count(&[OnlyHere::Queued]) > 0 {
                     "`attic-node status` tells when it is. If its push fails, `attic-node queue list` shows why."
+                } else if builds.only_here_paths == 0 {
+                    "Until a server has it and all that it needs, colleagues depend on other members being on."
                 } else {
                     "`attic-node status` tells when it is."
                 };
                 return Some(severity.of(
                     format!("{} is not with the team yet", path.name()),
-                    own_builds::only_here(&builds),
+                    own_builds::line(&builds),
                     remedy,
                 ));
             }

@@ -201,6 +201,7 @@ pub(super) async fn request_session(
         reply.untold.extend(more.untold);
         reply.in_cluster.extend(more.in_cluster);
         reply.only_here.extend(more.only_here);
+        reply.not_on_server.extend(more.not_on_server);
         reply.room = reply.room.into_iter().chain(more.room).min();
         reply.full_because = more.full_because.or(reply.full_because);
         // Each response credits the space of the paths that its own part replaces.

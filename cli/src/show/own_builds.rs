@@ -1,26 +1,74 @@
 //! Whether a machine's builds are with the team.
 
-use attic_node_core::api::own_builds::OwnBuilds;
+use attic_node_core::api::own_builds::{OwnBuilds, ServerState};
 
 use crate::format::{bytes, count, suffix};
 
+/// `3 paths (1.20 MiB) only here: 1 queued, 2 being copied; 1 path not on a server yet: attic is off`
 pub(crate) fn line(builds: &OwnBuilds) -> String {
-    match builds.only_here_paths {
-        0 => "all are with the team".to_owned(),
-        _ => only_here(builds),
+    line_for(builds, "here")
+}
+
+/// The [`line()`] of another machine.
+pub(crate) fn line_of_member(builds: &OwnBuilds) -> String {
+    line_for(builds, "there")
+}
+
+fn line_for(builds: &OwnBuilds, place: &str) -> String {
+    if builds.paths() == 0 {
+        return "all that were pushed are with the team".to_owned();
+    }
+    let about = suffix(builds.is_estimate.then_some("about "));
+    let mut parts = Vec::new();
+    if builds.only_here_paths > 0 {
+        let paths = count(builds.only_here_paths, "path");
+        // The node may be unable to read the sizes of queued paths.
+        let size = match builds.only_here_bytes {
+            0 => String::new(),
+            size => format!(" ({})", bytes(size)),
+        };
+        let because = &builds.because;
+        parts.push(format!("{about}{paths}{size} only {place}: {because}"));
+    }
+    if builds.not_on_server_paths > 0 {
+        let paths = count(builds.not_on_server_paths, "path");
+        let servers: Vec<String> = builds
+            .servers
+            .iter()
+            .map(|(name, state)| format!("{name} is {}", in_words(*state)))
+            .collect();
+        let because = servers.join(", ");
+        parts.push(format!("{about}{paths} not on a server yet: {because}"));
+    }
+    parts.join("; ")
+}
+
+fn in_words(state: ServerState) -> &'static str {
+    match state {
+        ServerState::Copying => "copying",
+        ServerState::Full => "full",
+        ServerState::Off => "off or paused",
+        ServerState::Other => "not copying",
     }
 }
 
-/// `3 paths (1.20 MiB) only here: 1 queued, 2 being copied`
-pub(crate) fn only_here(builds: &OwnBuilds) -> String {
-    let about = suffix(builds.is_estimate.then_some("about "));
-    let paths = count(builds.only_here_paths, "path");
-    // The node may be unable to read the sizes of queued paths.
-    let size =
-        (builds.only_here_bytes > 0).then(|| format!(" ({})", bytes(builds.only_here_bytes)));
-    format!(
-        "{about}{paths}{} only here: {}",
-        suffix(size),
-        builds.because
-    )
+#[cfg(test)]
+mod tests {
+    use attic_node_core::api::own_builds::OnlyHere;
+
+    use super::*;
+
+    #[test]
+    fn the_line_speaks_of_pushed_paths_and_of_where_they_are() {
+        let mut builds = OwnBuilds::default();
+        assert_eq!(line(&builds), "all that were pushed are with the team");
+        builds.not_on_server_paths = 2;
+        builds.servers.insert("attic".to_owned(), ServerState::Full);
+        assert_eq!(line(&builds), "2 paths not on a server yet: attic is full");
+        builds.add(OnlyHere::Queued, 1, 0);
+        assert_eq!(
+            line_of_member(&builds),
+            "1 path only there: queued; 2 paths not on a server yet: attic is full"
+        );
+    }
 }

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::client::{Client, RetryPolicy};
 use crate::exit::{CliError, Result};
-use crate::show::own_builds::only_here;
+use crate::show::own_builds;
 use crate::ui::Ui;
 
 /// Fails if no copy of this cache's paths can ever be made.
@@ -18,24 +18,33 @@ pub(crate) async fn check(client: &Client, cache: &CacheName) -> Result<()> {
 }
 
 /// Without `paths`, waits for all that was pushed to this cache of the node.
+///
+/// Returns whether they are with the team. While no server is on and has room, another member's copy
+/// ends the wait, with a warning.
 pub(crate) async fn wait(
     ui: &Ui,
     client: &Client,
     cache: &CacheName,
     paths: Option<&[StorePathHash]>,
     deadline: Instant,
-) -> Result<()> {
+) -> Result<bool> {
     let client = client.with_retries(RetryPolicy::PERSISTENT);
     let bar = ui.wait("Waiting for a copy");
     let mut total = 0;
-    let mut told = Vec::new();
+    let mut told = None;
     loop {
         let asked_at = Instant::now();
         let left = ask(&client, cache, paths).await?;
-        if left.only_here_paths == 0 {
-            return Ok(());
+        if left.paths() == 0 {
+            return Ok(true);
         }
-        let line = only_here(&left);
+        let line = own_builds::line(&left);
+        if !left.is_worth_waiting() {
+            ui.warn(format_args!(
+                "another member has a copy, which colleagues get only while it is on; {line}"
+            ));
+            return Ok(false);
+        }
         if left.count(&[OnlyHere::Unannounceable, OnlyHere::Absent]) > 0 {
             return Err(CliError::Incomplete(format!("no copy can be made: {line}")));
         }
@@ -44,9 +53,10 @@ pub(crate) async fn wait(
                 "pushed, but not with the team within the time given: {line}"
             )));
         }
-        total = left.only_here_paths.max(total);
-        bar.show(&line, total - left.only_here_paths, total);
-        let reasons: Vec<OnlyHere> = left.reasons.into_keys().collect();
+        total = left.paths().max(total);
+        bar.show(&line, total - left.paths(), total);
+        let only_here: Vec<OnlyHere> = left.reasons.into_keys().collect();
+        let reasons = Some((only_here, left.servers));
         if !ui.is_terminal() && reasons != told {
             ui.note(line);
             told = reasons;
@@ -79,11 +89,7 @@ async fn ask(
             }
             more => more?,
         };
-        let mut bytes = more.only_here_bytes;
-        for (reason, paths) in more.reasons {
-            left.add(reason, paths, std::mem::take(&mut bytes));
-        }
-        left.is_estimate |= more.is_estimate;
+        left.merge(more);
     }
     Ok(left)
 }

@@ -35,7 +35,7 @@ pub struct Diagnosis {
     pub stores: Vec<(String, StoreOffer)>,
     /// The members that could not be asked.
     pub unasked: Vec<String>,
-    /// Set if the path is a build of the node's machine that is not with the team yet.
+    /// Set if the path, or one that it needs, is not with the team yet. `?brief=true` leaves it out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_here: Option<OwnBuilds>,
 }

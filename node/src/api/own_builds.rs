@@ -1,5 +1,7 @@
-//! Whether a node's builds are with the team: another member has promised to keep them, or the bucket
-//! has them.
+//! Whether a node's builds are with the team: the bucket has them, or a server has promised to keep them.
+//!
+//! A *server* is a member with `mesh.copies = "all"`. Where a cache has none, and on a server itself, any
+//! other member will do.
 //!
 //! ```text
 //! POST push/copies  CopiesQuery -> OwnBuilds  409 if no copy can ever be made
@@ -12,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
 
-/// The builds that are only on this machine. Without any, all are with the team.
+/// The queued and pushed paths that are not with the team. Of other builds, the node knows nothing.
 ///
 /// Paths that an upstream has, excluded paths and caches that are not shared do not count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,10 +27,30 @@ pub struct OwnBuilds {
     /// Whether there are so many that the figures come from a sample.
     #[serde(skip_serializing_if = "is_default")]
     pub is_estimate: bool,
-    /// The number of paths for each reason.
+    /// The number of paths for each reason why they are only here.
     pub reasons: BTreeMap<OnlyHere, u64>,
     /// The reasons in words.
     pub because: String,
+    /// The number of paths that another member keeps, but no server. They do not count as only here.
+    pub not_on_server_paths: u64,
+    /// The servers that lack them, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub servers: BTreeMap<String, ServerState>,
+}
+
+/// Why a server lacks paths, from the most hopeful reason.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ServerState {
+    /// It is on, and has not refused them.
+    Copying,
+    /// It has no room for them.
+    Full,
+    /// It is out of reach, or paused.
+    Off,
+    /// A reason of a later version.
+    #[serde(other)]
+    Other,
 }
 
 /// Why a path is only on this machine.
@@ -56,17 +78,56 @@ pub enum OnlyHere {
     Other,
 }
 
-/// Asks which pushed paths are only on the node.
+/// Asks which pushed paths are not with the team.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopiesQuery {
     /// The cache.
     pub cache: CacheName,
-    /// At most [`PLAN_PATHS_MAX`](super::PLAN_PATHS_MAX). `None` means all that was pushed to the node.
+    /// At most [`PLAN_PATHS_MAX`](super::PLAN_PATHS_MAX). What they need from the cache counts too.
+    /// `None` means all that was pushed to the node.
     pub paths: Option<Vec<StorePathHash>>,
 }
 
 impl OwnBuilds {
-    /// Counts more paths.
+    /// The number of paths that are not with the team.
+    pub fn paths(&self) -> u64 {
+        self.only_here_paths
+            .saturating_add(self.not_on_server_paths)
+    }
+
+    /// Whether a wait for copies goes on: a path is only here, or a server is getting one.
+    pub fn is_worth_waiting(&self) -> bool {
+        let mut states = self.servers.values();
+        self.only_here_paths > 0 || states.any(|state| *state == ServerState::Copying)
+    }
+
+    /// Adds the answer about other paths.
+    pub fn merge(&mut self, more: OwnBuilds) {
+        let mut bytes = more.only_here_bytes;
+        for (reason, paths) in more.reasons {
+            self.add(reason, paths, std::mem::take(&mut bytes));
+        }
+        self.is_estimate |= more.is_estimate;
+        self.not_on_server_paths += more.not_on_server_paths;
+        for (name, state) in more.servers {
+            self.add_server(name, state);
+        }
+    }
+
+    /// A server that is getting some paths and refuses others counts as copying.
+    pub(crate) fn add_server(&mut self, name: String, state: ServerState) {
+        let known = self.servers.entry(name).or_insert(state);
+        *known = state.min(*known);
+    }
+
+    /// For a caller who may not learn of members.
+    pub(crate) fn hide_names(&mut self) {
+        for state in std::mem::take(&mut self.servers).into_values() {
+            self.add_server("the server".to_owned(), state);
+        }
+    }
+
+    /// Counts more paths that are only here.
     pub fn add(&mut self, reason: OnlyHere, paths: u64, bytes: u64) {
         if paths == 0 {
             return;
@@ -122,6 +183,31 @@ mod tests {
         builds.add(OnlyHere::Queued, 1, 5);
         assert_eq!(builds.because, "1 queued, 2 being copied");
         assert_eq!((builds.only_here_paths, builds.only_here_bytes), (3, 15));
+    }
+
+    #[test]
+    fn a_wait_goes_on_while_any_server_gets_any_path() {
+        use ServerState::{Copying, Full, Off};
+        for (answers, goes_on) in [
+            ([("a", Off), ("b", Full)], false),
+            ([("a", Off), ("b", Copying)], true),
+            ([("a", Copying), ("a", Full)], true),
+            ([("a", Full), ("a", Copying)], true),
+        ] {
+            let mut all = OwnBuilds::default();
+            for (name, state) in answers {
+                all.merge(OwnBuilds {
+                    not_on_server_paths: 1,
+                    servers: [(name.to_owned(), state)].into(),
+                    ..OwnBuilds::default()
+                });
+            }
+            assert_eq!((all.paths(), all.only_here_paths), (2, 0));
+            assert_eq!(all.is_worth_waiting(), goes_on, "{answers:?}");
+            all.hide_names();
+            assert!(all.servers.keys().eq(["the server"]));
+            assert_eq!(all.is_worth_waiting(), goes_on, "{answers:?}");
+        }
     }
 
     #[test]

@@ -138,6 +138,9 @@ pub struct PushSession {
     /// The paths of the plan that no other member and no bucket has yet. Empty if no copies are wanted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only_here: Vec<StorePathHash>,
+    /// The other paths of the plan that are not with the team, since no server has them yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_on_server: Vec<StorePathHash>,
     /// Whether build logs and realisations stay on this node, since it may not write the cache.
     #[serde(default, skip_serializing_if = "is_default")]
     pub logs_stay_local: bool,

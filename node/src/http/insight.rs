@@ -21,7 +21,7 @@ use crate::http::state::Server;
 use crate::service::caches::browse;
 use crate::service::state::probes::Freshness;
 use crate::service::status::about;
-use crate::service::status::diagnosis::{diagnose, is_outsider};
+use crate::service::status::diagnosis::{diagnose, is_outsider, not_with_team};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -42,6 +42,7 @@ pub(super) fn routes() -> Router<Arc<Server>> {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Options {
+    brief: bool,
     clock: bool,
     q: String,
     after: Option<String>,
@@ -93,12 +94,16 @@ async fn diagnosis(
     server: Shared,
     caller: Extension<Caller>,
     Path((name, hash)): Path<(String, StorePathHash)>,
+    query: Query<Options>,
     head: Parts,
 ) -> Reply<Diagnosis> {
     let cache = server.cache(&name)?;
-    diagnose(&server.services, &caller, cache, hash, own_paths(&head))
-        .await
-        .map(Json)
+    let services = &server.services;
+    let mut found = diagnose(services, &caller, cache.clone(), hash, own_paths(&head)).await?;
+    if !query.brief {
+        found.only_here = not_with_team(services, &caller, cache, hash, &found).await;
+    }
+    Ok(Json(found))
 }
 
 async fn namesakes(

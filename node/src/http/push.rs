@@ -35,8 +35,10 @@ use crate::service::push::plan::{
     self, flag_if_full, missing_or_unproven, must_prove, store_chunks,
 };
 use crate::service::push::private::find_private;
+use crate::service::push::servers::PATIENCE;
 use crate::service::push::uses::note_uses;
 use crate::service::state::sessions::Session;
+use crate::service::status::diagnosis::is_outsider;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
 
@@ -157,7 +159,13 @@ async fn copies(server: Shared, caller: Extension<Caller>, request: Request) -> 
     check_count("query", query.paths.as_ref().map_or(0, Vec::len))?;
     check(&server, &caller, &query.cache)?;
     let cache = find_cache(&server.services, &query.cache)?;
-    blocking(move || awaited(&server.services, &cache, query.paths.as_deref()).map(Json)).await
+    let hides_members = is_outsider(&caller, &cache);
+    let findings = blocking(move || awaited(&server.services, &cache, query.paths.as_deref()));
+    let mut builds = findings.await?.ask_servers(PATIENCE).await;
+    if hides_members {
+        builds.hide_names();
+    }
+    Ok(Json(builds))
 }
 
 async fn uses(

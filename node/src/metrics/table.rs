@@ -47,7 +47,8 @@ groups! {
         sessions: Gauge = "push_sessions", "Open push sessions";
         queue_paths: Level = "push_queue_paths", "Builds of this machine that wait to be pushed";
         only_here_paths: Level = "push_only_here_paths", "Builds of this machine that no other member and no bucket has yet";
-        only_here_bytes: Level = "push_only_here_bytes", "NAR bytes of those builds";
+        only_here_bytes: Level = "push_only_here_bytes", "NAR bytes of the builds that no other member and no bucket has yet";
+        not_on_server_paths: Level = "push_not_on_server_paths", "Builds of this machine that another member has, but not the bucket or a member that keeps all copies";
         queue_stalled: Level = "push_queue_stalled", "1 while their pushes fail or are held back, or nothing pushes them";
     }
     GcMetrics {

@@ -6,6 +6,7 @@ pub(crate) mod own_builds;
 pub(crate) mod plan;
 pub(crate) mod private;
 mod quarantine;
+pub(crate) mod servers;
 pub(crate) mod session_reaper;
 pub(crate) mod sign_for_peer;
 pub(crate) mod signing;

@@ -1,16 +1,25 @@
 //! `status` says whether a member's builds are with the team.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
+use attic_p2p::record::CopyPolicy;
+use attic_store::{PathInfo, StorePath, StorePathHash};
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
-use crate::api::own_builds::{OnlyHere, OwnBuilds};
+use crate::api::own_builds::{OnlyHere, OwnBuilds, ServerState};
+use crate::auth::Caller;
+use crate::caches::Cache;
+use crate::caches::publish::Arrival;
+use crate::service::Services;
 use crate::service::push::own_builds;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 fn line(member: &Member) -> Option<OwnBuilds> {
-    own_builds::all(&member.services, &BTreeMap::new())
+    own_builds::all(&member.services, &BTreeMap::new()).map(|findings| findings.builds)
 }
 
 async fn until_reason(member: &Member, reason: OnlyHere) -> OwnBuilds {
@@ -67,3 +76,124 @@ async fn a_node_that_wants_no_copies_has_no_line_and_refuses_to_wait() {
     assert!(refusal().await.contains("no other member takes"));
     assert_eq!(line(&laptop), None);
 }
+
+/// A laptop that has admitted a colleague and the server "nas", which gets these settings.
+async fn office(settings: &[(&'static str, &str)]) -> [Member; 3] {
+    let laptop = Member::with(&[TWO_COPIES]).await;
+    let colleague = Member::with(&[TWO_COPIES]).await;
+    let keeps_all = [TWO_COPIES, ("mesh.copies", "all"), ("mesh.name", "nas")];
+    let server = Member::with(&[&keeps_all[..], settings].concat()).await;
+    laptop.admit(&colleague, "*", &["*"]).await;
+    laptop.admit(&server, "*", &[]).await;
+    let cluster = laptop.cluster();
+    until("the server to be known", || {
+        cluster.view.copy_policy(server.id()) == CopyPolicy::All
+            && cluster.name_of(server.id()) == "nas"
+    })
+    .await;
+    [laptop, colleague, server]
+}
+
+/// Waits until a wait for `hash` is told that "nas" lacks one path, and none is only here.
+async fn until_server_is(state: ServerState, laptop: &Member, hash: StorePathHash) -> OwnBuilds {
+    let wanted = OwnBuilds {
+        not_on_server_paths: 1,
+        servers: [("nas".to_owned(), state)].into(),
+        ..OwnBuilds::default()
+    };
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let query = json!({ "cache": "main", "paths": [hash] });
+        let found: OwnBuilds =
+            serde_json::from_value(laptop.post("/push/copies", query).await).unwrap();
+        if found == wanted {
+            return found;
+        }
+        assert!(Instant::now() < deadline, "not {state:?}: {found:?}");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_colleagues_copy_does_not_end_the_wait_for_a_server_that_is_copying() {
+    let [laptop, colleague, server] = office(&[]).await;
+    let paths = Arc::clone(server.cluster().paths());
+    let slots = paths.copies.available_permits() as u32;
+    let busy = paths.copies.acquire_many(slots).await.unwrap();
+    colleague.until_signer(laptop.cache_id("main")).await;
+    colleague.publish("main", 1, noise("app", 1000)).await;
+    let (app, _) = laptop.publish("main", 1, noise("app", 1000)).await;
+    let found = until_server_is(ServerState::Copying, &laptop, app).await;
+    assert!(found.is_worth_waiting());
+    until("the line to count it", || {
+        line(&laptop).is_some_and(|builds| builds.not_on_server_paths == 1)
+    })
+    .await;
+
+    drop(busy);
+    until("it to be with the team", || {
+        line(&laptop) == Some(OwnBuilds::default())
+    })
+    .await;
+    assert!(server.row("main", &app).is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_is_not_with_the_team_while_a_full_or_paused_server_lacks_what_it_needs() {
+    let [laptop, _colleague, server] = office(&SMALL).await;
+    let (library, _) = laptop.publish("main", 1, noise("library", 3 << 20)).await;
+    let needs_library = move |services: &Services, cache: &Cache, mut info: PathInfo| {
+        info.references
+            .insert(StorePath::new(library, "file").unwrap());
+        let push = services.own_push(&Caller::Admin);
+        let publisher = &services.local.publisher;
+        let outcomes = publisher.publish_for(cache, vec![info], Arrival::Put, Some(&push));
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    };
+    let (app, _) = laptop
+        .publish_by("main", 2, noise("app", 1000), needs_library)
+        .await;
+    until("the server to have the small path", || {
+        server.row("main", &app).is_some()
+    })
+    .await;
+    let found = until_server_is(ServerState::Full, &laptop, app).await;
+    assert!(!found.is_worth_waiting());
+    let of_app = own_builds::of_path(&laptop.services, &laptop.cache("main"), app);
+    assert_eq!(of_app.unwrap().builds.not_on_server_paths, 1);
+
+    let pause = json!({ "pause": { "seconds": null } });
+    server.post("/nix-store", pause).await;
+    until_server_is(ServerState::Off, &laptop, app).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_paths_with_all_their_copies_are_estimated_until_the_server_is_back() {
+    let [laptop, _colleague, server] = office(&[]).await;
+    let server = server.stop().await;
+    for number in 0..100 {
+        let contents = noise(&number.to_string(), 1000);
+        laptop.publish("main", number, contents).await;
+    }
+    let wanted = OwnBuilds {
+        not_on_server_paths: 100,
+        is_estimate: true,
+        servers: [("nas".to_owned(), ServerState::Off)].into(),
+        ..OwnBuilds::default()
+    };
+    until("the colleague to have all", || {
+        line(&laptop).as_ref() == Some(&wanted)
+    })
+    .await;
+
+    let server = Member::boot(server).await;
+    until("all to be with the team", || {
+        line(&laptop) == Some(OwnBuilds::default())
+    })
+    .await;
+    let store = &server.services.local.store;
+    assert_eq!(store.totals(&server.cache("main").name).unwrap().paths, 100);
+}
+
+const TWO_COPIES: (&str, &str) = ("mesh.replicas", "2");
+const SMALL: [(&str, &str); 2] = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];

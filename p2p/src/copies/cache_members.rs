@@ -44,6 +44,7 @@ pub struct CacheMembers {
     pub(super) may_read: bool,
     pub(super) may_write: bool,
     pub(super) members: BTreeMap<NodeId, Member>,
+    servers: Vec<NodeId>,
     connected: Vec<NodeId>,
     tiers: BTreeMap<NodeId, Tier>,
     pub(super) now: UnixTime,
@@ -67,6 +68,17 @@ pub struct Copies {
     pub promised_by: Vec<NodeId>,
 }
 
+/// How far a path has come, by the promises of members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Whereabouts {
+    /// No other member keeps it.
+    OnlyHere,
+    /// Another member keeps it, but none of the [servers](CacheMembers::servers) does.
+    NotOnServer,
+    /// A server keeps it or, where there is none, any other member.
+    WithTeam,
+}
+
 impl CacheMembers {
     /// The members of a cache. It is empty if the directory lacks the cache.
     pub fn new(directory: &Directory, cache: CacheId, viewpoint: Viewpoint) -> CacheMembers {
@@ -77,6 +89,7 @@ impl CacheMembers {
             may_read: false,
             may_write: false,
             members: BTreeMap::new(),
+            servers: Vec::new(),
             connected: viewpoint.connected,
             tiers: viewpoint.tiers,
             now: viewpoint.now,
@@ -116,6 +129,12 @@ impl CacheMembers {
                 presence,
             };
             cache_members.members.insert(node, member);
+        }
+        if cache_members.own_policy != CopyPolicy::All {
+            let nodes = cache_members.members.keys().copied();
+            cache_members.servers = nodes
+                .filter(|node| cache_members.policy(*node) == CopyPolicy::All)
+                .collect();
         }
         cache_members
     }
@@ -212,6 +231,33 @@ impl CacheMembers {
         })
     }
 
+    /// The members that this node relies on to stay on: those with `copies = "all"`, even if they are
+    /// away. A node that has this setting itself relies on none.
+    pub fn servers(&self) -> &[NodeId] {
+        &self.servers
+    }
+
+    /// Whether a member with `copies = "all"`, which may be this node, has promised a build of a path.
+    pub fn is_kept_by_server(&self, directory: &Directory, hash: StorePathHash) -> bool {
+        directory.builds(self.cache, hash).into_iter().any(|nar| {
+            let mut promisers = directory.promisers(self.cache, BuildTag::of(&hash, nar));
+            promisers.any(|node| self.counts(node) && self.policy(node) == CopyPolicy::All)
+        })
+    }
+
+    /// Only for telling people. No decision to copy, hand over or evict goes by it.
+    pub fn whereabouts(&self, directory: &Directory, hash: StorePathHash) -> Whereabouts {
+        if !self.servers.is_empty() && self.is_kept_by_server(directory, hash) {
+            Whereabouts::WithTeam
+        } else if !self.is_kept_by_another(directory, hash) {
+            Whereabouts::OnlyHere
+        } else if self.servers.is_empty() {
+            Whereabouts::WithTeam
+        } else {
+            Whereabouts::NotOnServer
+        }
+    }
+
     /// The other members that take a copy of what is pushed to this node, if they are on.
     pub fn takers(&self) -> impl Iterator<Item = NodeId> {
         let asks = self.wanted() > usize::from(self.counts(self.me));
@@ -225,8 +271,12 @@ impl CacheMembers {
 
     /// Whether one of the [`takers`](Self::takers) would take a copy now.
     pub fn has_taker_on(&self) -> bool {
-        self.takers()
-            .any(|node| self.is_connected(node) && !self.is_paused(node))
+        self.takers().any(|node| self.is_on(node))
+    }
+
+    /// Whether a member is connected and not paused.
+    pub fn is_on(&self, node: NodeId) -> bool {
+        self.is_connected(node) && !self.is_paused(node)
     }
 
     /// Whether a build has fewer copies than it should.

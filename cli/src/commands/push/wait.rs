@@ -32,23 +32,36 @@ pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
     Ok(())
 }
 
-/// Waits as `--wait` asks. Returns the paths that are not durable in time.
+/// The end of a wait.
+#[derive(Default)]
+pub(super) struct Waited {
+    /// Whether `--wait=copied` has seen the paths with the team.
+    pub(super) is_with_team: bool,
+    /// The paths that are not durable in time.
+    pub(super) not_durable: Vec<StorePath>,
+}
+
+/// Waits as `--wait` asks.
 pub(super) async fn after_push(
     ui: &Ui,
     client: &Client,
     args: &PushArgs,
     paths: Vec<StorePath>,
-) -> Result<Vec<StorePath>> {
+) -> Result<Waited> {
+    let mut waited = Waited::default();
     match args.wait {
         Some(PushWait::Copied) => {
             let hashes: Vec<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
             let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
-            copies::wait(ui, client, &args.cache, Some(&hashes), deadline).await?;
-            Ok(Vec::new())
+            waited.is_with_team =
+                copies::wait(ui, client, &args.cache, Some(&hashes), deadline).await?;
         }
-        Some(PushWait::Durable) => wait_until_durable(ui, client, args, paths).await,
-        None => Ok(Vec::new()),
+        Some(PushWait::Durable) => {
+            waited.not_durable = wait_until_durable(ui, client, args, paths).await?
+        }
+        None => {}
     }
+    Ok(waited)
 }
 
 /// Nothing could be published without a signer, so the upload does not begin.

@@ -29,6 +29,7 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
         wait_because: None,
         lacks_signer: false,
         only_here: Vec::new(),
+        not_on_server: Vec::new(),
         logs_stay_local: false,
         session: None,
         missing: missing.iter().map(|n| *fixtures::path(*n).hash()).collect(),

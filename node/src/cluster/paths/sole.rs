@@ -1,11 +1,14 @@
-//! Finds the paths of which this node has the only copy. All of this blocks.
+//! Finds the paths of which this node has the only copy, or that no server has. All of this blocks.
 
-use attic_p2p::copies::CacheMembers;
+use std::collections::BTreeSet;
+
+use attic_p2p::copies::{CacheMembers, Whereabouts};
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
+use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::promises::Promises;
 
 /// Looks at the paths of one cache.
@@ -19,7 +22,7 @@ pub(crate) struct SoleCopies<'a> {
 /// Some of the paths that were asked for, with the sizes of their NARs.
 #[derive(Default)]
 pub(crate) struct Sample {
-    pub(crate) paths: Vec<(StorePathHash, u64)>,
+    pub(crate) paths: Vec<(Build, u64)>,
     /// An estimate of how many more there are.
     pub(crate) more: u64,
 }
@@ -39,11 +42,19 @@ impl SoleCopies<'_> {
         self.members.wanted() > 1
     }
 
-    /// Whether another member has promised a path, or the bucket has it.
-    pub(crate) fn is_with_team(&self, hash: StorePathHash) -> bool {
+    /// A path that the bucket has is with the team.
+    pub(crate) fn whereabouts(&self, hash: StorePathHash) -> Whereabouts {
         let view = &self.promises.context.view;
-        view.with_directory(|directory| self.members.is_kept_by_another(directory, hash))
-            || view.is_durable(self.cache.id, hash)
+        let promised = view.with_directory(|directory| self.members.whereabouts(directory, hash));
+        if promised != Whereabouts::WithTeam && view.is_durable(self.cache.id, hash) {
+            return Whereabouts::WithTeam;
+        }
+        promised
+    }
+
+    /// Whether neither another member nor the bucket keeps a path.
+    pub(crate) fn is_only_here(&self, hash: StorePathHash) -> bool {
+        self.whereabouts(hash) == Whereabouts::OnlyHere
     }
 
     pub(crate) fn is_upstream(&self, info: &PathInfo) -> bool {
@@ -57,19 +68,58 @@ impl SoleCopies<'_> {
         Some(store.path(&self.cache.name, hash).ok()??.info)
     }
 
-    /// The stored paths among these that are neither with the team nor at an upstream.
-    pub(crate) fn among(&self, hashes: &[StorePathHash]) -> Sample {
+    /// A path that the cache has here or on another member.
+    fn known(&self, hash: &StorePathHash) -> Option<PathInfo> {
+        let view = &self.promises.context.view;
+        self.stored(hash)
+            .or_else(|| Some(view.unverified_path(self.cache.id, hash)?.info))
+    }
+
+    /// The paths and all that they need, as far as the cache knows their references. Ascending.
+    pub(crate) fn closure(&self, roots: &[StorePathHash]) -> Vec<StorePathHash> {
+        let mut closure = BTreeSet::new();
+        let mut todo = roots.to_vec();
+        while let Some(hash) = todo.pop() {
+            if closure.insert(hash)
+                && let Some(info) = self.known(&hash)
+            {
+                todo.extend(info.references.iter().map(|path| *path.hash()));
+            }
+        }
+        closure.into_iter().collect()
+    }
+
+    /// The stored paths among these that are only here.
+    pub(crate) fn only_here(&self, hashes: &[StorePathHash]) -> Sample {
+        self.sample(hashes, Whereabouts::OnlyHere, Self::stored)
+    }
+
+    /// The paths among these that other members keep, but no server.
+    pub(crate) fn not_on_server(&self, hashes: &[StorePathHash]) -> Sample {
+        if self.members.servers().is_empty() {
+            return Sample::default();
+        }
+        self.sample(hashes, Whereabouts::NotOnServer, Self::known)
+    }
+
+    /// Leaves out the paths that an upstream has, and those that `find` does not find.
+    fn sample(
+        &self,
+        hashes: &[StorePathHash],
+        wanted: Whereabouts,
+        find: impl Fn(&Self, &StorePathHash) -> Option<PathInfo>,
+    ) -> Sample {
         let mut sample = Sample::default();
         for (seen, hash) in hashes.iter().enumerate() {
             if sample.paths.len() == SAMPLE_LEN {
                 sample.more = ((hashes.len() - seen) * SAMPLE_LEN).div_ceil(seen) as u64;
                 break;
             }
-            if !self.is_with_team(*hash)
-                && let Some(info) = self.stored(hash)
+            if self.whereabouts(*hash) == wanted
+                && let Some(info) = find(self, hash)
                 && !self.is_upstream(&info)
             {
-                sample.paths.push((*hash, info.nar_size));
+                sample.paths.push((Build::of(&info), info.nar_size));
             }
         }
         sample

@@ -45,9 +45,18 @@ function troubles(peers) {
 /** @param {string} whose @param {OwnBuilds | undefined} builds */
 function ownBuilds(whose, builds) {
   if (!builds) return [];
-  if (builds.only_here_paths === 0) return [h("p", {}, `Builds of ${whose}: all are with the team.`)];
-  const paths = `${builds.is_estimate ? "about " : ""}${count(builds.only_here_paths, "path")}`;
-  return [h("p", {}, `Builds of ${whose}: ${paths} (${bytes(builds.only_here_bytes)}) only there: ${builds.because}.`)];
+  /** @param {number} number */
+  const paths = (number) => `${builds.is_estimate ? "about " : ""}${count(number, "path")}`;
+  const parts = [];
+  if (builds.only_here_paths > 0) {
+    parts.push(`${paths(builds.only_here_paths)} (${bytes(builds.only_here_bytes)}) only there: ${builds.because}`);
+  }
+  if (builds.not_on_server_paths) {
+    const servers = Object.entries(builds.servers ?? {})
+      .map(([name, state]) => `${name} is ${state === "off" ? "off or paused" : state}`);
+    parts.push(`${paths(builds.not_on_server_paths)} not on a server yet: ${servers.join(", ")}`);
+  }
+  return [h("p", {}, `Builds of ${whose}: ${parts.join("; ") || "all that were pushed are with the team"}.`)];
 }
 
 /** Only an administrator gets the verdicts of the members, with their savings. */

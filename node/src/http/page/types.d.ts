@@ -6,7 +6,14 @@ type Problem = { severity: string; title: string; detail: string; remedy: string
 type Source = "local" | "peers" | "nix_stores" | "bucket" | "upstreams";
 type Pusher = { node: string; name?: string; ci_job?: boolean; subject?: string; at: number; build_seconds?: number };
 type Savings = { since: number; builds: number; build_seconds: number; untimed_builds: number; bytes: number };
-type OwnBuilds = { only_here_paths: number; only_here_bytes: number; is_estimate?: boolean; because: string };
+type OwnBuilds = {
+  only_here_paths: number;
+  only_here_bytes: number;
+  is_estimate?: boolean;
+  because: string;
+  not_on_server_paths?: number;
+  servers?: Record<string, string>;
+};
 type SizedPath = { path: string; nar_size: number; from_nix_store?: boolean };
 
 interface CacheView {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_p2p::copies::{Shortfall, asks_for_copies};
+use attic_p2p::copies::{Shortfall, Whereabouts, asks_for_copies};
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
@@ -26,7 +26,7 @@ pub(crate) struct Shortfalls {
     pub(crate) missed: u64,
     /// Paths for which this node should ask members for a copy.
     pub(super) due: ByCache,
-    /// The sole copies among this node's pushes, for each cache that wants a second copy.
+    /// This node's pushes that are not with the team, for each cache that wants a second copy.
     pub(super) sole: BTreeMap<CacheId, SolePushes>,
 }
 
@@ -54,16 +54,40 @@ pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
         }
     }
     for copies in caches {
-        // `among` leaves out what the bucket or an upstream has. Of a long list, it only estimates the rest.
-        let sample = copies.among(&pushes.remove(&copies.cache.id).unwrap_or_default());
-        let sole = SolePushes {
-            named: sample.paths.iter().map(|(hash, _)| *hash).collect(),
-            unnamed: sample.more,
-            log_end,
-        };
+        let only_here = pushes.remove(&copies.cache.id).unwrap_or_default();
+        let sole = sole_pushes(&promises.context, &copies, &only_here, log_end);
         shortfalls.sole.insert(copies.cache.id, sole);
     }
     shortfalls
+}
+
+/// The samples leave out what the bucket or an upstream has. Of a long list, they only estimate the rest.
+fn sole_pushes(
+    context: &ClusterContext,
+    copies: &SoleCopies<'_>,
+    only_here: &[StorePathHash],
+    log_end: u64,
+) -> SolePushes {
+    let only_here = copies.only_here(only_here);
+    let servers = copies.members.servers().to_vec();
+    // The scan has passed over a path that has all its copies, even if no server has one.
+    let mut pushes = Vec::new();
+    if !servers.is_empty() {
+        let directory = context.view.directory();
+        pushes.extend(directory.published_since(copies.cache.id, context.me, 0));
+    }
+    pushes.dedup();
+    // Copies are made in the order of this list, so a sample of all pushes would mislead.
+    pushes.retain(|hash| copies.whereabouts(*hash) == Whereabouts::NotOnServer);
+    let not_on_server = copies.not_on_server(&pushes);
+    let sampled = only_here.paths.iter().chain(&not_on_server.paths);
+    SolePushes {
+        named: sampled.map(|(build, _)| build.hash).collect(),
+        unnamed: only_here.more,
+        unnamed_not_on_server: not_on_server.more,
+        servers,
+        log_end,
+    }
 }
 
 /// Up to [`SOLE_MAX`] stored paths that lack a copy, and have none on a peer or in the bucket.

@@ -1,4 +1,4 @@
-//! Finds the builds that are only on this machine, and why. All of this blocks.
+//! Finds the builds that are not with the team, and why. All of this blocks.
 //!
 //! A build goes from the queue to the outbox, and from there to the directory. They are read in that
 //! order, so one that moves on meanwhile is not missed.
@@ -6,19 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+use attic_p2p::copies::{Depth, Whereabouts};
 use attic_store::{StorePath, StorePathHash};
 
 use crate::api::ErrorKind;
 use crate::api::cluster::CopiesLack;
 use crate::api::failure::Failure;
-use crate::api::own_builds::{OnlyHere, OwnBuilds};
+use crate::api::own_builds::OnlyHere;
 use crate::api::path_filter::{PathFilter, QueueTarget};
 use crate::caches::Cache;
+use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::sole::{SAMPLE_LEN, SoleCopies};
-use crate::push_queue::{HoldCause, QueueEntry, TARGET};
+use crate::push_queue::{HoldCause, QueueEntry, TARGET, roots};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::hindrance::Hindrance;
+use crate::service::push::servers::Findings;
 
 type Queued<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
 
@@ -26,10 +29,10 @@ type Queued<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
 pub(crate) fn all(
     services: &Services,
     queue: &BTreeMap<StorePath, QueueEntry>,
-) -> Option<OwnBuilds> {
+) -> Option<Findings> {
     let cluster = services.cluster.get()?;
     let target = queue_target(services);
-    let mut builds = OwnBuilds::default();
+    let mut findings = Findings::default();
     let mut pushes = false;
     let mut queued = Some(Vec::from_iter(queue));
     for cache in services.local.caches.shared() {
@@ -37,25 +40,21 @@ pub(crate) fn all(
         if !copies.wants_copies() {
             continue;
         }
-        let mut search = Search::new(services, &cluster, copies, &mut builds);
+        let mut search = Search::new(services, &cluster, copies, &mut findings);
         search.add_pushed();
         if search.is_target(target.as_ref())
             && let Some(queued) = queued.take()
         {
-            pushes |= target.is_some();
+            pushes |= target.is_some() && roots::has_worker(&services.local.data.queue());
             search.add_queued(queued, target.as_ref());
         }
         pushes = pushes || search.has_pushed();
     }
-    (pushes || builds.only_here_paths > 0).then_some(builds)
+    (pushes || findings.builds.paths() > 0).then_some(findings)
 }
 
-/// `None` unless the path is one of those that [`all`] counts.
-pub(crate) fn of_path(
-    services: &Services,
-    cache: &Cache,
-    hash: StorePathHash,
-) -> Option<OwnBuilds> {
+/// `None` if the path is with the team, and so is all that it needs from the cache.
+pub(crate) fn of_path(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<Findings> {
     let queue = services.probes.queue(&services.local.data.queue());
     let (cache, cluster) = services.shared(cache)?;
     let copies = SoleCopies::new(&cluster.owners.promises, cache);
@@ -63,25 +62,26 @@ pub(crate) fn of_path(
         return None;
     }
     let target = queue_target(services);
-    let mut builds = OwnBuilds::default();
-    let mut search = Search::new(services, &cluster, copies, &mut builds);
-    search.add_stored(&[hash], 0);
+    let closure = copies.closure(&[hash]);
+    let mut findings = Findings::default();
+    let mut search = Search::new(services, &cluster, copies, &mut findings);
+    search.add_paths(&closure);
     if search.is_target(target.as_ref()) {
         let entries = queue.entries.iter();
-        let queued = entries.filter(|(path, _)| *path.hash() == hash).collect();
-        search.add_queued(queued, target.as_ref());
+        let queued = entries.filter(|(path, _)| closure.binary_search(path.hash()).is_ok());
+        search.add_queued(queued.collect(), target.as_ref());
     }
-    (builds.only_here_paths > 0).then_some(builds)
+    (findings.builds.paths() > 0).then_some(findings)
 }
 
-/// For a client that waits until these pushed paths, or all, are with the team.
+/// For a client that waits until the closures of these paths, or all pushed ones, are with the team.
 ///
 /// **Errors**: no copy can ever be made.
 pub(crate) fn awaited(
     services: &Services,
     cache: &Cache,
     hashes: Option<&[StorePathHash]>,
-) -> Result<OwnBuilds, Failure> {
+) -> Result<Findings, Failure> {
     let never =
         |why: &str| Failure::new(ErrorKind::Conflict, format!("no copy can be made: {why}"));
     if services.cluster.get().is_none() {
@@ -98,32 +98,53 @@ pub(crate) fn awaited(
              their `mesh.copies`, and `mesh.replicas`"
         )));
     }
-    let mut builds = OwnBuilds::default();
-    let mut search = Search::new(services, &cluster, copies, &mut builds);
+    let mut findings = Findings::default();
+    let mut search = Search::new(services, &cluster, copies, &mut findings);
     match hashes {
         Some(hashes) => {
-            search.add_stored(hashes, 0);
+            let closure = search.copies.closure(hashes);
+            search.add_paths(&closure);
             search.add_absent(hashes);
         }
         None => search.add_pushed(),
     }
-    Ok(builds)
+    Ok(findings)
 }
 
-/// The paths of a push that are not with the team, if they should be.
+/// The paths of a push that are not with the team.
+#[derive(Default)]
+pub(crate) struct NotWithTeam {
+    pub(crate) only_here: Vec<StorePathHash>,
+    pub(crate) not_on_server: Vec<StorePathHash>,
+}
+
+/// Finds none where the paths need no copy.
 pub(crate) fn not_with_team(
     services: &Services,
     cache: &Cache,
-    mut hashes: Vec<StorePathHash>,
-) -> Vec<StorePathHash> {
+    hashes: Vec<StorePathHash>,
+) -> NotWithTeam {
+    let mut found = NotWithTeam::default();
     let Some((cache, cluster)) = services.shared(cache) else {
-        return Vec::new();
+        return found;
     };
-    // The member that signs a path gets a copy of it first.
     let is_signed_here = cache.secret.is_some();
     let copies = SoleCopies::new(&cluster.owners.promises, cache);
-    hashes.retain(|hash| is_signed_here && copies.wants_copies() && !copies.is_with_team(*hash));
-    hashes
+    if !copies.wants_copies() {
+        return found;
+    }
+    let has_server = !copies.members.servers().is_empty();
+    for hash in hashes {
+        match copies.whereabouts(hash) {
+            Whereabouts::OnlyHere if is_signed_here => found.only_here.push(hash),
+            // The member that signs a path gets a copy of it first.
+            Whereabouts::OnlyHere | Whereabouts::NotOnServer if has_server => {
+                found.not_on_server.push(hash);
+            }
+            Whereabouts::OnlyHere | Whereabouts::NotOnServer | Whereabouts::WithTeam => {}
+        }
+    }
+    found
 }
 
 /// `None` until a worker has run.
@@ -137,7 +158,7 @@ struct Search<'a> {
     services: &'a Services,
     cluster: &'a Cluster,
     copies: SoleCopies<'a>,
-    builds: &'a mut OwnBuilds,
+    findings: &'a mut Findings,
     /// A path stays in the queue until its whole batch is pushed.
     counted: BTreeSet<StorePathHash>,
 }
@@ -147,13 +168,13 @@ impl<'a> Search<'a> {
         services: &'a Services,
         cluster: &'a Cluster,
         copies: SoleCopies<'a>,
-        builds: &'a mut OwnBuilds,
+        findings: &'a mut Findings,
     ) -> Search<'a> {
         Search {
             services,
             cluster,
             copies,
-            builds,
+            findings,
             counted: BTreeSet::new(),
         }
     }
@@ -180,7 +201,8 @@ impl<'a> Search<'a> {
                 hashes.push(hash);
             }
         }
-        let sole = self.cluster.owners.promises.shortage.sole(id);
+        let promises = &self.cluster.owners.promises;
+        let sole = promises.shortage.sole(id, self.copies.members.servers());
         hashes.extend(sole.named);
         context.view.with_directory(|directory| {
             if directory.seq(context.me) > sole.log_end {
@@ -189,23 +211,51 @@ impl<'a> Search<'a> {
         });
         hashes.sort_unstable();
         hashes.dedup();
-        self.add_stored(
+        self.add_only_here(
             &hashes,
             sole.unnamed + announcer.paths_ahead_of_pages_in(id),
         );
+        let named = self.add_not_on_server(&hashes, sole.unnamed_not_on_server);
+        if sole.unnamed_not_on_server > 0 && named < SAMPLE_LEN {
+            // A server is catching up. No repair runs for these paths that would have them counted again.
+            promises.queue.request_sweep(Depth::Copies);
+        }
+    }
+
+    fn add_paths(&mut self, hashes: &[StorePathHash]) {
+        self.add_only_here(hashes, 0);
+        self.add_not_on_server(hashes, 0);
+    }
+
+    /// There are about `unnamed` more paths like these. Returns the number of the others.
+    fn add_not_on_server(&mut self, hashes: &[StorePathHash], unnamed: u64) -> usize {
+        let mut sample = self.copies.not_on_server(hashes);
+        // A path may have got its first copy since it was found to be only here.
+        sample
+            .paths
+            .retain(|(build, _)| self.counted.insert(build.hash));
+        let named = sample.paths.len();
+        let more = sample.more + unnamed;
+        if named > 0 || more > 0 {
+            self.findings.builds.not_on_server_paths += named as u64 + more;
+            self.findings.builds.is_estimate |= more > 0;
+            self.findings
+                .add_servers(self.cluster, &self.copies, sample.paths);
+        }
+        named
     }
 
     /// There are about `unnamed` more paths like these.
-    fn add_stored(&mut self, hashes: &[StorePathHash], unnamed: u64) {
+    fn add_only_here(&mut self, hashes: &[StorePathHash], unnamed: u64) {
         let announcer = &self.cluster.owners.announcer;
-        let sample = self.copies.among(hashes);
+        let sample = self.copies.only_here(hashes);
         let reason = self.why_not_copied();
         let mut bytes = 0;
         let mut paths = 0;
-        for (hash, size) in sample.paths {
+        for (Build { hash, .. }, size) in sample.paths {
             self.counted.insert(hash);
             if announcer.is_unannounceable(self.copies.cache.id, &hash) {
-                self.builds.add(OnlyHere::Unannounceable, 1, size);
+                self.findings.builds.add(OnlyHere::Unannounceable, 1, size);
             } else {
                 paths += 1;
                 bytes += size;
@@ -218,8 +268,10 @@ impl<'a> Search<'a> {
         let copies = &self.copies;
         let absent = hashes
             .iter()
-            .filter(|hash| !copies.is_with_team(**hash) && copies.stored(hash).is_none());
-        self.builds.add(OnlyHere::Absent, absent.count() as u64, 0);
+            .filter(|hash| copies.is_only_here(**hash) && copies.stored(hash).is_none());
+        self.findings
+            .builds
+            .add(OnlyHere::Absent, absent.count() as u64, 0);
     }
 
     fn add_queued(&mut self, mut queued: Queued<'_>, target: Option<&QueueTarget>) {
@@ -230,6 +282,10 @@ impl<'a> Search<'a> {
                 && !self.counted.contains(path.hash())
                 && filter.pattern_for(path).is_none()
         });
+        // A colleague may have pushed a queued path already.
+        let sample = queued.iter().take(SAMPLE_LEN);
+        let hashes: Vec<StorePathHash> = sample.map(|(path, _)| *path.hash()).collect();
+        self.add_not_on_server(&hashes, 0);
         let (held_back, waiting): (Queued<'_>, Queued<'_>) = queued
             .into_iter()
             .partition(|(_, entry)| HoldCause::of(entry).is_some());
@@ -244,7 +300,7 @@ impl<'a> Search<'a> {
     fn add_queued_for(&mut self, reason: OnlyHere, queued: &Queued<'_>, filter: &PathFilter) {
         let (sample, rest) = queued.split_at(queued.len().min(SAMPLE_LEN));
         let mut hashes: Vec<StorePathHash> = sample.iter().map(|(path, _)| *path.hash()).collect();
-        hashes.retain(|hash| !self.copies.is_with_team(*hash));
+        hashes.retain(|hash| self.copies.is_only_here(*hash));
         if reason == OnlyHere::HeldBack && !hashes.is_empty() {
             // The next attempt drops these.
             let knowledge = self.services.local.privacy.now();
@@ -267,9 +323,9 @@ impl<'a> Search<'a> {
     /// Takes the `more` paths to be as large as those of the sample.
     fn add_sample(&mut self, reason: OnlyHere, (paths, bytes): (u64, u64), more: u64) {
         let more_bytes = (bytes / paths.max(1)).saturating_mul(more);
-        self.builds
-            .add(reason, paths + more, bytes.saturating_add(more_bytes));
-        self.builds.is_estimate |= more > 0;
+        let builds = &mut self.findings.builds;
+        builds.add(reason, paths + more, bytes.saturating_add(more_bytes));
+        builds.is_estimate |= more > 0;
     }
 
     fn why_not_copied(&self) -> OnlyHere {

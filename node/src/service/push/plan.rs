@@ -112,6 +112,7 @@ pub(crate) fn plan(
     } else {
         plan.paths.iter().map(|path| path.hash).collect()
     };
+    let not_with_team = not_with_team(services, cache, planned);
     Ok(PushSession {
         session: granted,
         missing: hashes(&paths.absent),
@@ -139,7 +140,8 @@ pub(crate) fn plan(
         is_private: !cache.settings.public,
         wait_because: hindrance.map(|hindrance| hindrance.cause().to_owned()),
         lacks_signer: hindrance == Some(Hindrance::NoSigner),
-        only_here: not_with_team(services, cache, planned),
+        only_here: not_with_team.only_here,
+        not_on_server: not_with_team.not_on_server,
         logs_stay_local: services
             .shared(cache)
             .is_some_and(|(shared, cluster)| !cluster.owners.writer.is_accepted(shared.id)),

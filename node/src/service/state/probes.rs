@@ -30,7 +30,7 @@ pub(crate) enum Freshness {
     Current,
     /// For a display that asks every few seconds. Providers bill each request to a bucket.
     Recent,
-    /// For an answer that must not wait: nothing is probed.
+    /// For an answer that must not wait: neither the bucket nor the clocks are probed.
     Known,
 }
 

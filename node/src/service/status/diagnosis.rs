@@ -10,7 +10,7 @@ use futures::future::join_all;
 
 use crate::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use crate::api::failure::Failure;
-use crate::api::own_builds::OnlyHere;
+use crate::api::own_builds::{OnlyHere, OwnBuilds};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
@@ -19,6 +19,7 @@ use crate::resolve::OwnPaths;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::own_builds;
+use crate::service::push::servers::PATIENCE;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
@@ -91,17 +92,9 @@ pub(crate) async fn diagnose(
         let first = served.pushers.first().map(|pusher| pusher.node);
         served.was_pushed_here_first = first == Some(services.local.identity().node_id());
     }
-    let here = Arc::clone(&cache);
-    let is_of_machine = !matches!(caller, Caller::Token(_));
-    let only_here = services.blocking(move |services| {
-        // The queue may have private builds.
-        own_builds::of_path(services, &here, hash)
-            .filter(|builds| is_of_machine || builds.count(&[OnlyHere::HeldBack]) == 0)
-    });
     let mut diagnosis = Diagnosis {
         served,
         own_store,
-        only_here: only_here.await,
         ..Diagnosis::default()
     };
     if diagnosis.served.is_none()
@@ -112,6 +105,36 @@ pub(crate) async fn diagnose(
         diagnosis.quarantined = reason.await == Some(DelReason::Quarantine);
     }
     Ok(diagnosis)
+}
+
+/// The paths in the closure of a diagnosed path that are not with the team, if there are any.
+pub(crate) async fn not_with_team(
+    services: &Arc<Services>,
+    caller: &Caller,
+    cache: Arc<Cache>,
+    hash: StorePathHash,
+    diagnosis: &Diagnosis,
+) -> Option<OwnBuilds> {
+    if is_outsider(caller, &cache) {
+        return None;
+    }
+    let findings = services
+        .blocking(move |services| own_builds::of_path(services, &cache, hash))
+        .await?;
+    let held_back = findings.builds.count(&[OnlyHere::HeldBack]);
+    // The queue may have private builds.
+    if held_back > 0 && matches!(caller, Caller::Token(_)) {
+        return None;
+    }
+    // Unless it is queued, the diagnosis has a better reason why a path is not served.
+    let queued = held_back
+        + findings
+            .builds
+            .count(&[OnlyHere::Queued, OnlyHere::NoSigner]);
+    if diagnosis.served.is_none() && queued == 0 {
+        return None;
+    }
+    Some(findings.ask_servers(PATIENCE).await)
 }
 
 /// Whether the caller is not of the team, and so learns nothing of members and their Nix stores.

@@ -26,6 +26,7 @@ use crate::metrics::rss_bytes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::keyless::leaking_members;
+use crate::service::push::servers::PATIENCE;
 use crate::service::state::probes::{BUCKET_TIMEOUT, Freshness};
 use crate::service::status::health;
 use crate::service::status::peers::views;
@@ -37,12 +38,20 @@ use crate::sys::task::blocking;
 /// The state of this node.
 pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Status {
     let metrics = &services.local.metrics;
-    let stalls = Stalls::find(services).await;
+    let mut stalls = Stalls::find(services).await;
+    let patience = match freshness {
+        Freshness::Current | Freshness::Recent => PATIENCE / 4,
+        Freshness::Known => PATIENCE / 10,
+    };
+    let own_builds = match stalls.own_builds.take() {
+        Some(findings) => Some(findings.ask_servers(patience).await),
+        None => None,
+    };
     let (mut cluster, peers) = services
         .blocking(|services| (brief(services), views(services)))
         .await;
     if let Some(cluster) = &mut cluster
-        && let Some(own) = &stalls.own_builds
+        && let Some(own) = &own_builds
     {
         // These come from the last count, which lacks the latest pushes.
         let pushed = own.count(&[OnlyHere::Copying, OnlyHere::NobodyOn, OnlyHere::NoRoom]);
@@ -77,7 +86,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         savings: Some(services.local.traffic.savings(unix_now())),
         next_collection_at: gc.next_at,
         now: Some(unix_now()),
-        own_builds: stalls.own_builds.clone(),
+        own_builds,
         dropped_builds: stalls.dropped,
     };
     status.problems = health::problems(&status, &peers, &gc, unix_now());

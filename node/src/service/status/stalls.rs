@@ -9,7 +9,6 @@ use attic_store::{StorePath, StorePathHash};
 
 use crate::api::insight::Problem;
 use crate::api::insight::Severity::{Notice, Warning};
-use crate::api::own_builds::OwnBuilds;
 use crate::metrics::Metrics;
 use crate::nix_conf::installed::{Lost, RECORD};
 use crate::nix_conf::system_conf_dir;
@@ -19,6 +18,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::hindrance::Hindrance;
 use crate::service::push::own_builds;
+use crate::service::push::servers::Findings;
 use crate::service::state::log_waits::LogWait;
 use crate::sys::clock::unix_now;
 use crate::sys::service_manager::restart_command;
@@ -32,7 +32,7 @@ pub(crate) struct Stalls {
     is_cut_off: bool,
     logs: Vec<Problem>,
     lost: Lost,
-    pub(crate) own_builds: Option<OwnBuilds>,
+    pub(crate) own_builds: Option<Findings>,
     pub(crate) dropped: Dropped,
 }
 
@@ -68,12 +68,14 @@ impl Stalls {
 
     pub(crate) fn measure(&self, metrics: &Metrics) {
         let push = &metrics.push;
-        let own = self.own_builds.clone().unwrap_or_default();
+        let none = Findings::default();
+        let own = &self.own_builds.as_ref().unwrap_or(&none).builds;
         push.queue_paths.set(self.queue.entries.len() as u64);
         let is_stalled = self.queue.stall.is_some() || self.held_back.is_some();
         push.queue_stalled.set(is_stalled.into());
         push.only_here_paths.set(own.only_here_paths);
         push.only_here_bytes.set(own.only_here_bytes);
+        push.not_on_server_paths.set(own.not_on_server_paths);
         metrics.logs_stalled.set(u64::from(!self.logs.is_empty()));
     }
 

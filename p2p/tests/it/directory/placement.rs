@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::copies::{Answer, CacheMembers, Goal, Search, Viewpoint};
+use attic_p2p::copies::{Answer, CacheMembers, Goal, Search, Viewpoint, Whereabouts};
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::scopes::Scopes;
@@ -132,6 +132,51 @@ fn a_member_with_room_keeps_its_copy_until_the_others_have_all() {
     }
 }
 
+#[test]
+fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
+    use Whereabouts::{NotOnServer, OnlyHere, WithTeam};
+    let elsewhere = Scopes::new(vec!["other".parse().unwrap()], Vec::new()).unwrap();
+    // This node's policy, the rights of a member that keeps all, and who has promised the path.
+    for (policy, server, promiser, wanted) in [
+        (CopyPolicy::Some, Scopes::all(), 1, OnlyHere),
+        (CopyPolicy::Some, Scopes::all(), 7, NotOnServer),
+        (CopyPolicy::Some, Scopes::all(), 9, WithTeam),
+        (CopyPolicy::Some, Scopes::read_all(), 7, NotOnServer),
+        (CopyPolicy::Some, Scopes::read_all(), 9, WithTeam),
+        (CopyPolicy::Some, elsewhere, 7, WithTeam),
+        (CopyPolicy::All, Scopes::all(), 1, OnlyHere),
+        (CopyPolicy::All, Scopes::all(), 7, WithTeam),
+    ] {
+        let mut office = Office::new();
+        office.push(0, Goal::Repair);
+        let cache = CLUSTER.cache();
+        let hash = path_hash(1);
+        for (number, scopes, policy) in [
+            (7, Scopes::all(), CopyPolicy::Some),
+            (9, server, CopyPolicy::All),
+        ] {
+            let mut member = office.admit_with_pause(number, scopes, policy, false);
+            if number == promiser {
+                let builds = vec![BuildTag::of(&hash, tag(1))];
+                let promise = Record::Promise(Promises { cache, builds });
+                office.fold.take(&member.append(&[promise])).unwrap();
+            }
+        }
+        let viewpoint = Viewpoint {
+            me: node(1),
+            connected: Vec::new(),
+            tiers: BTreeMap::new(),
+            replicas: 2,
+            policy,
+            has_bucket: false,
+            now: MIDNIGHT,
+        };
+        let directory = &office.fold.directory;
+        let found = CacheMembers::new(directory, cache, viewpoint).whereabouts(directory, hash);
+        assert_eq!(found, wanted, "{policy:?}, promised by {promiser}");
+    }
+}
+
 /// A pusher and four more writers, all connected.
 struct Office {
     fold: Fold,
@@ -171,7 +216,7 @@ impl Office {
         scopes: Scopes,
         policy: CopyPolicy,
         is_paused: bool,
-    ) {
+    ) -> Writer {
         let presence = Presence {
             at: MIDNIGHT,
             is_temporary: false,
@@ -185,10 +230,10 @@ impl Office {
             Record::Member(CLUSTER.certificate(number, scopes)),
             Record::Presence(presence),
         ];
-        self.fold
-            .take(&CLUSTER.newcomer(number).append(&records))
-            .unwrap();
+        let mut member = CLUSTER.newcomer(number);
+        self.fold.take(&member.append(&records)).unwrap();
         self.others.push(node(number));
+        member
     }
 
     /// Pushes a new path, and begins the pusher's search.

@@ -3,7 +3,7 @@
 use testnet::cluster::Cluster;
 use testnet::nix::random_path;
 use testnet::node::TestNode;
-use testnet::program::until;
+use testnet::program::{run_on_terminal, until};
 
 use super::queue_build;
 
@@ -33,10 +33,11 @@ fn a_push_says_that_it_is_only_here_or_waits_for_a_copy() {
     laptop
         .run(&["doctor", &path])
         .prints("own-pushed is not with the team yet");
-    laptop
-        .push(&[&path, "--wait=copied", "--wait-timeout=1s"])
+    let wait = ["push", "main", &path, "--wait=copied", "--wait-timeout=2s"];
+    let waited = run_on_terminal(&laptop.cli().command(&wait))
         .exits_with(1)
         .prints("not with the team within the time given");
+    assert!(!waited.stdout.contains("left)"), "{waited}");
 
     queue_build(laptop, "own-queued");
     let flush = laptop
@@ -48,13 +49,64 @@ fn a_push_says_that_it_is_only_here_or_waits_for_a_copy() {
     assert_eq!(cluster[0].usage().caches[0].paths, 2);
     cluster[1]
         .run_ok(&["status"])
-        .prints("Own builds: all are with the team");
+        .prints("Own builds: all that were pushed are with the team");
     let again = cluster[1].push(&[&path]).succeeds();
     assert!(!again.stderr.contains("only here"), "{again}");
     until("the administrator to hear of it", || {
-        let peers = cluster[0].run_ok(&["peers"]);
-        peers.stderr.contains("all are with the team")
+        let peers = cluster[0].run_ok(&["peers"]).stderr;
+        peers.contains("Saved on 2 machines") && !peers.contains("Builds of")
     });
+}
+
+#[test]
+fn a_wait_ends_with_a_colleagues_copy_and_a_warning_while_the_server_is_off() {
+    let [colleague, laptop, server] = [0, 1, 2];
+    let mut cluster = Cluster::on_loopback(3, "");
+    cluster[server].stop();
+    cluster[server].configure("[mesh]\ncopies = 'all'\nname = 'nas'");
+    cluster[server].start_again();
+    let mut cluster = cluster.join_all();
+    let id = cluster[server].id();
+    until("the server to be known", || {
+        let peer = cluster.peer(laptop, &id);
+        peer.is_some_and(|peer| peer.keeps_all && peer.name.is_some())
+    });
+    cluster[server].stop();
+    until("the server to be missed", || {
+        cluster.connected(laptop).len() == 1
+    });
+
+    let path = random_path("own-evening", 1000);
+    let reason = "1 path not on a server yet: nas is off";
+    for wait in [&["push", "main", &path][..], &["queue", "flush", "main"]] {
+        let waited = cluster[laptop].run_ok(&[wait, &["--wait=copied"]].concat());
+        assert!(!waited.stderr.contains("with the team"), "{waited}");
+        waited
+            .prints("warning: another member has a copy")
+            .prints(reason);
+    }
+    let node = &cluster[laptop];
+    node.run_ok(&["status"]).prints(reason);
+    node.run(&["doctor", &path]).prints(reason);
+    node.push(&[&path]).succeeds().prints("on a server yet");
+    assert_eq!(node.metric("attic_node_push_only_here_paths"), Some(0.0));
+    assert_eq!(
+        node.metric("attic_node_push_not_on_server_paths"),
+        Some(1.0)
+    );
+    queue_build(node, "own-later");
+    until("the administrator to hear of both", || {
+        let peers = cluster[colleague].run_ok(&["peers"]).stderr;
+        peers.contains("only there: queued") && peers.contains(reason)
+    });
+
+    cluster[server].start_again();
+    cluster.wait_connected(&[colleague, laptop, server]);
+    cluster[laptop]
+        .push(&[&path, "--wait=copied"])
+        .succeeds()
+        .prints("The paths are with the team");
+    assert_eq!(cluster[server].usage().caches[0].paths, 1);
 }
 
 #[test]

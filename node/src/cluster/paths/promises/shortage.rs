@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_p2p::ids::CacheId;
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
 
@@ -17,13 +17,17 @@ pub(crate) struct Shortage {
     sole: Mutex<BTreeMap<CacheId, SolePushes>>,
 }
 
-/// The paths pushed to this node that were nowhere else at the last count. `status` has to look only at
-/// these and at later ones.
+/// The paths pushed to this node that were not with the team at the last count. `status` has to look
+/// only at these and at later ones.
 #[derive(Clone, Default)]
 pub(crate) struct SolePushes {
     pub(crate) named: Vec<StorePathHash>,
-    /// About how many others there were.
+    /// About how many others were only here.
     pub(crate) unnamed: u64,
+    /// About how many others were on other members, but on no server.
+    pub(crate) unnamed_not_on_server: u64,
+    /// The servers that the count has gone by.
+    pub(crate) servers: Vec<NodeId>,
     /// The end of this node's log before the count.
     pub(crate) log_end: u64,
 }
@@ -85,9 +89,12 @@ impl Shortage {
         *self.lost.lock() = lost;
     }
 
-    /// Before the first count `log_end` is 0, so `status` looks at every push in the log.
-    pub(crate) fn sole(&self, cache: CacheId) -> SolePushes {
-        self.sole.lock().get(&cache).cloned().unwrap_or_default()
+    /// Before the first count with these servers `log_end` is 0, so `status` looks at every push in the log.
+    pub(crate) fn sole(&self, cache: CacheId, servers: &[NodeId]) -> SolePushes {
+        match self.sole.lock().get(&cache) {
+            Some(sole) if sole.servers == servers => sole.clone(),
+            Some(_) | None => SolePushes::default(),
+        }
     }
 
     pub(crate) fn set_sole(&self, sole: BTreeMap<CacheId, SolePushes>) {

@@ -39,7 +39,7 @@ fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
 
     let path = printed(anna.user(&example("tutorial.md", "3. Build")));
     until("the build to be with the team", || {
-        printed(anna.user("attic-node status")).contains("all are with the team")
+        printed(anna.user("attic-node status")).contains("all that were pushed are with the team")
     });
     assert!(printed(server.user("attic-node ls main")).contains("greeting"));
     anna.root_ok("systemctl stop attic-node");

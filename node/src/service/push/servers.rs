@@ -1,0 +1,110 @@
+//! Finds out why servers lack paths: they are off, full, or still copying.
+//!
+//! Only a server knows whether a path fits, so it is asked for its promise. That starts no copy which it
+//! would not make by itself.
+
+use std::time::Duration;
+
+use attic_p2p::copies::Answer;
+use attic_p2p::ids::NodeId;
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use crate::api::own_builds::{OwnBuilds, ServerState};
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::KeepRequest;
+use crate::cluster::paths::sole::SoleCopies;
+use crate::service::cluster::Cluster;
+
+/// The paths that are not with the team, before the servers that are on have been asked.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub(crate) builds: OwnBuilds,
+    questions: Vec<Question>,
+}
+
+struct Question {
+    context: ClusterContext,
+    server: NodeId,
+    name: String,
+    request: KeepRequest,
+}
+
+impl Findings {
+    /// Notes that the servers of a cache lack these builds, which come with their sizes. Blocks.
+    pub(super) fn add_servers(
+        &mut self,
+        cluster: &Cluster,
+        copies: &SoleCopies<'_>,
+        mut lacking: Vec<(Build, u64)>,
+    ) {
+        let members = &copies.members;
+        // A server that refuses the smallest has no room for the others either.
+        lacking.sort_unstable_by_key(|(_, size)| *size);
+        let mut builds = Vec::new();
+        for (Build { hash, nar }, _) in lacking.into_iter().take(ASKED_MAX) {
+            let nar = cluster
+                .view
+                .read(|directory, log| members.build_to_copy(directory, log, hash, nar));
+            builds.push(Build { hash, nar });
+        }
+        let request = KeepRequest {
+            cache: copies.cache.id,
+            builds,
+            is_handover: false,
+            frontiers: Vec::new(),
+        };
+        for &server in members.servers() {
+            let name = cluster.name_of(server);
+            if members.is_on(server) {
+                self.questions.push(Question {
+                    context: cluster.context.clone(),
+                    server,
+                    name,
+                    request: request.clone(),
+                });
+            } else {
+                self.builds.add_server(name, ServerState::Off);
+            }
+        }
+    }
+
+    /// A refusal comes at once, while a busy server delays its consent. So one that is silent for
+    /// `patience` beyond its round trips counts as copying. Cancel safe.
+    pub(crate) async fn ask_servers(mut self, patience: Duration) -> OwnBuilds {
+        let questions = self.questions.into_iter();
+        for (name, state) in join_all(questions.map(|question| question.ask(patience))).await {
+            self.builds.add_server(name, state);
+        }
+        self.builds
+    }
+}
+
+impl Question {
+    async fn ask(self, patience: Duration) -> (String, ServerState) {
+        let round_trip = self.round_trip().unwrap_or_default();
+        let limit = patience + (2 * round_trip).min(DELAY_MAX);
+        let state = match timeout(limit, self.context.call(self.server, self.request)).await {
+            Ok(Ok(answers)) if is_refusal(&answers) => ServerState::Full,
+            _ => ServerState::Copying,
+        };
+        (self.name, state)
+    }
+
+    fn round_trip(&self) -> Option<Duration> {
+        let status = self.context.network.status();
+        status.peer(&self.server)?.rtt
+    }
+}
+
+fn is_refusal(answers: &[Answer]) -> bool {
+    let takes_any = answers.contains(&Answer::Working) || answers.contains(&Answer::Promised);
+    answers.contains(&Answer::NoRoom) && !takes_any
+}
+
+/// For a command that is about these paths.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_secs(1);
+/// Few, so that the answer is quick.
+const ASKED_MAX: usize = 32;
