@@ -374,6 +374,9 @@ pub struct ClusterStatus {
     /// The paths that no second member keeps or is fetching, and no bucket or upstream has.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paths_with_one_copy: u64,
+    /// Whether a member with `mesh.copies = "all"` keeps each of those for which no copy is under way.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub one_copy_is_on_server: bool,
     /// Why no more copies are being made of some.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies_lack_because: Option<CopiesLack>,

@@ -77,6 +77,7 @@ async fn paths_that_no_member_takes_are_counted() {
     })
     .await;
     assert_eq!(status().paths_with_one_copy, 1);
+    assert!(!status().one_copy_is_on_server);
     assert_eq!(status().paths_lacking_copies, 1);
     assert_eq!(two.cluster().exchange.traffic().all().received, 0);
 }

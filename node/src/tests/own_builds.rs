@@ -9,12 +9,15 @@ use attic_store::{PathInfo, StorePath, StorePathHash};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use crate::api::insight::Severity;
 use crate::api::own_builds::{OnlyHere, OwnBuilds, ServerState};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::service::Services;
 use crate::service::push::own_builds;
+use crate::service::state::probes::Freshness;
+use crate::service::status::overview;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
@@ -193,6 +196,22 @@ async fn many_paths_with_all_their_copies_are_estimated_until_the_server_is_back
     .await;
     let store = &server.services.local.store;
     assert_eq!(store.totals(&server.cache("main").name).unwrap().paths, 100);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_laptops_are_no_cause_for_a_warning_while_the_server_has_the_paths() {
+    let server = Member::with(&[TWO_COPIES, ("mesh.copies", "all")]).await;
+    let laptop = Member::with(&SMALL).await;
+    server.admit(&laptop, "*", &[]).await;
+    server.publish("main", 1, noise("large", 3 << 20)).await;
+    until_reason(&server, OnlyHere::NoRoom).await;
+    let status = overview::node(&server.services, Freshness::Current).await;
+    let mut problems = status.problems.iter();
+    let problem = problems
+        .find(|problem| problem.title.starts_with("Paths"))
+        .unwrap();
+    assert_eq!(problem.severity, Severity::Notice, "{problem:?}");
+    assert!(problem.title.contains("keeps all copies"), "{problem:?}");
 }
 
 const TWO_COPIES: (&str, &str) = ("mesh.replicas", "2");

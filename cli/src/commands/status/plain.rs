@@ -143,6 +143,9 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
 pub(super) fn copies_line(cluster: &ClusterStatus) -> String {
     let paths = count(cluster.paths_lacking_copies, "path");
     let because = match cluster.copies_lack_because {
+        Some(CopiesLack::NoRoom) if cluster.one_copy_is_on_server => {
+            "the member that keeps all copies has them, and the rest are full"
+        }
         Some(CopiesLack::NoRoom) => "no other member has room",
         Some(CopiesLack::NoMember) => {
             "no member is connected that could take them, by its rights and its `mesh.copies`"

@@ -139,7 +139,7 @@ impl Repair {
         let counted = self.planner.promises.blocking(move |promises| {
             let ClusterContext { local, view, .. } = &promises.context;
             let Some(cache) = local.caches.find_shared(&id) else {
-                return (0, without_room.len());
+                return (0, true, without_room.len());
             };
             // A path that the bucket or an upstream has is not at risk.
             single.retain(|hash| {
@@ -151,9 +151,17 @@ impl Repair {
                 let record = view.unverified_path(id, hash);
                 record.is_none_or(|record| !is_upstream(local, &cache, &record.info))
             });
-            (single.len(), without_room.len())
+            let members = promises.copy_counter(id).members;
+            let is_on_server = single
+                .iter()
+                .all(|hash| members.is_kept_by_server(&view.directory(), *hash));
+            (single.len(), is_on_server, without_room.len())
         });
-        let (single, without_room) = counted.await;
+        let (single, is_on_server, without_room) = counted.await;
+        if single > 0 {
+            stuck.is_single_on_server =
+                is_on_server && (stuck.single == 0 || stuck.is_single_on_server);
+        }
         stuck.single += single as u64;
         stuck.without_room += without_room as u64;
     }

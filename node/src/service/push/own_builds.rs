@@ -338,11 +338,14 @@ impl<'a> Search<'a> {
                 .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
         let stuck = self.cluster.owners.promises.shortage.lacking().stuck;
+        // Other members may be full while the server has taken all that it was asked for.
+        let has_server_room =
+            stuck.is_single_on_server && !self.copies.members.servers().is_empty();
         if writes_bucket || keepers.iter().any(|node| context.is_connected(node)) {
             OnlyHere::Copying
         } else if !self.copies.members.has_taker_on() {
             OnlyHere::NobodyOn
-        } else if stuck.because == Some(CopiesLack::NoRoom) {
+        } else if stuck.because == Some(CopiesLack::NoRoom) && !has_server_room {
             OnlyHere::NoRoom
         } else {
             OnlyHere::Copying

@@ -202,6 +202,11 @@ fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
     let single = cluster.paths_with_one_copy;
     let detail = format!("{paths} of those stored here, {single} with one copy");
     if cluster.copies_lack_because == Some(CopiesLack::NoRoom) {
+        if cluster.one_copy_is_on_server {
+            let title = "Paths are kept only by the member that keeps all copies";
+            let remedy = "Colleagues can fetch them. To outlast the loss of its disk, add a bucket, or raise `store.size-cap` on another member.";
+            return Some(Notice.of(title, detail, remedy));
+        }
         let severity = if single > 0 { Warning } else { Notice };
         let title = "Paths lack their copies, because no other member has room";
         let remedy = "Raise `store.size-cap` or free disk space on a member, add a member or a bucket, or remove paths.";

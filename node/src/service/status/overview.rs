@@ -223,6 +223,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
         paths_to_announce: cluster.owners.announcer.paths_ahead_of_pages(),
         paths_lacking_copies: lacking.paths,
         paths_with_one_copy: lacking.stuck.single,
+        one_copy_is_on_server: lacking.stuck.single > 0 && lacking.stuck.is_single_on_server,
         copies_lack_because: lacking.stuck.because,
         paths_not_kept: lacking.missed,
         paths_without_room: lacking.stuck.without_room,

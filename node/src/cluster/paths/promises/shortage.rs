@@ -56,6 +56,8 @@ pub(crate) struct Lacking {
 pub(crate) struct Stuck {
     /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
     pub(crate) single: u64,
+    /// Whether there are such paths, and a member with `copies = "all"` keeps each.
+    pub(crate) is_single_on_server: bool,
     /// Why paths are left without their copies.
     pub(crate) because: Option<CopiesLack>,
     /// The missed paths that this node has no room for, and that no upstream has.
