@@ -50,6 +50,22 @@ impl Lost {
     }
 }
 
+/// Whether Nix has no post-build-hook that fills `queue`, and `install` has left none that it should
+/// have. False in doubt. Blocks.
+pub(crate) fn is_push_off(record: &Path, conf: &Path, queue: &Path) -> bool {
+    let mut recorded = Vec::new();
+    read(record, 0, &mut recorded);
+    if !hooks(&recorded).is_empty() || fs::read(conf).is_err() {
+        return false;
+    }
+    let mut present = Vec::new();
+    read(conf, 0, &mut present);
+    match hooks(&present).pop().filter(|hook| !hook.is_empty()) {
+        Some(hook) => queues(&hook, "attic-node hook", queue) == Some(false),
+        None => true,
+    }
+}
+
 /// Whether somebody's post-build-hook calls `ours`, or fills `queue` in another way. `None` if this
 /// user cannot read it.
 pub fn queues(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
@@ -135,6 +151,32 @@ mod tests {
         fs::write(dir.path().join("included"), tuned.replace("extra-", "")).unwrap();
         for conf in [&tuned, "!include included\n"] {
             assert_eq!(lost(dir.path(), LINES, conf), Lost::default());
+        }
+    }
+
+    #[test]
+    fn pushing_is_off_only_if_no_hook_fills_the_queue_or_should() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            fs::write(dir.path().join(name), text).unwrap();
+            dir.path().join(name)
+        };
+        let hook = |name, script| format!("post-build-hook = {}\n", write(name, script).display());
+        let by_hand = hook("by-hand", "program hook --queue /data/queue\n");
+        let other = hook("other", "upload $OUT_PATHS\n");
+        for (record, conf, is_off) in [
+            ("", "", true),
+            ("", other.as_str(), true),
+            ("", by_hand.as_str(), false),
+            ("", "post-build-hook = /nonexistent\n", false),
+            (LINES, "", false),
+        ] {
+            let found = is_push_off(
+                &write("record", record),
+                &write("conf", conf),
+                "/data/queue".as_ref(),
+            );
+            assert_eq!(found, is_off, "{record:?}, {conf:?}");
         }
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::sync::Arc;
 
 use attic_p2p::copies::{Depth, Whereabouts};
 use attic_store::{StorePath, StorePathHash};
@@ -17,7 +18,9 @@ use crate::api::path_filter::{PathFilter, QueueTarget};
 use crate::caches::Cache;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::sole::{SAMPLE_LEN, SoleCopies};
-use crate::push_queue::{HoldCause, QueueEntry, TARGET, roots};
+use crate::nix_conf::installed::{RECORD, is_push_off};
+use crate::nix_conf::system_conf_dir;
+use crate::push_queue::{HoldCause, QueueEntry, QueueHealth, TARGET, roots};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::hindrance::Hindrance;
@@ -55,7 +58,7 @@ pub(crate) fn all(
 
 /// `None` if the path is with the team, and so is all that it needs from the cache.
 pub(crate) fn of_path(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<Findings> {
-    let queue = services.probes.queue(&services.local.data.queue());
+    let queue = queue(services);
     let (cache, cluster) = services.shared(cache)?;
     let copies = SoleCopies::new(&cluster.owners.promises, cache);
     if !copies.wants_copies() {
@@ -145,6 +148,17 @@ pub(crate) fn not_with_team(
         }
     }
     found
+}
+
+/// The service's queue counts as empty while pushing is turned off: its paths wait for nothing.
+pub(crate) fn queue(services: &Services) -> Arc<QueueHealth> {
+    let dir = services.local.data.queue();
+    let queue = services.probes.queue(&dir);
+    let is_left_over = !queue.entries.is_empty()
+        && services.local.config.is_of_service()
+        && !roots::has_worker(&dir)
+        && is_push_off(RECORD.as_ref(), &system_conf_dir().join("nix.conf"), &dir);
+    if is_left_over { Arc::default() } else { queue }
 }
 
 /// `None` until a worker has run.

@@ -41,7 +41,7 @@ impl Stalls {
         services
             .blocking(|services| {
                 let dir = services.local.data.queue();
-                let queue = services.probes.queue(&dir);
+                let queue = own_builds::queue(services);
                 let knowledge = LazyCell::new(|| services.local.privacy.now());
                 let is_private = |hash: &StorePathHash| !knowledge.holders(hash).held_by.is_empty();
                 Stalls {
@@ -202,7 +202,7 @@ fn unpushed(
         QueueStall::NoWorker => Warning.of(
             "Builds are not pushed, because nothing works on their queue",
             waiting,
-            format!("Run {restart} If pushing was turned off, delete `queue` in the data directory."),
+            format!("Run {restart} To give these builds up, delete `queue` in the data directory."),
         ),
         QueueStall::Hanging => Warning.of(
             "Builds are not pushed, because a push does not end",

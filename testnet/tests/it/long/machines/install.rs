@@ -237,6 +237,13 @@ fn no_push_undoes_push_and_sends_nothing_more() {
         .prints("1 path built here, but not pushed");
     assert_eq!(files(), before);
     assert!(!printed(machine.root("attic-node ls main")).contains("queued"));
+
+    // However long the queue has stood still, it is no fault.
+    let status = printed(machine.root(
+        r#"cd /var/lib/attic-node/queue; sed -i 's/"since":[0-9]*/"since":1/' incoming; touch -c -d @1 pending
+        systemctl restart attic-node; attic-node status"#,
+    ));
+    assert!(status.contains("This node is healthy"), "{status}");
 }
 
 #[test]
