@@ -172,7 +172,7 @@ fn a_build_that_is_collected_after_all_is_counted() {
     node.run_ok(&["queue", "flush", "main"]);
     assert_eq!(node.status().dropped_builds.collected, 1);
     node.run_ok(&["status"])
-        .prints("1 deleted by Nix's collector");
+        .prints("1 deleted by Nix's collector or built in another store");
 }
 
 #[test]

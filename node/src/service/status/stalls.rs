@@ -117,7 +117,10 @@ fn lost_lines(lost: Lost) -> Vec<Problem> {
 /// A notice, since nothing can be done that would end it.
 fn dropped(dropped: Dropped) -> Option<Problem> {
     let causes = [
-        (dropped.collected, "deleted by Nix's collector"),
+        (
+            dropped.collected,
+            "deleted by Nix's collector or built in another store",
+        ),
         (dropped.too_old, "not pushed within a week"),
         (dropped.queue_full, "refused by a full queue"),
     ];
