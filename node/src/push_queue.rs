@@ -240,7 +240,7 @@ fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Opt
         }
     }
     let mut idle = waiting.map(|(_, entry)| age(entry.since)).max()?;
-    // Each turn ends by writing this file.
+    // Each push ends by writing this file.
     if let Ok(pending) = fs::metadata(dir.join(PENDING)) {
         idle = idle.min(age(pending.mtime().cast_unsigned()));
     }

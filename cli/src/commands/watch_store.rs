@@ -132,6 +132,7 @@ async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPaths) -> Result
 struct NewPaths {
     dir: PathBuf,
     watch: DirWatch,
+    watched_since: u64,
     backlog: Backlog,
     /// Whether a signal has come.
     stopped: watch::Receiver<bool>,
@@ -158,9 +159,10 @@ struct Burst {
 
 impl NewPaths {
     fn new(dir: PathBuf, stopped: watch::Receiver<bool>) -> Result<NewPaths> {
-        let watch = DirWatch::new(&dir, Change::Removed);
+        let watch = DirWatch::new(&dir, Change::Unlocked);
         Ok(NewPaths {
             watch: watch.map_err(CliError::file("watch", &dir))?,
+            watched_since: unix_now(),
             dir,
             backlog: Backlog::default(),
             stopped,
@@ -269,7 +271,7 @@ impl NewPaths {
                 (Some(rescan), _) => Ok(rescan),
                 (None, Some(since)) => {
                     self.missed_since = None;
-                    Rescan::new(&self.dir, since)
+                    Rescan::new(&self.dir, since, self.watched_since)
                 }
                 (None, None) => return Ok(()),
             };

@@ -2,7 +2,8 @@
 //!
 //! Nix holds `<path>.lock` while creating a path and removes it once the path is valid. Inotify
 //! reports the removal, or an overflow beyond `fs.inotify.max_queued_events` unread events. A
-//! [`Rescan`] of the directory then finds the missed paths by their ctime.
+//! [`Rescan`] of the directory then finds the missed paths by their ctime. Without inotify, two listings
+//! of the directory are compared.
 //!
 //! **Source**: `PathLocks` in Nix's `pathlocks.cc`; inotify(7).
 
@@ -13,22 +14,59 @@ use std::path::Path;
 
 use attic_store::store_path::StorePath;
 
+use self::event::LOCK_SUFFIX;
 pub(crate) use self::event::{Change, Events};
 #[cfg(target_os = "linux")]
-pub(crate) use self::inotify::DirWatch;
-#[cfg(not(target_os = "linux"))]
-pub(crate) use self::polling::DirWatch;
+use self::inotify::InotifyWatch;
+use self::polling::PollingWatch;
 
 mod event;
 #[cfg(target_os = "linux")]
 mod inotify;
-#[cfg(any(test, not(target_os = "linux")))]
 mod polling;
+
+#[derive(Debug)]
+pub(crate) enum DirWatch {
+    #[cfg(target_os = "linux")]
+    Inotify(InotifyWatch),
+    Polling(PollingWatch),
+}
+
+impl DirWatch {
+    /// Watches `dir`. Polls if the system lacks inotify, or this user has reached its limits. Needs a runtime.
+    pub(crate) fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
+        #[cfg(target_os = "linux")]
+        if let Ok(watch) = InotifyWatch::new(dir, change) {
+            return Ok(DirWatch::Inotify(watch));
+        }
+        PollingWatch::new(dir, change).map(DirWatch::Polling)
+    }
+
+    /// Waits for events. Cancel safe: no event is lost.
+    ///
+    /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
+    pub(crate) async fn next(&mut self) -> io::Result<Events> {
+        match self {
+            #[cfg(target_os = "linux")]
+            DirWatch::Inotify(watch) => watch.next().await,
+            DirWatch::Polling(watch) => watch.next().await,
+        }
+    }
+
+    /// Events that have happened already, if any. Never waits for one.
+    pub(crate) fn try_next(&mut self) -> io::Result<Option<Events>> {
+        match self {
+            #[cfg(target_os = "linux")]
+            DirWatch::Inotify(watch) => watch.try_next(),
+            DirWatch::Polling(watch) => watch.try_next(),
+        }
+    }
+}
 
 /// The store path that may have become valid when the lock file `name` was removed. Skips
 /// derivations and sources, which are not worth caching.
 pub(crate) fn unlocked_path(name: &str) -> Option<StorePath> {
-    wanted(name.strip_suffix(".lock")?)
+    wanted(name.strip_suffix(LOCK_SUFFIX)?)
 }
 
 fn wanted(name: &str) -> Option<StorePath> {
@@ -45,9 +83,10 @@ pub(crate) struct Rescan {
 }
 
 impl Rescan {
-    /// Starts scanning `dir` for paths added after `since`, in Unix seconds.
-    pub(crate) fn new(dir: &Path, since: u64) -> io::Result<Rescan> {
-        let since = since.saturating_sub(VALID_AFTER_MAX);
+    /// Starts scanning `dir` for paths that became valid after `since`, but none whose files are older than
+    /// the watch. Both times are Unix seconds.
+    pub(crate) fn new(dir: &Path, since: u64, watched_since: u64) -> io::Result<Rescan> {
+        let since = since.saturating_sub(VALID_AFTER_MAX).max(watched_since);
         Ok(Rescan {
             entries: fs::read_dir(dir)?,
             since: i64::try_from(since).unwrap_or(i64::MAX),
@@ -84,12 +123,6 @@ mod tests {
 
     const HASH: &str = "psz32zc269jz40cx0spbf4rz4k0q39dj";
 
-    fn unlock(dir: &Path, name: &str) {
-        let lock = dir.join(format!("{HASH}-{name}.lock"));
-        fs::write(&lock, "").unwrap();
-        fs::remove_file(&lock).unwrap();
-    }
-
     #[test]
     fn derivations_sources_and_files_of_nix_are_left_out() {
         let check = |name: &str, path: Option<&str>| {
@@ -107,37 +140,28 @@ mod tests {
         check("x.lock", None);
     }
 
-    /// The inotify queue overflows, and a rescan finds the missed paths.
-    #[tokio::test]
-    async fn events_that_are_lost_are_noticed_and_the_paths_found() {
+    #[test]
+    fn a_rescan_finds_recent_paths_but_none_from_before_the_watch() {
         let dir = tempfile::tempdir().unwrap();
-        let mut watch = DirWatch::new(dir.path(), Change::Removed).unwrap();
-        unlock(dir.path(), "first");
-        let first = format!("{HASH}-first.lock");
-        let events = watch.next().await.unwrap();
-        assert_eq!((events.names, events.missed_since), (vec![first], None));
-        let limit = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events").unwrap();
-        for number in 0..limit.trim().parse::<u64>().unwrap() + 10 {
-            unlock(dir.path(), &number.to_string());
-        }
-        while watch.next().await.unwrap().missed_since.is_none() {}
         for number in 0..25 {
             fs::write(dir.path().join(format!("{HASH}-{number}")), "").unwrap();
         }
-        let now = unix_now();
-        let mut rescan = Rescan::new(dir.path(), now).unwrap();
-        let pages: Vec<_> = (0..4)
-            .map(|_| rescan.next_page(10).unwrap().len())
-            .collect();
-        assert_eq!(pages, [10, 10, 5, 0]);
-        let mut later = Rescan::new(dir.path(), now + VALID_AFTER_MAX + 60).unwrap();
-        assert_eq!(later.next_page(10).unwrap(), []);
+        let pages = |since, watched_since| -> Vec<usize> {
+            let mut rescan = Rescan::new(dir.path(), since, watched_since).unwrap();
+            (0..4)
+                .map(|_| rescan.next_page(10).unwrap().len())
+                .collect()
+        };
+        let later = unix_now() + 60;
+        assert_eq!(pages(later, 0), [10, 10, 5, 0]);
+        assert_eq!(pages(later + VALID_AFTER_MAX, 0), [0; 4]);
+        assert_eq!(pages(later, later), [0; 4]);
     }
 
     #[tokio::test]
     async fn removed_directory_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        let mut watch = DirWatch::new(dir.path(), Change::Removed).unwrap();
+        let mut watch = DirWatch::new(dir.path(), Change::Unlocked).unwrap();
         drop(dir);
         let gone = watch.next().await.unwrap_err();
         assert_eq!(gone.kind(), io::ErrorKind::NotFound);

@@ -66,16 +66,23 @@ async fn push_next(
         return Ok(Some(LOCK_POLL_INTERVAL));
     };
     let batch = locked.backlog.take(unix_now(), pusher.batch_max);
-    if !batch.is_empty() {
-        before_push().await;
-        let outcome = pusher.push(&batch, &locked.backlog.held_back()).await;
-        report_gone(&context.ui, &outcome);
-        settle(pusher, queue, &mut locked, batch, outcome);
+    if batch.is_empty() {
+        // Nothing is saved: a watch that polls would take the write for news, and never rest.
+        return Ok(until_due(&locked.backlog));
     }
-    let now = unix_now();
-    let due = locked.backlog.next_due(now);
+    before_push().await;
+    let outcome = pusher.push(&batch, &locked.backlog.held_back()).await;
+    report_gone(&context.ui, &outcome);
+    settle(pusher, queue, &mut locked, batch, outcome);
+    let wait = until_due(&locked.backlog);
     save(locked).await?;
-    Ok(due.map(|due| Duration::from_secs(due.saturating_sub(now))))
+    Ok(wait)
+}
+
+fn until_due(backlog: &Backlog) -> Option<Duration> {
+    let now = unix_now();
+    let due = backlog.next_due(now)?;
+    Some(Duration::from_secs(due.saturating_sub(now)))
 }
 
 /// How hard [`push_queued`] tries.

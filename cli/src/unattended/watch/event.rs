@@ -4,15 +4,18 @@
 pub(crate) enum Change {
     /// A file that was written to has been closed.
     Written,
-    Removed,
+    /// The lock file of a store path has been removed. The removal of other files may be reported too.
+    Unlocked,
 }
 
 /// Events since the previous read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Events {
-    /// Names of the files, in the order of the events; at most some thousand. Names that are not
-    /// UTF-8 are left out.
+    /// Names of the files, without those that are not UTF-8.
     pub(crate) names: Vec<String>,
-    /// After an overflow, the Unix time in seconds since which events may be lost.
+    /// The Unix time in seconds since which events may be lost, as after an overflow.
     pub(crate) missed_since: Option<u64>,
 }
+
+/// What Nix appends to a store path for the name of its lock file.
+pub(super) const LOCK_SUFFIX: &str = ".lock";

@@ -13,20 +13,20 @@ use crate::ui::unix_now;
 use crate::unattended::watch::event::{Change, Events};
 
 #[derive(Debug)]
-pub(crate) struct DirWatch {
+pub(crate) struct InotifyWatch {
     inotify: AsyncFd<OwnedFd>,
     /// The last time the event queue was seen empty.
     quiet_at: u64,
 }
 
-impl DirWatch {
+impl InotifyWatch {
     /// Watches `dir`. Needs a runtime.
     ///
     /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
-    pub(crate) fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
+    pub(super) fn new(dir: &Path, change: Change) -> io::Result<InotifyWatch> {
         let flags = match change {
             Change::Written => WatchFlags::CLOSE_WRITE,
-            Change::Removed => WatchFlags::DELETE,
+            Change::Unlocked => WatchFlags::DELETE,
         };
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         inotify::add_watch(&inotify, dir, flags | WatchFlags::ONLYDIR)?;
@@ -35,7 +35,7 @@ impl DirWatch {
             reason = "sound for a descriptor that is owned and never replaced; its successor is unsafe"
         )]
         let inotify = AsyncFd::new(inotify)?;
-        Ok(DirWatch {
+        Ok(InotifyWatch {
             inotify,
             quiet_at: unix_now(),
         })
@@ -44,7 +44,7 @@ impl DirWatch {
     /// Waits for events. Cancel safe: no event is lost.
     ///
     /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
-    pub(crate) async fn next(&mut self) -> io::Result<Events> {
+    pub(super) async fn next(&mut self) -> io::Result<Events> {
         loop {
             let mut ready = self.inotify.readable().await?;
             match ready.try_io(|inotify| read(inotify.get_ref(), self.quiet_at)) {
@@ -55,7 +55,7 @@ impl DirWatch {
     }
 
     /// Events that have happened already, if any. Never waits.
-    pub(crate) fn try_next(&mut self) -> io::Result<Option<Events>> {
+    pub(super) fn try_next(&mut self) -> io::Result<Option<Events>> {
         match read(self.inotify.get_ref(), self.quiet_at) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
             events => events.map(Some),
@@ -91,3 +91,29 @@ fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<Events> {
 
 /// Read buffer size in bytes, on the order of a thousand events.
 const EVENTS_LEN: usize = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_overflow_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let unlock = |name: &str| {
+            fs::write(dir.path().join(name), "").unwrap();
+            fs::remove_file(dir.path().join(name)).unwrap();
+        };
+        let mut watch = InotifyWatch::new(dir.path(), Change::Unlocked).unwrap();
+        unlock("first.lock");
+        let events = watch.next().await.unwrap();
+        assert_eq!(events.names, ["first.lock"]);
+        assert_eq!(events.missed_since, None);
+        let limit = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events").unwrap();
+        for number in 0..limit.trim().parse::<u64>().unwrap() + 10 {
+            unlock(&format!("{number}.lock"));
+        }
+        while watch.next().await.unwrap().missed_since.is_none() {}
+    }
+}

@@ -1,82 +1,222 @@
-//! Watches a directory by looking at it every second, on systems without inotify.
+//! Watches a directory by looking at it every second, where there is no inotify.
 
+use std::collections::HashSet;
+use std::fs::DirEntry;
 use std::io;
 use std::mem::replace;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use attic_node_core::sys::stamp::Stamp;
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 
 use crate::ui::unix_now;
-use crate::unattended::watch::event::{Change, Events};
+use crate::unattended::watch::event::{Change, Events, LOCK_SUFFIX};
 
-/// A watch that reports every change as missed events, so that the caller scans the directory.
 #[derive(Debug)]
-pub(crate) struct DirWatch {
+pub(crate) struct PollingWatch {
     dir: PathBuf,
-    change: Change,
-    seen: Vec<Stamp>,
-    seen_at: u64,
-    ticks: Interval,
+    seen: Seen,
+    next_look: Instant,
 }
 
-impl DirWatch {
-    /// Watches `dir`. Needs a runtime.
-    pub(crate) fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
-        let mut ticks = interval(Duration::from_secs(1));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Ok(DirWatch {
+/// What the last look has found.
+#[derive(Debug)]
+enum Seen {
+    Files { stamps: Vec<Stamp>, at: u64 },
+    Store(Listing),
+}
+
+impl PollingWatch {
+    /// Watches `dir`. Blocks on the disk.
+    pub(super) fn new(dir: &Path, change: Change) -> io::Result<PollingWatch> {
+        let seen = match change {
+            Change::Written => Seen::Files {
+                at: unix_now(),
+                stamps: stamps_in(dir)?,
+            },
+            Change::Unlocked => Seen::Store(Listing::of(dir)?),
+        };
+        Ok(PollingWatch {
             dir: dir.to_owned(),
-            change,
-            seen: stamps(dir, change)?,
-            seen_at: unix_now(),
-            ticks,
+            seen,
+            next_look: Instant::now() + INTERVAL,
         })
     }
 
     /// Waits for a change. Cancel safe.
-    pub(crate) async fn next(&mut self) -> io::Result<Events> {
+    pub(super) async fn next(&mut self) -> io::Result<Events> {
         loop {
-            self.ticks.tick().await;
-            if let Some(events) = self.try_next()? {
+            sleep_until(self.next_look).await;
+            let started = Instant::now();
+            let events = self.try_next()?;
+            self.next_look = Instant::now() + INTERVAL.max(started.elapsed() * REST_FACTOR);
+            if let Some(events) = events {
                 return Ok(events);
             }
         }
     }
 
-    /// A change that has happened already, if any. Never waits.
-    pub(crate) fn try_next(&mut self) -> io::Result<Option<Events>> {
-        let since = replace(&mut self.seen_at, unix_now());
-        let before = replace(&mut self.seen, stamps(&self.dir, self.change)?);
-        Ok((self.seen != before).then(|| Events {
-            names: Vec::new(),
-            missed_since: Some(since),
-        }))
+    /// Looks now. Blocks on the disk.
+    pub(super) fn try_next(&mut self) -> io::Result<Option<Events>> {
+        let mut events = Events::default();
+        match &mut self.seen {
+            // A file may have been written and renamed since the last look, so no name is certain.
+            Seen::Files { stamps, at } => {
+                let since = replace(at, unix_now());
+                let before = replace(stamps, stamps_in(&self.dir)?);
+                events.missed_since = (*stamps != before).then_some(since);
+            }
+            Seen::Store(listing) => events.names = listing.update(&self.dir)?,
+        }
+        Ok((events != Events::default()).then_some(events))
     }
 }
 
-fn stamps(dir: &Path, change: Change) -> io::Result<Vec<Stamp>> {
-    let entries = dir.read_dir()?;
-    match change {
-        Change::Removed => Ok(vec![Stamp::of(dir)]),
-        Change::Written => entries.map(|entry| Ok(Stamp::of(&entry?.path()))).collect(),
+fn stamps_in(dir: &Path) -> io::Result<Vec<Stamp>> {
+    dir.read_dir()?
+        .map(|entry| Ok(Stamp::of(&entry?.path())))
+        .collect()
+}
+
+/// The entries of a store directory that have no lock file. Most locks come and go between two looks,
+/// so a new entry stands for the removal of its lock.
+#[derive(Debug)]
+struct Listing {
+    unlocked: HashSet<String>,
+    /// When the directory had last changed. `None` if that was so recent that the next change could get
+    /// the same time.
+    modified: Option<SystemTime>,
+}
+
+impl Listing {
+    /// Reads names only: a status for each entry of a large store would take many seconds.
+    fn of(dir: &Path) -> io::Result<Listing> {
+        let modified = dir.metadata()?.modified()?;
+        let is_recent = modified.elapsed().is_ok_and(|age| age < CLOCK_TICK_MAX);
+        let mut unlocked = HashSet::new();
+        let mut locked = Vec::new();
+        for entry in dir.read_dir()? {
+            let entry = entry?;
+            let Ok(name) = entry.file_name().into_string() else {
+                continue;
+            };
+            match name.strip_suffix(LOCK_SUFFIX) {
+                Some(path) if is_lock(&entry) => locked.push(path.to_owned()),
+                Some(_) | None => drop(unlocked.insert(name)),
+            }
+        }
+        for name in locked {
+            unlocked.remove(&name);
+        }
+        Ok(Listing {
+            unlocked,
+            modified: (!is_recent).then_some(modified),
+        })
+    }
+
+    /// Lists the directory again if it has changed. Returns the lock files of the new entries.
+    fn update(&mut self, dir: &Path) -> io::Result<Vec<String>> {
+        if self.modified == Some(dir.metadata()?.modified()?) {
+            return Ok(Vec::new());
+        }
+        let before = replace(self, Listing::of(dir)?);
+        let mut locks = Vec::new();
+        self.unlocked.retain(|name| {
+            if before.unlocked.contains(name) {
+                return true;
+            }
+            // A listing can have an entry that was made meanwhile, and lack its lock.
+            let lock = format!("{name}{LOCK_SUFFIX}");
+            if dir.join(&lock).exists() {
+                return false;
+            }
+            locks.push(lock);
+            true
+        });
+        Ok(locks)
     }
 }
+
+/// Tells a lock file from a store path with such a name, as `Cargo.lock` has. Those are read-only.
+fn is_lock(entry: &DirEntry) -> bool {
+    !entry
+        .metadata()
+        .is_ok_and(|file| file.is_symlink() || file.permissions().readonly())
+}
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Looks at a large store that keeps changing take about 2 % of the time.
+const REST_FACTOR: u32 = 50;
+/// File systems stamp changes with a coarse clock.
+const CLOCK_TICK_MAX: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
 mod tests {
+    use std::fs::{self, File, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
+    fn add(dir: &Path, name: &str, mode: u32) {
+        fs::write(dir.join(name), "").unwrap();
+        fs::set_permissions(dir.join(name), Permissions::from_mode(mode)).unwrap();
+    }
+
+    fn names(watch: &mut PollingWatch) -> Vec<String> {
+        let mut events = watch.try_next().unwrap().unwrap_or_default();
+        assert_eq!(events.missed_since, None, "that would start a scan");
+        events.names.sort();
+        events.names
+    }
+
     #[tokio::test]
-    async fn a_write_and_the_end_of_the_directory_are_reported() {
+    async fn a_write_is_reported_once_and_so_is_the_end_of_the_directory() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("queue"), "a").unwrap();
-        let mut watch = DirWatch::new(dir.path(), Change::Written).unwrap();
-        std::fs::write(dir.path().join("queue"), "ab").unwrap();
+        fs::write(dir.path().join("queue"), "a").unwrap();
+        let mut watch = PollingWatch::new(dir.path(), Change::Written).unwrap();
+        fs::write(dir.path().join("queue"), "ab").unwrap();
         assert!(watch.next().await.unwrap().missed_since.is_some());
+        assert_eq!(watch.try_next().unwrap(), None);
         drop(dir);
-        let gone = watch.next().await.unwrap_err();
+        let gone = watch.try_next().unwrap_err();
         assert_eq!(gone.kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn a_path_is_reported_once_when_it_is_new_and_unlocked() {
+        let store = tempfile::tempdir().unwrap();
+        let dir = store.path();
+        add(dir, "old", 0o444);
+        add(dir, "begun.lock", 0o600);
+        add(dir, "begun", 0o444);
+        let mut watch = PollingWatch::new(dir, Change::Unlocked).unwrap();
+
+        add(dir, "quick", 0o444);
+        add(dir, "Cargo.lock", 0o444);
+        add(dir, "slow.lock", 0o600);
+        add(dir, "slow", 0o444);
+        add(dir, "failed.lock", 0o600);
+        assert_eq!(names(&mut watch), ["Cargo.lock.lock", "quick.lock"]);
+
+        for name in ["begun.lock", "slow.lock", "failed.lock", "quick"] {
+            fs::remove_file(dir.join(name)).unwrap();
+        }
+        assert_eq!(names(&mut watch), ["begun.lock", "slow.lock"]);
+        assert_eq!(watch.try_next().unwrap(), None);
+
+        add(dir, "quick", 0o444);
+        assert_eq!(names(&mut watch), ["quick.lock"]);
+    }
+
+    #[test]
+    fn a_store_that_has_not_changed_is_not_listed() {
+        let store = tempfile::tempdir().unwrap();
+        let dir = File::open(store.path()).unwrap();
+        dir.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let mut watch = PollingWatch::new(store.path(), Change::Unlocked).unwrap();
+        add(store.path(), "hidden", 0o444);
+        dir.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        assert_eq!(watch.try_next().unwrap(), None);
     }
 }

@@ -1,5 +1,6 @@
 //! `watch-store` and `queue` under failures of Nix, of paths and of themselves.
 
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -50,6 +51,26 @@ impl User {
     #[track_caller]
     fn start_worker(&self, line: &str) -> Running {
         let worker = self.start(line);
+        worker.wait_for_stderr("👀");
+        worker
+    }
+
+    /// Like [`User::start_worker`], where the worker must poll as on macOS. The limit holds only in its own
+    /// user namespace.
+    #[track_caller]
+    fn start_worker_without_inotify(&self, line: &str) -> Running {
+        let worker = self.nix.used_by(self.command(line));
+        let script = r#"echo 0 > /proc/sys/user/max_inotify_instances; exec "$0" "$@""#;
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "sh", "-ec", script]);
+        command.arg(worker.get_program()).args(worker.get_args());
+        for (name, value) in worker.get_envs() {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        let worker = program::start(&mut command);
         worker.wait_for_stderr("👀");
         worker
     }
@@ -111,6 +132,42 @@ fn a_watcher_retries_a_refused_path_and_leaves_old_paths_alone() {
     until("the refused path to be pushed", || has(&node, &refused));
     watcher.terminate().succeeds();
     assert!(!has(&node, &old), "it was there before");
+}
+
+#[test]
+fn a_watcher_that_polls_pushes_new_paths_and_no_others() {
+    let node = TestNode::start();
+    let user = User::of(&node);
+    let old = user.nix.build(0);
+    let watcher = user.start_worker_without_inotify("watch-store main");
+    let new = user.nix.build(1);
+    until("the new path to be pushed", || has(&node, &new));
+    let last = user.nix.build(2);
+    watcher.terminate().succeeds();
+    assert!(has(&node, &last));
+    assert!(!has(&node, &old), "it was there before");
+}
+
+#[test]
+fn a_worker_that_polls_pushes_the_queue_and_then_writes_nothing() {
+    let node = TestNode::start();
+    let user = User::of(&node);
+    let worker = user.start_worker_without_inotify("queue run main");
+    for number in 0..2 {
+        let path = user.nix.build(number);
+        user.enqueue(slice::from_ref(&path));
+        until("the path to be pushed", || has(&node, &path));
+    }
+    until("the queue to be empty", || user.queued().is_empty());
+    let written_at = || {
+        let pending = user.cli.home().join("queue/pending").metadata().unwrap();
+        (pending.ctime(), pending.ctime_nsec())
+    };
+    let before = written_at();
+    // An absence can only be watched for: this is time for two looks.
+    thread::sleep(Duration::from_millis(2500));
+    assert_eq!(written_at(), before);
+    worker.terminate().succeeds();
 }
 
 #[test]
