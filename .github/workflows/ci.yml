@@ -121,7 +121,7 @@ jobs:
 
   macos:
     runs-on: macos-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - uses: cachix/install-nix-action@v31.11.0
@@ -134,6 +134,7 @@ jobs:
           attic-node doctor
           sudo attic-node uninstall --purge --no-confirm
           diff "$RUNNER_TEMP/nix.conf" /etc/nix/nix.conf
+      - run: cargo test --no-fail-fast
 
   release:
     if: github.ref_type == 'tag'

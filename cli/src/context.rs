@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use attic_node_core::config::{Config, Layers, Sources};
 use attic_node_core::data_dir::DataDir;
-use attic_node_core::nix_conf::user_files;
 use attic_node_core::pasted;
 use attic_node_core::sys::file::read_secret;
 use attic_node_core::sys::redact::redact_url;
@@ -16,7 +15,7 @@ use crate::client::tls::Authorities;
 use crate::client::{Client, Endpoint, Owner, RetryPolicy, ServicePort, Token, reachable};
 use crate::exit::{CliError, Result};
 use crate::logins::StoredLogin;
-use crate::machine::service;
+use crate::machine::{home, service};
 use crate::ui::Ui;
 
 mod login;
@@ -26,6 +25,8 @@ mod shell;
 pub(crate) struct Context {
     pub(crate) ui: Ui,
     pub(crate) sources: Sources,
+    /// It may be that of the user who ran sudo, if that user has one.
+    logins_dir: Option<PathBuf>,
     args: GlobalArgs,
     reads_token_variable: bool,
     /// Whether the endpoint is that of a login, which never gets the admin token.
@@ -38,22 +39,26 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Captures flags and environment. Reads no files, so a bad file only fails the commands that
-    /// need it.
+    /// Captures flags and environment. Parses no configuration, so a bad file only fails the commands
+    /// that need it.
     pub(crate) fn new(args: &GlobalArgs, ui: Ui) -> Context {
         let mut flags = Vec::new();
         if let Some(dir) = &args.data_dir {
             flags.push(("data-dir", dir.to_string_lossy().into_owned()));
         }
         let env = std::env::vars_os().collect();
-        let sources = Sources {
+        let mut sources = Sources {
             file: args.config.clone(),
             env,
             flags,
         };
+        let existing = sources.config_dir().filter(|dir| dir.exists());
+        home::use_own_defaults(&mut sources);
+        let logins_dir = existing.or_else(|| sources.config_dir());
         Context {
             ui,
             sources,
+            logins_dir,
             args: args.clone(),
             reads_token_variable: true,
             is_login: false,
@@ -82,6 +87,7 @@ impl Context {
                 env: [("HOME".into(), service::DATA_DIR.into())].into(),
                 ..Sources::default()
             },
+            logins_dir: None,
             args: GlobalArgs::default(),
             reads_token_variable: false,
             is_login: false,
@@ -206,7 +212,7 @@ impl Context {
             return Ok(client.only_to_service(ServicePort {
                 port,
                 data_dir: data.root().to_owned(),
-                guest_socket: service::GUEST_SOCKET.into(),
+                guest_socket: service::guest_socket(),
             }));
         }
         let owner = Owner::of(data, config.http.listen);
@@ -238,7 +244,7 @@ impl Context {
     /// A client of this machine's node without a token, at its socket for guests if it has one.
     fn guest(&self) -> Result<Client> {
         let socket = if self.is_for_service() {
-            Some(PathBuf::from(service::GUEST_SOCKET))
+            Some(service::guest_socket())
         } else {
             self.config()?.http.guest_socket
         };
@@ -306,8 +312,7 @@ pub(crate) fn endpoint_at(address: SocketAddr) -> Result<Endpoint> {
 /// The user's `nix.conf` with the highest precedence.
 pub(crate) fn user_nix_conf() -> Result<PathBuf> {
     let unknown = "none of NIX_USER_CONF_FILES, XDG_CONFIG_HOME and HOME says where your nix.conf is: set one to an absolute path";
-    let first = user_files().into_iter().next();
-    first.ok_or_else(|| CliError::Usage(unknown.to_owned()))
+    home::nix_conf().ok_or_else(|| CliError::Usage(unknown.to_owned()))
 }
 
 pub(crate) fn read_token(path: &Path) -> Result<Option<Token>> {

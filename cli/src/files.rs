@@ -1,5 +1,6 @@
 //! Replaces files that belong to people, changing nothing but the contents, and writes secrets.
 
+use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, symlink};
@@ -128,6 +129,47 @@ pub(crate) fn is_writable(path: &Path) -> bool {
     })
 }
 
+/// Whether this is root, and another user decides what is at `path`, or that cannot be told.
+pub(crate) fn is_foreign_to_root(path: &Path) -> bool {
+    geteuid().is_root() && !controller(path).is_ok_and(|user| user.is_none())
+}
+
+/// The user and group that decide what is at `path`: the owner of its first component, links included,
+/// that is not root's. `None` if root owns all that exist.
+pub(crate) fn controller(path: &Path) -> io::Result<Option<(u32, u32)>> {
+    let names = |path: &Path| -> Vec<OsString> {
+        let names = path.components().rev();
+        names.map(|name| name.as_os_str().to_owned()).collect()
+    };
+    let mut at = PathBuf::new();
+    let mut left = names(&std::path::absolute(path)?);
+    let mut links = 0;
+    while let Some(name) = left.pop() {
+        if name == ".." {
+            at.pop();
+            continue;
+        }
+        at.push(name);
+        let metadata = match fs::symlink_metadata(&at) {
+            Err(error) if error.kind() == ErrorKind::NotFound => break,
+            metadata => metadata?,
+        };
+        if metadata.uid() != 0 {
+            return Ok(Some((metadata.uid(), metadata.gid())));
+        }
+        if metadata.is_symlink() {
+            links += 1;
+            if links > LINKS_MAX {
+                return Err(ErrorKind::InvalidInput.into());
+            }
+            let target = fs::read_link(&at)?;
+            at.pop();
+            left.extend(names(&target));
+        }
+    }
+    Ok(None)
+}
+
 /// Follows links, also one to a file that does not exist yet.
 fn writable_target(path: &Path) -> io::Result<PathBuf> {
     if path
@@ -186,6 +228,8 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
 
+/// As many links as Linux follows.
+const LINKS_MAX: u32 = 40;
 const TEMPORARY_PREFIX: &str = ".attic-node.";
 const NO_RENAME: [ErrorKind; 3] = [
     ErrorKind::PermissionDenied,

@@ -91,6 +91,7 @@ pub fn main() -> ExitCode {
     if build_hook::is_called() {
         return build_hook::main();
     }
+    machine::job_log::start_rotating();
     let mut command = command();
     if env::args_os().nth(1).is_some_and(|verb| verb == "demo") {
         // The demo ignores the variables, so a malformed one must not stop it.

@@ -10,7 +10,6 @@
 //! the next. A line that something else took out stays out until `install` restores it from a record.
 
 use attic_node_core::api::RenamedCache;
-use attic_node_core::nix_conf::user_files;
 use rustix::process::geteuid;
 
 use self::apply::Restart;
@@ -38,7 +37,9 @@ pub(crate) mod daemon;
 pub(crate) mod data;
 pub(crate) mod dropped;
 mod facts;
+pub(crate) mod home;
 pub(crate) mod hook;
+pub(crate) mod job_log;
 mod lock;
 pub(crate) mod narinfo_cache;
 mod netrc;
@@ -123,7 +124,7 @@ pub(crate) fn outdated(scope: Scope, node: &NodeCaches) -> Result<Vec<Step>> {
 /// too. For other users, `doctor` names the command.
 pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -> Result<()> {
     let mut scopes = Vec::new();
-    scopes.extend(user_files().into_iter().next().map(Scope::User));
+    scopes.extend(home::nix_conf().map(Scope::User));
     if let SystemConf::File(file) = SystemConf::find()
         && geteuid().is_root()
     {

@@ -18,7 +18,6 @@
 //!
 //! The directory and its files are accessible only to their owner.
 
-use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -82,41 +81,9 @@ impl Queue {
         &self.dir
     }
 
-    /// The user and group that control the queue's location: the owner of the first path component,
-    /// symlinks included, not owned by root. `None` if root owns all components.
+    /// The user and group that control the queue's location, as [`files::controller`] finds them.
     pub(crate) fn owner(&self) -> Result<Option<(u32, u32)>, QueueError> {
-        let whole = std::path::absolute(&self.dir).map_err(failed("read", &self.dir))?;
-        let names = |path: &Path| -> Vec<OsString> {
-            let names = path.components().rev();
-            names.map(|name| name.as_os_str().to_owned()).collect()
-        };
-        let mut at = PathBuf::new();
-        let mut left = names(&whole);
-        let mut links = 0;
-        while let Some(name) = left.pop() {
-            if name == ".." {
-                at.pop();
-                continue;
-            }
-            at.push(name);
-            let metadata = match fs::symlink_metadata(&at) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => break,
-                metadata => metadata.map_err(failed("read", &at))?,
-            };
-            if metadata.uid() != 0 {
-                return Ok(Some((metadata.uid(), metadata.gid())));
-            }
-            if metadata.is_symlink() {
-                links += 1;
-                let target = fs::read_link(&at).map_err(failed("read", &at))?;
-                if links > LINKS_MAX {
-                    return Err(failed("read", &at)(io::ErrorKind::InvalidInput.into()));
-                }
-                at.pop();
-                left.extend(names(&target));
-            }
-        }
-        Ok(None)
+        files::controller(&self.dir).map_err(failed("read", &self.dir))
     }
 
     /// Creates the directory if it is missing. Its parent must exist.
@@ -324,8 +291,6 @@ const INCOMING_LEN_MAX: u64 = 8 << 20;
 const PENDING_MAX: usize = 100_000;
 /// A worker renames `incoming` once per turn, so the second attempt nearly always succeeds.
 const OPENS_MAX: u32 = 100;
-/// As many links as Linux follows.
-const LINKS_MAX: u32 = 40;
 /// A hook writes for some microseconds.
 const WAITS_MAX: u32 = 100;
 const WAIT: Duration = Duration::from_millis(10);

@@ -175,13 +175,13 @@ impl Sources {
 
     /// The folder of this user's configuration.
     pub fn config_dir(&self) -> Option<PathBuf> {
-        self.own_dir("XDG_CONFIG_HOME", ".config")
+        self.own_dir(BaseDir::CONFIG)
     }
 
     /// The program's folder in an XDG base directory.
-    fn own_dir(&self, variable: &str, in_home: &str) -> Option<PathBuf> {
-        let default = self.env_path("HOME").map(|home| home.join(in_home));
-        Some(self.env_path(variable).or(default)?.join("attic-node"))
+    pub fn own_dir(&self, base: BaseDir) -> Option<PathBuf> {
+        let default = self.env_path("HOME").map(|home| home.join(base.in_home));
+        Some(self.env_path(base.variable).or(default)?.join("attic-node"))
     }
 
     /// The proxies that the environment names, in lower or upper case.
@@ -210,6 +210,28 @@ impl Sources {
         let path = PathBuf::from(self.env.get(OsStr::new(name))?);
         path.is_absolute().then_some(path)
     }
+}
+
+/// An XDG base directory in which the program has a default.
+#[derive(Clone, Copy, Debug)]
+pub struct BaseDir {
+    /// The variable that names it.
+    pub variable: &'static str,
+    /// Its place below the home directory, without that variable.
+    pub in_home: &'static str,
+}
+
+impl BaseDir {
+    /// Those of the configuration and of the data.
+    pub const ALL: [BaseDir; 2] = [BaseDir::CONFIG, BaseDir::DATA];
+    const CONFIG: BaseDir = BaseDir {
+        variable: "XDG_CONFIG_HOME",
+        in_home: ".config",
+    };
+    const DATA: BaseDir = BaseDir {
+        variable: "XDG_DATA_HOME",
+        in_home: ".local/share",
+    };
 }
 
 /// The value and origin of every key that is set.

@@ -50,6 +50,8 @@ in
       serviceConfig = {
         UserName = "daemon";
         KeepAlive = true;
+        # Nix waits for the node, and launchd throttles the processor and the disk for other types.
+        ProcessType = "Interactive";
         ExitTimeOut = 90;
         StandardErrorPath = "${dataDir}/log";
       };
@@ -64,6 +66,7 @@ in
       path = [ "/run/current-system/sw/bin" "/usr/bin" "/bin" "/usr/sbin" "/sbin" ];
       serviceConfig = {
         KeepAlive = true;
+        ProcessType = "Standard";
         StandardErrorPath = "/var/log/attic-node-follow.log";
       };
     };
@@ -76,6 +79,8 @@ in
         Label = "attic-node-push";
         UserName = "daemon";
         KeepAlive = true;
+        ProcessType = "Standard";
+        ExitTimeOut = 30;
         StandardErrorPath = "${dataDir}/push.log";
       };
     };

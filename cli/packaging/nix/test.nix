@@ -215,6 +215,7 @@ lib.runTests {
     (map (module: toString (nixosWith module { }).services.attic-node.package) [ flake.nixosModules.default ./nixos.nix ])
     [ "/usr" "/usr" ];
 
+  testLaunchdDoesNotThrottle = is (darwin { }).launchd.daemons.attic-node.serviceConfig.ProcessType "Interactive";
   testLaunchd = is (darwin { }).launchd.daemons.attic-node.command "/usr/bin/attic-node up --config /attic-node.toml";
   testPackageFindsItsLock = is (builtins.pathExists package.cargoLock.lockFile) true;
 }

@@ -7,6 +7,7 @@ use attic_node_core::api::JoinRequest;
 use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::data_dir::DataDir;
+use attic_node_core::sys::service_manager::is_launchd;
 
 use self::questions::Answers;
 use crate::args::setup::InstallArgs;
@@ -371,13 +372,9 @@ fn add_placeholder(wanted: &mut Setup, client: &Client) {
 
 /// Prints the module's lines for what `args` ask.
 fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
-    let system = if cfg!(target_os = "macos") {
-        "darwin"
-    } else {
-        "nixos"
-    };
+    let system = if is_launchd() { "darwin" } else { "nixos" };
     let mut lines = vec!["enable = true;".to_owned()];
-    if !cfg!(target_os = "macos") {
+    if !is_launchd() {
         lines.push("openFirewall = true;".to_owned());
     }
     let followed = if args.follow_new_caches == Some(true) {

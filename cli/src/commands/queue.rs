@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::path_filter::QueueTarget;
+use attic_node_core::config::BaseDir;
 use attic_node_core::nix_store::holds::Pusher;
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
@@ -199,7 +200,11 @@ fn leave_to_owner(queue: &Queue) -> Result<()> {
         && let Some((user, group)) = queue.owner()?
     {
         let home = queue.dir().parent().unwrap_or(queue.dir());
-        let error = owner::run_again_as(user, group, home);
+        // These may lead to the files of the user who ran sudo.
+        let of_caller = BaseDir::ALL.map(|base| base.variable);
+        let is_of_service = service::is_set_up() && queue.dir() == service::queue();
+        let unset: &[&str] = if is_of_service { &of_caller } else { &[] };
+        let error = owner::run_again_as(user, group, home, unset);
         return Err(CliError::file("act as the owner of", queue.dir())(error));
     }
     Ok(())

@@ -19,12 +19,12 @@ impl Context {
             LoginChoice::None => return Ok(()),
             LoginChoice::Named(name) => (self.dir_with_login(&name)?, name),
             LoginChoice::Default => {
-                // Below sudo, HOME may be that of another user.
+                // Another user's default must not redirect this one's commands.
                 let is_own = |dir: &PathBuf| {
                     dir.metadata()
                         .is_ok_and(|dir| dir.uid() == geteuid().as_raw())
                 };
-                let Some(dir) = self.sources.config_dir().filter(is_own) else {
+                let Some(dir) = self.logins_dir.clone().filter(is_own) else {
                     return Ok(());
                 };
                 let logins = Logins::read(&dir)?;
@@ -51,8 +51,10 @@ impl Context {
     /// Below sudo, the invoking user's logins count where root has none of that name.
     fn dir_with_login(&self, name: &LoginName) -> Result<PathBuf> {
         let own = self.logins_dir()?;
-        if Logins::read(&own)?.logins.contains_key(name) {
-            return Ok(own);
+        for dir in [own.clone()].into_iter().chain(self.sources.config_dir()) {
+            if Logins::read(&dir)?.logins.contains_key(name) {
+                return Ok(dir);
+            }
         }
         Ok(sudo_user().and_then(|user| dir_of(&user)).unwrap_or(own))
     }
@@ -60,8 +62,8 @@ impl Context {
     /// A hook or a service has no HOME, so the account's entry counts there.
     pub(crate) fn logins_dir(&self) -> Result<PathBuf> {
         let unknown = "neither XDG_CONFIG_HOME nor HOME says where your logins are: set one to an absolute path";
-        self.sources
-            .config_dir()
+        self.logins_dir
+            .clone()
             .or_else(|| dir_of(&geteuid().as_raw().to_string()))
             .ok_or_else(|| CliError::Usage(unknown.to_owned()))
     }

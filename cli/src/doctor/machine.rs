@@ -4,6 +4,7 @@ use std::env;
 
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::Warning;
+use attic_node_core::sys::service_manager::is_launchd;
 
 use crate::client::Endpoint;
 use crate::format::bytes;
@@ -32,7 +33,7 @@ pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
         .split([',', ' '])
         .any(|exempt| [host, "*", "127.0.0.0/8"].contains(&exempt));
     let remedy = match of_daemon {
-        Some(_) if cfg!(target_os = "macos") => {
+        Some(_) if is_launchd() => {
             format!("Add {host} to `no_proxy` in the Nix daemon's file in /Library/LaunchDaemons.")
         }
         Some(_) => format!("Add {host} to `no_proxy` with `sudo systemctl edit nix-daemon`."),

@@ -2,17 +2,17 @@
 
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::Warning;
-use attic_node_core::nix_conf::{assignments, user_files};
+use attic_node_core::nix_conf::assignments;
 
 use crate::machine::caches::NodeCaches;
 use crate::machine::conf::{FOLLOWED_FILE, Scope};
 use crate::machine::step::Step;
-use crate::machine::{outdated, service};
+use crate::machine::{home, outdated, service};
 
 /// One problem for each file whose plan is not empty, with the command that applies it.
 pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
     let mut scopes = vec![Scope::Included(FOLLOWED_FILE.into()), Scope::of_system()];
-    scopes.extend(user_files().into_iter().next().map(Scope::User));
+    scopes.extend(home::nix_conf().map(Scope::User));
     let mut problems = Vec::new();
     for scope in scopes {
         if scope.read().caches().is_empty() {

@@ -4,7 +4,7 @@ use attic_node_core::nix_conf::assignments;
 
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
-use crate::machine::service::ACCOUNT;
+use crate::machine::service::account;
 use crate::nix::effect::Settings;
 use crate::nix_conf::{NixConf, SettingsBlock};
 
@@ -15,14 +15,14 @@ pub(super) fn excludes_service(settings: &Settings) -> bool {
     }
     let mut entries = settings.list(SETTING).chain(settings.list("trusted-users"));
     !entries.any(|entry| match entry.strip_prefix('@') {
-        Some(group) => output_of(&format!("id -Gn {ACCOUNT}"))
+        Some(group) => output_of(&format!("id -Gn {}", account()))
             .is_some_and(|groups| groups.split(' ').any(|own| own == group)),
-        None => entry == "*" || entry == ACCOUNT,
+        None => entry == "*" || entry == account(),
     })
 }
 
 pub(super) fn add_service(conf: &mut NixConf) {
-    conf.set_last_settings(&BLOCK, &format!("{LINE}{ACCOUNT}\n"));
+    conf.set_last_settings(&BLOCK, &format!("{LINE}{}\n", account()));
 }
 
 pub(super) fn has_service(conf: &NixConf) -> bool {
@@ -42,7 +42,8 @@ pub(crate) fn confirm() -> Result<()> {
         .pop()
         .map_or("nix.conf".to_owned(), |last| last.place);
     Err(CliError::Incomplete(format!(
-        "the Nix daemon does not let the service in: add {ACCOUNT} to `{SETTING}` in {place}, and restart nix-daemon"
+        "the Nix daemon does not let the service in: add {} to `{SETTING}` in {place}, and restart nix-daemon",
+        account()
     )))
 }
 
@@ -50,5 +51,5 @@ const SETTING: &str = "allowed-users";
 const LINE: &str = "extra-allowed-users = ";
 const BLOCK: SettingsBlock = SettingsBlock {
     name: "(user of the service)",
-    is_ours: |line| line.strip_prefix(LINE) == Some(ACCOUNT),
+    is_ours: |line| line.strip_prefix(LINE) == Some(account()),
 };

@@ -313,14 +313,19 @@ fn restart_unit(changes: Changes, name: &str) -> Result<()> {
     })
 }
 
-/// `bootout` returns before the job is gone, and until then `bootstrap` fails.
+/// `bootout` returns before the job is gone, and until then `bootstrap` fails. It may even fail with
+/// "Operation now in progress", so only the job's absence counts.
 fn unload(changes: Changes, job: &str) -> Result<()> {
-    run(changes, &format!("launchctl bootout system/{job}"))?;
+    let line = format!("launchctl bootout system/{job}");
+    if !changes.step(format_args!("run {line}")) {
+        return Ok(());
+    }
+    let _ = output_of(&line);
     let started = Instant::now();
-    while !changes.dry_run && unit::is_job_loaded(job) {
+    while unit::is_job_loaded(job) {
         if started.elapsed() > UNLOAD_MAX {
             return Err(CliError::Incomplete(format!(
-                "launchd has not stopped {job}: run the same command again"
+                "launchd has not stopped {job}: see what `sudo {line}` says, and run the same command again"
             )));
         }
         sleep(Duration::from_millis(100));

@@ -12,7 +12,7 @@ use rustix::process::geteuid;
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
 use crate::machine::config_text;
-use crate::machine::service::{self, ACCOUNT, CONFIG, DATA_DIR};
+use crate::machine::service::{self, CONFIG, DATA_DIR, account};
 use crate::shell::quote;
 use crate::ui::Ui;
 
@@ -68,17 +68,18 @@ pub(crate) fn check_access(dir: &Path) -> Result<()> {
     if !service::owns(dir) || moved_to().is_none() || service::is_from_module() {
         return Ok(());
     }
-    let account = account_id("-u");
+    let user = account_id("-u");
     let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(dir);
-    if account != Some(geteuid().as_raw()) || access(existing, Access::WRITE_OK).is_ok() {
+    if user != Some(geteuid().as_raw()) || access(existing, Access::WRITE_OK).is_ok() {
         return Ok(());
     }
     let name = quote(&dir.display().to_string());
-    let is_foreign = dir.metadata().is_ok_and(|dir| Some(dir.uid()) != account);
+    let is_foreign = dir.metadata().is_ok_and(|dir| Some(dir.uid()) != user);
+    let account = account();
     let remedy = if is_foreign && !is_empty(dir) {
-        format!("if all in it is the node's, run `sudo chown -R {ACCOUNT} {name}`, and then")
+        format!("if all in it is the node's, run `sudo chown -R {account} {name}`, and then")
     } else {
-        format!("let the user {ACCOUNT} enter the directories above it, and run")
+        format!("let the user {account} enter the directories above it, and run")
     };
     Err(CliError::Incomplete(format!(
         "the service cannot write {name}: {remedy} `sudo attic-node install`, which adds it to the unit's ReadWritePaths"
@@ -118,7 +119,8 @@ pub(crate) fn warn_of_other_nodes(ui: &Ui, dir: &Path) {
 pub(super) fn create(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     fs::set_permissions(dir, Permissions::from_mode(0o700))?;
-    let user = account_id("-u").ok_or_else(|| io::Error::other(format!("no user {ACCOUNT}")))?;
+    let user =
+        account_id("-u").ok_or_else(|| io::Error::other(format!("no user {}", account())))?;
     chown(dir, Some(user), account_id("-g"))
 }
 
@@ -173,5 +175,5 @@ fn is_empty(dir: &Path) -> bool {
 }
 
 fn account_id(flag: &str) -> Option<u32> {
-    output_of(&format!("id {flag} {ACCOUNT}"))?.parse().ok()
+    output_of(&format!("id {flag} {}", account()))?.parse().ok()
 }

@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::nix_conf::syntax::is_value;
-use attic_node_core::nix_conf::{system_conf_dir, user_files};
+use attic_node_core::nix_conf::system_conf_dir;
 use serde_json::{Value, json};
 
 use crate::files;
+use crate::machine::home;
 use crate::machine::netrc::Netrc;
 use crate::nix::effect::Settings;
 use crate::nix_conf::SettingsBlock;
@@ -28,7 +29,7 @@ impl NetrcFile {
         let path = settings
             .get("netrc-file")
             .map_or_else(default, PathBuf::from);
-        let own = user_files().into_iter().next().map(NetrcFile::Beside);
+        let own = home::nix_conf().map(NetrcFile::Beside);
         match own.filter(|own| own.path() == path) {
             Some(own) => own,
             None if path == Path::new(DETERMINATE_NETRC) => NetrcFile::Determinate,

@@ -9,6 +9,7 @@ use attic_node_core::config;
 use attic_node_core::data_dir::DataDir;
 use attic_node_core::nix_conf::syntax::lines;
 use attic_node_core::nix_conf::system_conf_dir;
+use attic_node_core::sys::service_manager::is_launchd;
 use attic_node_core::sys::text::decode;
 use attic_store::CacheName;
 use rustix::process::geteuid;
@@ -157,24 +158,38 @@ pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<()> {
     let is_roots = data_dir.metadata().is_ok_and(|dir| dir.uid() == 0);
     if geteuid().is_root() && owns(data_dir) && !is_roots {
         Err(CliError::Incomplete(format!(
-            "{} belongs to the service: start it with `attic-node install`, or use `sudo -u {USER}`",
-            data_dir.display()
+            "{} belongs to the service: start it with `attic-node install`, or use `sudo -u {}`",
+            data_dir.display(),
+            account()
         )))
     } else {
         Ok(())
     }
 }
 
+/// The account that runs the node and the pusher.
+pub(super) fn account() -> &'static str {
+    if is_launchd() { "daemon" } else { USER }
+}
+
+/// The unit and the plist name it to the node.
+pub(crate) fn guest_socket() -> PathBuf {
+    PathBuf::from(if is_launchd() {
+        "/var/run/attic-node.sock"
+    } else {
+        "/run/attic-node/guest.sock"
+    })
+}
+
 /// The home directory of an account, given by name or id.
 pub(crate) fn home_of(user: &str) -> Option<PathBuf> {
-    if cfg!(target_os = "macos") {
-        return Some(Path::new("/Users").join(user));
-    }
     if user.contains(' ') {
         return None;
     }
-    let entry = output_of(&format!("getent passwd -- {user}"))?;
-    entry.split(':').nth(5).map(PathBuf::from)
+    // macOS lacks getent. Its entries have more fields, but also end with the home and the shell.
+    let entry = output_of(&format!("getent passwd -- {user}"))
+        .or_else(|| output_of(&format!("id -P -- {user}")))?;
+    entry.rsplit(':').nth(1).map(PathBuf::from)
 }
 
 pub(super) fn is_packaged() -> bool {
@@ -192,19 +207,7 @@ const MODULE_LINES: &str = "/etc/attic-node/nix.conf";
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
 /// Released versions took this one if the configuration named none.
 const NESTED_DIR: &str = "/var/lib/attic-node/.local/share/attic-node";
-/// The unit and the plist name it to the node.
-pub(crate) const GUEST_SOCKET: &str = if cfg!(target_os = "macos") {
-    "/var/run/attic-node.sock"
-} else {
-    "/run/attic-node/guest.sock"
-};
 pub(super) const USER: &str = "attic-node";
-/// The account that runs the node and the pusher.
-pub(super) const ACCOUNT: &str = if cfg!(target_os = "macos") {
-    "daemon"
-} else {
-    USER
-};
 /// On Debian only this group reaches the Nix daemon.
 pub(super) const NIX_GROUP: &str = "nix-users";
 pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/attic-node";

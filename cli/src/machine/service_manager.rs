@@ -1,8 +1,8 @@
 //! The program that runs the services of this machine.
 
-use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use attic_node_core::sys::service_manager::{is_launchd, is_systemd};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::machine::changes::output_of;
@@ -15,13 +15,10 @@ pub(crate) enum ServiceManager {
 
 impl ServiceManager {
     pub(crate) fn find() -> Option<ServiceManager> {
-        if cfg!(target_os = "macos") {
-            Some(ServiceManager::Launchd)
-        } else {
-            Path::new("/run/systemd/system")
-                .exists()
-                .then_some(ServiceManager::Systemd)
+        if is_systemd() {
+            return Some(ServiceManager::Systemd);
         }
+        is_launchd().then_some(ServiceManager::Launchd)
     }
 }
 

@@ -32,12 +32,16 @@ pub(crate) fn same_command() -> io::Result<Command> {
     Ok(command)
 }
 
-/// Replaces this process by the same command of `user`. Returns only if that fails.
-pub(crate) fn run_again_as(user: u32, group: u32, home: &Path) -> io::Error {
+/// Replaces this process by the same command of `user`, without the variables in `unset`. Returns only
+/// if that fails.
+pub(crate) fn run_again_as(user: u32, group: u32, home: &Path, unset: &[&str]) -> io::Error {
     let mut command = match same_command() {
         Ok(command) => command,
         Err(error) => return error,
     };
+    for variable in unset {
+        command.env_remove(variable);
+    }
     // The Nix daemon may admit only the members of a group, and `Command` would drop them all.
     #[cfg(target_os = "linux")]
     if let Err(error) = switch_thread(user, group, &groups_of(user)) {

@@ -106,6 +106,7 @@ fn unsupported_file_types_are_refused_by_name() {
 }
 
 /// procfs reports size 0 for this non-empty file, which simulates growth during the read.
+#[cfg(target_os = "linux")]
 #[test]
 fn a_file_that_is_longer_than_it_was_is_an_error() {
     let error = dumped(Path::new("/proc/self/status")).unwrap_err();

@@ -49,7 +49,10 @@ pub(crate) fn odd_tree(root: &Path) {
     ] {
         file(root, name, name.as_bytes());
     }
-    file(root, OsStr::from_bytes(b"\xff\xfe not UTF-8"), b"x");
+    // APFS refuses such a name.
+    if cfg!(target_os = "linux") {
+        file(root, OsStr::from_bytes(b"\xff\xfe not UTF-8"), b"x");
+    }
     file(root, OsStr::from_bytes(&[b'n'; 255]), b"longest name");
     for (name, mode) in [
         ("none", 0o444),

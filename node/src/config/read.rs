@@ -10,7 +10,7 @@ use toml::de::{DeTable, DeValue};
 use crate::config::error::{ConfigError, Origin};
 use crate::config::keys::{KEYS, LISTS, single_keys};
 use crate::config::table::{ENV_PREFIX, Key, Preset, Setting, Table, full_name};
-use crate::config::{Layers, Sources};
+use crate::config::{BaseDir, Layers, Sources};
 use crate::sys::text::{decode, odd_space};
 
 /// Finds the line of a span of the file.
@@ -22,7 +22,7 @@ impl Layers {
         let mut layers = Layers::default();
         layers.top.home = sources.env_path("HOME");
         layers.proxies = sources.proxies();
-        layers.default_data_dir = sources.own_dir("XDG_DATA_HOME", ".local/share");
+        layers.default_data_dir = sources.own_dir(BaseDir::DATA);
         if let Some(file) = sources.chosen_file() {
             layers.read_file(&file)?;
             layers.file = Some(file);

@@ -2,6 +2,16 @@
 
 use std::path::Path;
 
+/// Whether systemd runs this machine's services. **Source**: sd_booted(3).
+pub fn is_systemd() -> bool {
+    Path::new("/run/systemd/system").exists()
+}
+
+/// Whether launchd does. It is looked for, not assumed of macOS, so that a stand-in can run on Linux.
+pub fn is_launchd() -> bool {
+    !is_systemd() && Path::new("/bin/launchctl").exists()
+}
+
 /// The command that starts a stopped service.
 pub fn start_command(service: &str) -> String {
     command("start", "kickstart", service)
@@ -13,7 +23,7 @@ pub fn restart_command(service: &str) -> String {
 }
 
 fn command(of_systemd: &str, of_launchd: &str, service: &str) -> String {
-    if !cfg!(target_os = "macos") {
+    if !is_launchd() {
         return format!("sudo systemctl {of_systemd} {service}");
     }
     // nix-darwin gives its jobs this prefix.

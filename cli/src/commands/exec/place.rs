@@ -14,8 +14,8 @@ use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
+use crate::files::is_foreign_to_root;
 use crate::nix::LocalStore;
-use crate::queue::Queue;
 use crate::unattended::run::state_home;
 
 pub(super) struct ExecDir {
@@ -89,8 +89,7 @@ pub(super) fn private_dir(store: &LocalStore, suits: impl Fn(&Path) -> bool) -> 
 }
 
 fn make_private(dir: &Path) -> bool {
-    // Below sudo, HOME may be that of another user.
-    if geteuid().is_root() && !Queue::new(dir).owner().is_ok_and(|owner| owner.is_none()) {
+    if is_foreign_to_root(dir) {
         return false;
     }
     DirBuilder::new()

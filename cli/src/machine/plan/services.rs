@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::machine::config_text::with_setting;
 use crate::machine::facts::Services;
 use crate::machine::hook::{self, HookKind};
+use crate::machine::job_log;
 use crate::machine::observe::Observed;
 use crate::machine::offline::node_config;
 use crate::machine::service::{
@@ -122,6 +123,9 @@ fn purge(observed: &Observed) -> Vec<Step> {
     if facts.has_data_dir || facts.manager.is_none() {
         let kept = data.named_files.clone();
         steps.extend([Step::SaveClusterKey, Step::Purge { kept }]);
+    }
+    if facts.manager == Some(Launchd) {
+        steps.extend(job_log::of_follower().map(Step::Remove));
     }
     for file in &data.named_files {
         steps.push(Step::Warn(format!(
