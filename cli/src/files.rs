@@ -129,6 +129,16 @@ pub(crate) fn is_writable(path: &Path) -> bool {
     })
 }
 
+/// The usual home of root, on macOS or on Linux.
+pub(crate) fn root_home() -> &'static Path {
+    let of_macos = Path::new("/var/root");
+    if of_macos.is_dir() {
+        of_macos
+    } else {
+        Path::new("/root")
+    }
+}
+
 /// Whether this is root, and another user decides what is at `path`, or that cannot be told.
 pub(crate) fn is_foreign_to_root(path: &Path) -> bool {
     geteuid().is_root() && !controller(path).is_ok_and(|user| user.is_none())

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use attic_node_core::config::{BaseDir, Sources};
 use attic_node_core::nix_conf::user_files;
 
-use crate::files::is_foreign_to_root;
+use crate::files::{is_foreign_to_root, root_home};
 use crate::machine::service::{home_of, is_set_up};
 
 /// Corrects where `sources` look for the default configuration and data.
@@ -37,5 +37,5 @@ fn home_instead_of(default: &Path) -> Option<PathBuf> {
     if !is_foreign_to_root(default) || !is_set_up() {
         return None;
     }
-    Some(home_of("root").unwrap_or_else(|| "/root".into()))
+    Some(home_of("root").unwrap_or_else(|| root_home().to_owned()))
 }

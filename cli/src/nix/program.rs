@@ -10,6 +10,8 @@ use attic_node_core::sys::redact::redact;
 use rustix::process::{Pid, Signal, kill_process};
 use thiserror::Error;
 
+use crate::files::{is_foreign_to_root, root_home};
+
 /// Nix gave no answer.
 #[derive(Debug, Error)]
 pub(crate) enum RunError {
@@ -32,6 +34,11 @@ pub(crate) fn nix_command(program: &str) -> Command {
         Command::new(Path::new("/nix/var/nix/profiles/default/bin").join(program))
     };
     command.stdin(Stdio::null());
+    // Under sudo that keeps these, Nix would leave files of root in the user's cache, and then fail for that user.
+    let cache = env::var_os("XDG_CACHE_HOME").or_else(|| env::var_os("HOME"));
+    if cache.is_some_and(|dir| is_foreign_to_root(Path::new(&dir))) {
+        command.env("XDG_CACHE_HOME", root_home().join(".cache"));
+    }
     command
 }
 
