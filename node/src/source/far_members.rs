@@ -64,6 +64,10 @@ impl FarMembers {
         if members.is_empty() || !members.iter().all(|node| self.is_far_and_slow(node)) {
             return None;
         }
+        // `bypass` has weighed that cache against the members already.
+        if is_upstream(&self.context.local, cache, &path.info) {
+            return None;
+        }
         let public = self.public_caches.signer(cache, &path.info).await?;
         if !path.nar.comes_whole().await {
             return None;
