@@ -432,7 +432,7 @@ impl Inner {
     }
 
     /// Bytes of NARs protected by pins or the eviction guard.
-    pub(crate) fn pinned_bytes(&self) -> Result<u64> {
+    pub(crate) fn protected_bytes(&self) -> Result<u64> {
         let evictable: PathSet = self
             .eviction_order(|_| false)?
             .into_iter()

@@ -62,7 +62,7 @@ impl Store {
         let derived = self.inner.size.derived.load(Ordering::Relaxed);
         let room = pressure.start.saturating_sub(derived);
         if len > room / 8 {
-            Ok(room.saturating_sub(self.inner.pinned_bytes()?))
+            Ok(room.saturating_sub(self.inner.protected_bytes()?))
         } else {
             Ok(room)
         }
@@ -78,8 +78,8 @@ impl Store {
     }
 
     /// Bytes of the NARs that pins and the eviction guard protect. Scans all paths.
-    pub fn pinned_bytes(&self) -> Result<u64> {
-        self.inner.pinned_bytes()
+    pub fn protected_bytes(&self) -> Result<u64> {
+        self.inner.protected_bytes()
     }
 
     /// The size of the store's file system and its free space, in bytes.

@@ -170,7 +170,7 @@ impl Space {
             Some(known) if known.is_fresh(usage.pack_bytes) => known.bytes,
             Some(_) | None => {
                 let begun = Instant::now();
-                let bytes = self.store.pinned_bytes()? + usage.derived_bytes;
+                let bytes = self.store.protected_bytes()? + usage.derived_bytes;
                 self.state.lock().protected = Some(Protected {
                     bytes,
                     pack_bytes: usage.pack_bytes,
