@@ -30,14 +30,31 @@ pub(super) struct Needs<'a> {
     pub(super) served: Vec<(&'a CacheView, PathInfo)>,
     /// References that must come from another substituter.
     pub(super) unserved: Vec<StorePath>,
+    /// Whether the node leaves some paths to a public cache.
+    has_left_paths: bool,
 }
 
 impl<'a> Needs<'a> {
     /// For a path that the node leaves to a public cache, Nix is meant to get a miss.
     pub(super) fn add(&mut self, cache: &'a CacheView, served: &Served) {
-        if served.left_to.is_none() {
+        if served.left_to.is_some() {
+            self.has_left_paths = true;
+        } else {
             self.served.push((cache, served.info.clone()));
         }
+    }
+
+    /// The cache that serves all the paths, if there is one.
+    fn only_cache(&self) -> Option<&CacheView> {
+        if self.has_left_paths || !self.unserved.is_empty() {
+            return None;
+        }
+        let (first, _) = self.served.first()?;
+        let has_all = self
+            .served
+            .iter()
+            .all(|(cache, _)| cache.name == first.name);
+        has_all.then_some(*first)
     }
 }
 
@@ -119,7 +136,7 @@ impl Comparison<'_> {
         let Some(url) = &answer.nar_url else {
             return (age < self.seconds(MISS_TTL)).then(|| self.remembered_miss(&info.path));
         };
-        if age >= self.seconds("narinfo-cache-positive-ttl") {
+        if age >= self.seconds(HIT_TTL) {
             return None;
         }
         let substituter = self.client.endpoint().cache_url(&cache.name)?;
@@ -132,11 +149,7 @@ impl Comparison<'_> {
             return None;
         };
         let title = format!("Nix remembers an outdated answer for {}", info.path.name());
-        Some(Error.of(
-            title,
-            difference,
-            format!("Run {}.", self.fresh_copy(&info.path)),
-        ))
+        Some(Error.of(title, difference, format!("Run {}.", self.fresh_fetch())))
     }
 
     fn ask_nix(&self) -> Result<Option<Problem>, RunError> {
@@ -245,7 +258,7 @@ impl Comparison<'_> {
         let remedy = format!(
             "Wait {} at most, or run {}.",
             span(self.seconds(MISS_TTL)),
-            self.fresh_copy(path)
+            self.fresh_fetch()
         );
         Error.of(
             format!("Nix remembers a miss for {}", path.name()),
@@ -254,16 +267,26 @@ impl Comparison<'_> {
         )
     }
 
-    /// The command that fetches a path whatever Nix remembers.
-    fn fresh_copy(&self, path: &StorePath) -> String {
-        let url = self
-            .served(path)
-            .and_then(|(cache, _)| self.client.endpoint().cache_url(&cache.name));
-        format!(
-            "`nix --extra-experimental-features nix-command copy --refresh --from {} {}`",
-            url.unwrap_or_default(),
-            full(path)
-        )
+    /// The command that fetches the paths whatever Nix remembers.
+    fn fresh_fetch(&self) -> String {
+        // Any user may do this. With recursion, Nix would ask the cache for the references that are
+        // here already, and fail at those that only a public cache has.
+        if self.needs.served.len() <= COPIED_MAX
+            && let Some(cache) = self.needs.only_cache()
+            && let Some(url) = self.client.endpoint().cache_url(&cache.name)
+        {
+            let paths = arguments(self.needs.served.iter().map(|(_, info)| &info.path));
+            return format!(
+                "`nix --extra-experimental-features nix-command copy --refresh --no-recursive --from {url} {paths}`"
+            );
+        }
+        let sudo = if daemon_ignores_netrc() {
+            "sudo -i "
+        } else {
+            ""
+        };
+        let roots = arguments(self.needs.roots.iter());
+        format!("`{sudo}nix-store --realise --option {MISS_TTL} 0 --option {HIT_TTL} 0 {roots}`")
     }
 
     fn served(&self, path: &StorePath) -> Option<&(&CacheView, PathInfo)> {
@@ -344,12 +367,22 @@ fn messages(mut command: Command) -> Result<String, RunError> {
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
+fn arguments<'a>(paths: impl Iterator<Item = &'a StorePath>) -> String {
+    let mut words: Vec<String> = paths.map(full).collect();
+    words.sort();
+    words.dedup();
+    words.join(" ")
+}
+
 pub(super) fn full(path: &StorePath) -> String {
     path.full(&StoreDir::default())
 }
 
 pub(super) const NAMED_MAX: usize = 5;
 pub(super) const MISS_TTL: &str = "narinfo-cache-negative-ttl";
+const HIT_TTL: &str = "narinfo-cache-positive-ttl";
+/// More paths make a command too long to copy from a terminal.
+const COPIED_MAX: usize = 20;
 const KEYS: &str = "trusted-public-keys";
 /// **Source**: `printMissing` in Nix's `shared.cc`.
 const WILL_BUILD: &str = "will be built";

@@ -3,6 +3,7 @@
 use std::fs;
 
 use testnet::node::TestNode;
+use testnet::sys::temp_dir;
 
 use crate::workstation::{Workstation, derivation};
 
@@ -154,14 +155,40 @@ fn an_outdated_answer_is_named_with_a_command_that_helps() {
     builder.run_ok("attic-node rm main result");
     push();
     user.run(&format!("nix-store --realise {path}")).fails();
+    follow_remedy(&user, &path, "outdated answer");
+}
+
+#[test]
+fn the_remedy_for_a_remembered_miss_works_with_a_reference_from_another_cache() {
+    let (_node, builder, user) = office();
+    let library = builder.run_ok("echo lib > lib; nix-store --add lib").stdout;
+    let library = library.trim();
+    let folder = temp_dir();
+    let other = format!("file://{}", folder.path().display());
+    builder.run_ok(&format!("nix copy --to {other} {library}"));
+    user.run_ok(&format!(
+        "echo 'extra-substituters = {other}' >> .config/nix/nix.conf"
+    ));
+    // The user lacks the library the first time, and has it the second.
+    for name in ["first", "second"] {
+        let script = format!("echo ${{builtins.storePath {library}}} > $out");
+        let path = builder.build(name, &script);
+        user.run(&format!("nix-store --realise {path}")).fails();
+        builder.run_ok("attic-node push main --no-closure result");
+        follow_remedy(&user, &path, "remembers a miss");
+    }
+}
+
+#[track_caller]
+fn follow_remedy(user: &Workstation, path: &str, problem: &str) {
     let report = user
         .run(&format!("attic-node doctor {path}"))
         .exits_with(1)
-        .prints("outdated answer");
+        .prints(problem);
     let remedy = report
         .stdout
         .split('`')
-        .find(|span| span.starts_with("nix "));
+        .find(|span| span.starts_with("nix"));
     user.run_ok(remedy.unwrap());
     user.run_ok(&format!("test -e {path}"));
 }
