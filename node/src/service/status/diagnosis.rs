@@ -15,7 +15,7 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::metrics::Origin;
-use crate::resolve::OwnPaths;
+use crate::resolve::{OwnPaths, RemotePath};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::own_builds;
@@ -60,7 +60,7 @@ pub(crate) async fn diagnose(
                 (None, _) | (_, OwnPaths::Served) => None,
             };
             found.map(|path| Served {
-                from: in_words(path.origin).to_owned(),
+                from: in_words(origin_of_nar(&path)).to_owned(),
                 is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
                 is_in_own_store: path.origin == Origin::Local,
                 info: path.info,
@@ -233,6 +233,15 @@ fn out_of_reach(cluster: &Cluster, node: NodeId) -> Option<String> {
         format!("seen by {}", cluster.name_of(context.seen_by(&node)?))
     };
     Some(format!("{} ({reason})", cluster.name_of(node)))
+}
+
+/// An upstream may deliver the NAR of a path that was found at a far member.
+fn origin_of_nar(path: &RemotePath) -> Origin {
+    if path.nar.spec().key.origin == Origin::Upstream {
+        Origin::Upstream
+    } else {
+        path.origin
+    }
 }
 
 fn in_words(origin: Origin) -> &'static str {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
+use attic_node_core::api::diagnosis::Diagnosis;
 use tempfile::TempDir;
 use testnet::cluster::Network;
 use testnet::http::Request;
@@ -10,7 +11,7 @@ use testnet::nginx::Nginx;
 use testnet::nix::{KeyPair, NixClient};
 use testnet::node::TestNode;
 use testnet::program::{self, until};
-use testnet::sys::temp_dir;
+use testnet::sys::{hash_part, temp_dir};
 
 use super::{LONG_DEADLINE, noise};
 
@@ -24,6 +25,7 @@ struct World {
     laptop: Machine,
     colleague: Machine,
     server: Nginx,
+    server_host: usize,
     /// That of the public cache.
     key: KeyPair,
     /// The files of the public cache, and the laptop's nix.conf.
@@ -34,6 +36,11 @@ struct World {
 impl World {
     /// `mesh` continues that section for the colleague.
     fn new(mesh: &str) -> World {
+        World::with_laptop(mesh, |_, _| String::new())
+    }
+
+    /// `tables` makes more of the laptop's configuration from the public cache's URL and key.
+    fn with_laptop(mesh: &str, tables: impl Fn(&str, &str) -> String) -> World {
         let mut network = Network::new();
         let [home, office, public] = [(); 3].map(|()| network.add_host());
         network.delay(office, Duration::from_millis(40), 0);
@@ -46,7 +53,8 @@ impl World {
             .place(public)
             .enter(|| Nginx::serve_at(ip, dir.path()));
         let env = [("NIX_CONF_DIR", dir.path().to_str().unwrap())];
-        let mut laptop = Machine::start(&network, home, &key, "", &env);
+        let tables = tables(&server.url(), &key.public);
+        let mut laptop = Machine::start(&network, home, &key, &tables, &env);
         let colleague = Machine::start(&network, office, &key, mesh, &[]);
         laptop.join(&colleague);
         let urls = format!("{} {}", laptop.node.url("main"), server.url());
@@ -59,6 +67,7 @@ impl World {
             laptop,
             colleague,
             server,
+            server_host: public,
             key,
             dir,
             network,
@@ -218,6 +227,30 @@ fn the_node_serves_whenever_nix_may_not_get_the_path_from_the_public_cache() {
         200,
         "the public cache is down"
     );
+}
+
+#[test]
+fn an_upstream_is_the_source_while_it_is_quick_and_nix_is_never_sent_there() {
+    let mut world = World::with_laptop("", |url, key| {
+        format!("[[upstream]]\nurl = '{url}'\npublic-keys = ['{key}']")
+    });
+    let [early, late] = ["early-1.0", "late-1.0"].map(|name| {
+        let path = world.install(&world.colleague.nix, name, LEN);
+        world.publish(&world.colleague.nix, &path);
+        path
+    });
+    let unpublished = world.install(&world.colleague.nix, "unpublished-1.0", LEN);
+    world.until_found(&unpublished);
+    let route = format!("caches/main/diagnosis/{}", hash_part(&early));
+    until("the upstream to go before the colleague", || {
+        let served = world.laptop.node.api_get::<Diagnosis>(&route).served;
+        served.is_some_and(|served| served.from == "an upstream")
+    });
+
+    world
+        .network
+        .delay(world.server_host, Duration::from_secs(1), 0);
+    assert!(world.is_served(&late));
 }
 
 #[test]
