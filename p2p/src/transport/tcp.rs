@@ -183,7 +183,12 @@ fn prepare(
     {
         static LOGGED: Once = Once::new();
         LOGGED.call_once(|| {
-            tracing::info!(%name, %error, "cannot choose this congestion control: the system's is used");
+            // Many systems lack the default, while another name may be mistyped.
+            if &*name == "bbr" {
+                tracing::info!(%error, "cannot choose BBR: the system's congestion control is used");
+            } else {
+                tracing::warn!(%name, %error, "cannot choose mesh.congestion-control: the system's is used");
+            }
         });
     }
     let loss = addresses.loss_of(stream.local_addr()?);
