@@ -183,8 +183,9 @@ impl Exchange {
 
     /// Whether the link to a peer is so slow that deltas save time.
     pub(crate) fn is_slow(&self, node: &NodeId) -> bool {
+        let is_wireless = || (self.0.is_wireless)(self.0.me) || (self.0.is_wireless)(*node);
         self.speed(node)
-            .is_some_and(|speed| speed.is_slow(Instant::now()))
+            .is_some_and(|speed| speed.is_slow(is_wireless, Instant::now()))
     }
 
     /// The speed of the connection to a peer, if there is one.
@@ -192,9 +193,7 @@ impl Exchange {
         let status = self.0.parts.network.status();
         let peer = status.peer(node)?;
         let round_trip = peer.least_rtt.unwrap_or_default();
-        let mut speed = self.links().to(*node).speed(peer.since, round_trip);
-        speed.is_wireless = (self.0.is_wireless)(self.0.me) || (self.0.is_wireless)(*node);
-        Some(speed)
+        Some(self.links().to(*node).speed(peer.since, round_trip))
     }
 
     /// Number of bans since startup.

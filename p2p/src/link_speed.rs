@@ -1,7 +1,8 @@
 //! The one estimate of how fast a peer's link is. Pure: time is an argument.
 //!
 //! A link is *slow* if deltas save time on it, and *outrun* if a rival takes a quarter of its time.
-//! The chunk scheduler has a [goodput](crate::peer_stats) of its own, which includes the round trips.
+//! The chunk scheduler has a [goodput](crate::peer_stats) of its own. That one sizes its requests,
+//! so it includes the round trips, rises faster than it falls, and exists for the bucket too.
 
 use std::time::{Duration, Instant};
 
@@ -26,8 +27,6 @@ pub struct Answer {
 /// Measured by plain frames alone, since a delta may have waited for a processor.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkSpeed {
-    /// Whether either end is on Wi-Fi.
-    pub is_wireless: bool,
     /// The least one of the connection.
     pub(crate) round_trip: Duration,
     plain: Throughput,
@@ -75,13 +74,13 @@ impl LinkSpeed {
     ///
     /// A busy machine makes a link look slow, and deltas would never correct that. So a low rate
     /// counts only for a while, after which a near link gets plain frames again.
-    pub fn is_slow(&self, now: Instant) -> bool {
+    pub fn is_slow(&self, is_wireless: impl FnOnce() -> bool, now: Instant) -> bool {
         let is_current = self.has_answered_within(SLOW_FOR, now)
             && self.delta_time < DELTA_TIME_FACTOR * self.time_for(MEMORY_LEN);
         match self.rate() {
             Some(FAST_RATE..) => false,
             Some(_) if is_current => true,
-            Some(_) | None => self.is_wireless || self.round_trip >= FAR_ROUND_TRIP,
+            Some(_) | None => self.round_trip >= FAR_ROUND_TRIP || is_wireless(),
         }
     }
 
@@ -155,6 +154,7 @@ mod tests {
 
     struct Line {
         speed: LinkSpeed,
+        is_wireless: bool,
         now: Instant,
     }
 
@@ -164,8 +164,11 @@ mod tests {
                 round_trip,
                 ..LinkSpeed::default()
             };
-            let now = Instant::now();
-            Line { speed, now }
+            Line {
+                speed,
+                is_wireless: false,
+                now: Instant::now(),
+            }
         }
 
         /// Receives mebibytes that were asked for at once.
@@ -197,7 +200,7 @@ mod tests {
         }
 
         fn is_slow(&self) -> bool {
-            self.speed.is_slow(self.now)
+            self.speed.is_slow(|| self.is_wireless, self.now)
         }
     }
 
@@ -205,7 +208,7 @@ mod tests {
     fn a_far_or_wireless_link_is_slow_until_it_is_measured() {
         let mut wireless = Line::new(Duration::ZERO);
         assert!(!wireless.is_slow());
-        wireless.speed.is_wireless = true;
+        wireless.is_wireless = true;
         for mut line in [Line::new(FAR), wireless] {
             assert!(line.is_slow());
             line.receive(1, 300, false);
@@ -219,7 +222,7 @@ mod tests {
         let mut line = Line::new(Duration::ZERO);
         line.receive(1, 40, false);
         assert!(line.is_slow());
-        assert!(!line.speed.is_slow(line.now + SLOW_FOR));
+        assert!(!line.speed.is_slow(|| false, line.now + SLOW_FOR));
         line.receive(4, 1000, false);
         assert!(!line.is_slow());
         line.receive(4, 40, false);

@@ -212,6 +212,9 @@ impl PieceFetcher {
     /// Looks for a base, the first time that a member's link is slow. A near link shows that only
     /// once it is used, so this may be at any piece.
     async fn seek_base(&self) {
+        if self.decoder.initialized() {
+            return;
+        }
         let members = self.members.lock().clone();
         if let Some(bases) = &self.bases
             && members.iter().any(|member| member.link.is_slow())
