@@ -65,6 +65,13 @@ impl ClusterContext {
             .map(|peer| peer.tier)
     }
 
+    /// The time of the latest ping to a member; zero if there was none.
+    pub(crate) fn round_trip(&self, node: &NodeId) -> Duration {
+        let status = self.network.status();
+        let latest = status.peer(node).and_then(|peer| peer.rtt);
+        latest.unwrap_or_default()
+    }
+
     /// A peer that has lately been connected to a member that this node does not reach.
     pub(crate) fn seen_by(&self, node: &NodeId) -> Option<NodeId> {
         self.sightings

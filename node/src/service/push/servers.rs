@@ -83,18 +83,13 @@ impl Findings {
 
 impl Question {
     async fn ask(self, patience: Duration) -> (String, ServerState) {
-        let round_trip = self.round_trip().unwrap_or_default();
+        let round_trip = self.context.round_trip(&self.server);
         let limit = patience + (2 * round_trip).min(DELAY_MAX);
         let state = match timeout(limit, self.context.call(self.server, self.request)).await {
             Ok(Ok(answers)) if is_refusal(&answers) => ServerState::Full,
             _ => ServerState::Copying,
         };
         (self.name, state)
-    }
-
-    fn round_trip(&self) -> Option<Duration> {
-        let status = self.context.network.status();
-        status.peer(&self.server)?.rtt
     }
 }
 

@@ -72,9 +72,7 @@ impl StoreLink {
     }
 
     pub(super) fn round_trip(&self) -> Duration {
-        let status = self.context.network.status();
-        let latest = status.peer(&self.node).and_then(|peer| peer.rtt);
-        latest.unwrap_or_default().min(ROUND_TRIP_MAX)
+        self.context.round_trip(&self.node).min(ROUND_TRIP_MAX)
     }
 
     pub(super) fn is_slow(&self) -> bool {
