@@ -222,7 +222,7 @@ pub struct BaseDir {
 }
 
 impl BaseDir {
-    /// Those of the configuration and of the data.
+    /// The directories of the configuration and of the data.
     pub const ALL: [BaseDir; 2] = [BaseDir::CONFIG, BaseDir::DATA];
     const CONFIG: BaseDir = BaseDir {
         variable: "XDG_CONFIG_HOME",

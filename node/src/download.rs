@@ -148,8 +148,10 @@ impl Downloads {
 
     /// Whether a NAR for a client fits beside all others that are in the spool.
     pub(crate) async fn has_room(&self, spec: &DownloadSpec) -> bool {
-        let keep_as = spec.keep_as.filter(|_| self.storage.keeps(spec));
-        let spec = DownloadSpec { keep_as, ..*spec };
+        let mut spec = *spec;
+        if !self.storage.keeps(&spec) {
+            spec.keep_as = None;
+        }
         self.has_room_beside_others(&spec).await
     }
 

@@ -56,7 +56,7 @@ impl PeerSpeed {
         self.window = (self.window / 2).clamp(WINDOW_FIRST / 2, WINDOW_FIRST);
     }
 
-    /// Those of the `groups` of logs whose tips (last segments) to ask for in one request: all, unless
+    /// The `groups` of logs whose tips (last segments) to ask for in one request: all, unless
     /// the window is below its first size. Both sets have a bit for each group.
     pub(super) fn some_of(&self, groups: u64) -> u64 {
         (0..GROUPS)

@@ -1,4 +1,4 @@
-//! What a watch of a directory waits for, and what it reports.
+//! The changes that a watch of a directory waits for, and its events.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
@@ -17,5 +17,5 @@ pub(crate) struct Events {
     pub(crate) missed_since: Option<u64>,
 }
 
-/// What Nix appends to a store path for the name of its lock file.
+/// The suffix of a store path's lock file.
 pub(super) const LOCK_SUFFIX: &str = ".lock";

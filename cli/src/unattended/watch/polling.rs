@@ -20,7 +20,7 @@ pub(crate) struct PollingWatch {
     next_look: Instant,
 }
 
-/// What the last look has found.
+/// The state of the directory at the last poll.
 #[derive(Debug)]
 enum Seen {
     Files { stamps: Vec<Stamp>, at: u64 },

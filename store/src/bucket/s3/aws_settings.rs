@@ -19,7 +19,7 @@ use aws_credential_types::Credentials as Key;
 use aws_credential_types::provider::ProvideCredentials;
 use aws_credential_types::provider::error::CredentialsError as SdkError;
 
-/// What the environment and the user's files say. It has secrets, and so no `Debug`.
+/// The settings from the environment and the user's files. They have secrets, and so no `Debug`.
 pub enum AwsSettings {
     /// The environment has a key.
     Key {

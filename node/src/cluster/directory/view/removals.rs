@@ -1,4 +1,4 @@
-//! What removes a path, and what keeps it: tombstones, uses and pins.
+//! The tombstones, uses and pins of paths.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What members and tokens may do.
+//! The rights of members and tokens.
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::certificate::Certificate;
