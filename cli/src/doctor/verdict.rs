@@ -15,6 +15,7 @@ use attic_store::{PathInfo, Signature, StoreDir, StorePath, TrustedKeys};
 use crate::client::Client;
 use crate::doctor::prove;
 use crate::format::span;
+use crate::machine::conf::sudo_user;
 use crate::machine::narinfo_cache::{NixMemory, Remembered};
 use crate::nix::LocalStore;
 use crate::nix::effect::{Settings, daemon_ignores_netrc};
@@ -273,6 +274,7 @@ impl Comparison<'_> {
         // here already, and fail at those that only a public cache has.
         if self.needs.served.len() <= COPIED_MAX
             && let Some(cache) = self.needs.only_cache()
+            && cache.public
             && let Some(url) = self.client.endpoint().cache_url(&cache.name)
         {
             let paths = arguments(self.needs.served.iter().map(|(_, info)| &info.path));
@@ -280,7 +282,7 @@ impl Comparison<'_> {
                 "`nix --extra-experimental-features nix-command copy --refresh --no-recursive --from {url} {paths}`"
             );
         }
-        let sudo = if daemon_ignores_netrc() {
+        let sudo = if sudo_user().is_some() || daemon_ignores_netrc() {
             "sudo -i "
         } else {
             ""
