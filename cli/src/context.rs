@@ -14,7 +14,7 @@ use crate::args::unattended::QueueDirArgs;
 use crate::client::tls::Authorities;
 use crate::client::{Client, Endpoint, Owner, RetryPolicy, ServicePort, Token, reachable};
 use crate::exit::{CliError, Result};
-use crate::logins::StoredLogin;
+use crate::logins::{Logins, StoredLogin};
 use crate::machine::{home, service};
 use crate::ui::Ui;
 
@@ -25,7 +25,7 @@ mod shell;
 pub(crate) struct Context {
     pub(crate) ui: Ui,
     pub(crate) sources: Sources,
-    /// It may be that of the user who ran sudo, if that user has one.
+    /// It may be that of the user who ran sudo, if that user has logins.
     logins_dir: Option<PathBuf>,
     args: GlobalArgs,
     reads_token_variable: bool,
@@ -52,7 +52,7 @@ impl Context {
             env,
             flags,
         };
-        let existing = sources.config_dir().filter(|dir| dir.exists());
+        let existing = sources.config_dir().filter(|dir| Logins::exist_in(dir));
         home::use_own_defaults(&mut sources);
         let logins_dir = existing.or_else(|| sources.config_dir());
         Context {

@@ -43,6 +43,10 @@ pub(crate) struct StoredLogin {
 }
 
 impl Logins {
+    pub(crate) fn exist_in(dir: &Path) -> bool {
+        dir.join(FILE).exists()
+    }
+
     /// A file that this user cannot reach, as in the home of another, counts as missing.
     pub(crate) fn read(dir: &Path) -> Result<Logins> {
         let file = dir.join(FILE);

@@ -63,9 +63,11 @@ fn beside_a_service_root_takes_no_defaults_from_a_users_home() {
     // Its check fails with a Nix before 2.10, which goes on reading her nix.conf.
     sudo("use other");
     machine.root_ok("grep /other /root/.config/nix/nix.conf");
-    machine.root_ok("rm -r /home/alice/.config/attic-node");
+    machine.root_ok("rm /home/alice/.config/attic-node/logins.toml");
     sudo("login service http://127.0.0.1:7745").succeeds();
-    machine.user("mkdir .config/attic-node").succeeds();
+    machine
+        .user("/mnt/attic-node login home http://127.0.0.1:7755")
+        .succeeds();
     sudo("cache info service:other").succeeds();
     assert_eq!(printed(machine.root("find /home/alice -user root")), "");
 }
