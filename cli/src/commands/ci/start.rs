@@ -200,7 +200,7 @@ async fn set_up(
     Ok(())
 }
 
-/// The job's cache and those of `--pull`. A job that pushes nothing makes do with one of them.
+/// The job's cache and those of `--pull`. With `--allow-read-only`, it makes do with those that it can read.
 async fn readable_caches(
     ui: &Ui,
     job: &Job,
@@ -215,8 +215,14 @@ async fn readable_caches(
         }
         match look_up(&client, job, name).await {
             Ok(cache) => caches.push(cache),
-            Err(error) if job.is_read_only => errors.push((name, error)),
-            Err(error) => return Err(error),
+            Err(error) if *name == job.cache && !job.is_read_only => return Err(error),
+            Err(error) if args.allow_read_only => errors.push((name, error)),
+            Err(error) => {
+                return Err(CliError::Incomplete(format!(
+                    "this job cannot read \"{name}\": {}; check the name after --pull, and the rights of the job's token or ticket",
+                    chain(&error)
+                )));
+            }
         }
     }
     if caches.is_empty() {

@@ -589,14 +589,15 @@ fn a_job_fetches_from_further_caches_and_pushes_only_to_its_own() {
         assert!(!site.has(&app));
         assert_eq!(settings(), before);
     }
-    runner
-        .root(&format!(
-            "{}; attic-node ci start main --pull mistyped",
-            site.variables(true)
-        ))
-        .fails()
-        .prints("mistyped");
-    assert_eq!(settings(), before);
+    for variables in [site.variables(true), site.variables(false)] {
+        let start = format!("{variables}; attic-node ci start main --pull mistyped");
+        runner.root(&start).fails().prints("mistyped");
+        assert_eq!(settings(), before);
+        runner
+            .root_ok(&format!("{start} --allow-read-only; attic-node ci finish"))
+            .prints("cannot read \"mistyped\"")
+            .prints("pushes each build");
+    }
 }
 
 #[test]
