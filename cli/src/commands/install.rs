@@ -297,6 +297,7 @@ fn note_node_by_hand(ui: &Ui) {
     }
     let mut homes: Vec<PathBuf> = env::home_dir().into_iter().collect();
     homes.extend(sudo_user().and_then(|user| service::home_of(&user)));
+    homes.dedup();
     for home in homes {
         let data = DataDir::new(home.join(".local/share/attic-node"));
         if service::has_node(data.root()) {

@@ -260,7 +260,7 @@ impl Run {
                     Ok(ended) => ended.map(drop),
                     Err(_) => Err(CliError::Incomplete(format!(
                         "not all pushed within {}",
-                        span(limit.as_secs())
+                        span(limit.as_secs_f64().round() as u64)
                     ))),
                 }
             })

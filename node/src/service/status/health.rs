@@ -255,12 +255,12 @@ fn keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
         let remedy = "Raise `store.size-cap`, free disk space, or remove paths.";
         return Some(Warning.of(
             title,
-            format!("{} are missing", cluster.paths_without_room),
+            format!("it lacks {}", cluster.paths_without_room),
             remedy,
         ));
     }
     let title = "This member does not keep all paths yet";
-    let detail = format!("{} are missing", cluster.paths_not_kept);
+    let detail = format!("it lacks {}", cluster.paths_not_kept);
     let remedy = "It fetches them while a member that has them is on.";
     (cluster.paths_not_kept > 0).then(|| Notice.of(title, detail, remedy))
 }
