@@ -44,11 +44,19 @@ struct PromiserState {
     /// The paths that are being fetched or checked.
     working: BTreeSet<(CacheId, Build)>,
     /// Builds whose fetch has failed. They are refused for a while, so that the next member is asked.
-    failed: Recent<(CacheId, Build), Answer>,
+    failed: Recent<(CacheId, Build), FailedFetch>,
     checked: Recent<NarHash, ()>,
 }
 
-/// What a request for one path takes.
+#[derive(Clone)]
+struct FailedFetch {
+    answer: Answer,
+    nar: NarHash,
+    /// The holders that were connected when it began.
+    holders: Vec<NodeId>,
+}
+
+/// The work that a request for one path takes.
 enum Task {
     Answer(Answer),
     /// The path is stored and checked.
@@ -305,10 +313,10 @@ impl Promiser {
         build: Build,
         other: Option<PathRow>,
     ) -> Result<Task, StoreError> {
-        if let Some(answer) = self.state.lock().failed.find(&(cache.id, build), now())
-            && request.is_due
+        if request.is_due
+            && let Some(answer) = self.recent_refusal(cache.id, build)
         {
-            return Ok(Task::Answer(*answer));
+            return Ok(Task::Answer(answer));
         }
         let view = &self.context.view;
         let record = match other {
@@ -345,6 +353,15 @@ impl Promiser {
             (Step::Fetch, Some(work), Some(record)) => Task::Fetch(work, record),
             _ => Task::Answer(Answer::Declined),
         })
+    }
+
+    /// The answer for a build whose fetch has just failed, unless it has a new holder. That may be a CI
+    /// job, which cannot wait.
+    fn recent_refusal(&self, id: CacheId, build: Build) -> Option<Answer> {
+        let failed = self.state.lock().failed.find(&(id, build), now())?.clone();
+        let holders = self.paths.finder.holders(&failed.nar);
+        let has_tried_all = holders.iter().all(|node| failed.holders.contains(node));
+        has_tried_all.then_some(failed.answer)
     }
 
     fn file_size(&self, row: &PathRow) -> Result<u64, StoreError> {
@@ -423,6 +440,7 @@ impl Work {
         };
         drop(begins);
         let hash = record.info.nar_hash;
+        let holders = paths.finder.holders(&hash);
         let nar = paths.nar(&cache, record);
         let has_room = paths.downloads.can_keep(&nar.spec()).await;
         // The handle keeps the path from being evicted until it is promised. A download logs its failure.
@@ -442,7 +460,12 @@ impl Work {
         } else {
             Answer::NoRoom
         };
-        state.lock().failed.keep(key, answer, 1, now());
+        let failed = FailedFetch {
+            answer,
+            nar: hash,
+            holders,
+        };
+        state.lock().failed.keep(key, failed, 1, now());
     }
 
     async fn promise(&self, cache: SharedCache) -> bool {
