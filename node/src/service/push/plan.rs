@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_p2p::ids::CacheId;
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::NarTag;
 use attic_store::chunker::{CHUNK_LEN_MAX, ChunkerParams};
@@ -168,7 +168,8 @@ fn split<'a>(
     let store = &services.local.store;
     let of_job = services
         .shared(cache)
-        .filter(|(_, cluster)| cluster.members.files.is_temporary());
+        .filter(|(_, cluster)| cluster.members.files.is_temporary())
+        .map(|(shared, cluster)| (shared.id, servers_on(&cluster, shared.id), cluster));
     let mut paths = Split::default();
     for path in &plan.paths {
         let row = store.path(&plan.cache, &path.hash)?;
@@ -177,9 +178,9 @@ fn split<'a>(
             paths.absent.push(path);
         } else if is_stored && (!recheck || store.recheck(&path.nar_hash)?) {
             paths.present.push(path);
-        } else if let Some((shared, cluster)) = &of_job
+        } else if let Some((id, servers, cluster)) = &of_job
             && !plan.recheck
-            && is_with_members(cluster, shared.id, path)
+            && is_with_members(cluster, *id, servers, path)
         {
             paths.with_members.push(path);
         } else {
@@ -189,9 +190,16 @@ fn split<'a>(
     Ok(paths)
 }
 
+fn servers_on(cluster: &Cluster, cache: CacheId) -> Vec<NodeId> {
+    let members = cluster.owners.promises.copy_counter(cache).members;
+    let servers = members.servers().iter().copied();
+    servers.filter(|node| members.is_on(*node)).collect()
+}
+
 /// Whether a CI job's node could fetch this build now, from the bucket or a member that outlasts it.
-/// A job that had to build a path because its holders are off still pushes it.
-fn is_with_members(cluster: &Cluster, cache: CacheId, path: &PlanPath) -> bool {
+/// A job that had to build a path because its holders are off still pushes it. Beside `servers`, no
+/// other member counts: a laptop may close before they have their copy.
+fn is_with_members(cluster: &Cluster, cache: CacheId, servers: &[NodeId], path: &PlanPath) -> bool {
     let view = &cluster.view;
     let Some(record) = view.path(cache, &path.hash) else {
         return false;
@@ -199,7 +207,10 @@ fn is_with_members(cluster: &Cluster, cache: CacheId, path: &PlanPath) -> bool {
     if record.info.nar_hash != path.nar_hash {
         return false;
     }
-    let holders = cluster.finder.holders(&path.nar_hash);
+    let mut holders = cluster.finder.holders(&path.nar_hash);
+    if !servers.is_empty() {
+        holders.retain(|node| servers.contains(node));
+    }
     let has_bucket = cluster.bucket().is_some_and(|bucket| bucket.is_reachable());
     holders.into_iter().any(|node| !view.is_temporary(node))
         || (has_bucket && view.is_durable(cache, path.hash))
