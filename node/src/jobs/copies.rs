@@ -13,6 +13,7 @@ use crate::jobs::copies::census::Census;
 use crate::jobs::copies::follow::PathFollower;
 use crate::jobs::copies::handover::HandoverJob;
 use crate::jobs::copies::promiser::Promiser;
+use crate::jobs::copies::pulled::PulledPaths;
 use crate::jobs::copies::repair::Repair;
 use crate::jobs::copies::scans::Scans;
 
@@ -24,6 +25,7 @@ mod handover;
 pub(crate) mod leave;
 pub(crate) mod lost;
 pub(crate) mod promiser;
+mod pulled;
 pub(crate) mod repair;
 mod scans;
 mod schedule;
@@ -41,5 +43,8 @@ pub(crate) fn start(
     tasks.start(Scans::new(planner, census));
     if promiser.context.local.store.usage().size_cap.is_some() {
         tasks.start(HandoverJob::new(planner, promiser));
+    }
+    if promiser.promises.is_temporary {
+        tasks.start(PulledPaths::new(planner));
     }
 }

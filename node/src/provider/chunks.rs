@@ -181,8 +181,10 @@ impl Server {
 
     fn tick(&mut self) {
         self.step(Event::Tick);
-        let kept_for = if self.parts.store.bytes_above(CapShare::ShortOfSpace) > 0 {
-            KEPT_FOR_NEAR_CAP
+        let is_short_of_space = self.parts.store.bytes_above(CapShare::ShortOfSpace) > 0
+            || !self.parts.downloads.keeps_served();
+        let kept_for = if is_short_of_space {
+            KEPT_FOR_SHORT_OF_SPACE
         } else {
             KEPT_FOR
         };
@@ -339,8 +341,8 @@ const SERVED_MAX: usize = 256;
 const SERVED_LEN_MAX: usize = 128 << 20;
 /// Idle time after which a NAR is closed. Open NARs cannot be collected.
 const KEPT_FOR: Duration = Duration::from_secs(30);
-/// The idle time near the size cap, when writers may be waiting for space.
-const KEPT_FOR_NEAR_CAP: Duration = Duration::from_secs(2);
+/// The idle time near the size cap and in a CI job, where writers may be waiting for space.
+const KEPT_FOR_SHORT_OF_SPACE: Duration = Duration::from_secs(2);
 /// Blocking threads at work for peers.
 const THREADS: usize = 8;
 const TICK: Duration = Duration::from_millis(250);

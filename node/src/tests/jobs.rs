@@ -1,12 +1,17 @@
 //! The node of a CI job takes no disk for the paths that the cluster has.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use attic_p2p::copies::Answer;
+use attic_p2p::ids::CacheId;
 use attic_store::{NarHash, StorePathHash};
 use http_body_util::BodyExt;
 use serde_json::json;
 
 use crate::api::PushSession;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::KeepRequest;
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
@@ -25,9 +30,15 @@ impl Site {
     async fn new() -> Site {
         let office = Member::start().await;
         office.post("/cluster/init", json!({})).await;
+        office
+            .post(
+                "/caches",
+                json!({ "name": "pr", "settings": { "public": true } }),
+            )
+            .await;
         let (hash, wanted) = office.publish("main", 1, noise("tool", 1 << 20)).await;
         let terms = json!({
-            "role": "member", "read": ["*"], "write": ["main"], "expires_seconds": 600, "uses": 1,
+            "role": "member", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
         });
         let invite = office.post("/cluster/invites", terms).await;
         let job = Member::start().await;
@@ -105,4 +116,97 @@ async fn a_job_pushes_only_the_builds_that_it_could_not_fetch() {
     })
     .await;
     assert!(is_missing(&job, hash, wanted.nar).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_pushes_a_path_that_a_laptop_has_and_the_server_lacks() {
+    let site = Site::new().await;
+    let (large, wanted) = site
+        .office
+        .publish("main", 2, noise("large", 9 << 20))
+        .await;
+    let server = Member::with(&[("mesh.copies", "all"), ("store.size-cap", "8MiB")]).await;
+    site.office.admit(&server, "*", &["main"]).await;
+    let cluster = site.job.cluster();
+    until("the job knows the server and the holder", || {
+        let members = cluster.owners.promises.copy_counter(wanted.cache).members;
+        members.servers() == [server.id()]
+            && members.is_on(server.id())
+            && !cluster.finder.holders(&wanted.nar).is_empty()
+    })
+    .await;
+    assert!(is_missing(&site.job, large, wanted.nar).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_frees_a_path_of_another_cache_once_a_member_keeps_it() {
+    let Site { office, job, .. } = Site::new().await;
+    let pr = office.cache_id("pr");
+    job.until_signer(pr).await;
+    let contents = noise("library", 5 << 20);
+    office.publish("main", 2, contents.clone()).await;
+    let (own, _) = job.publish("pr", 3, noise("app", 1000)).await;
+    let (pulled, _) = job.publish("pr", 2, contents).await;
+    for hash in [own, pulled] {
+        assert_eq!(
+            final_answer(&office, &job, pr, hash).await,
+            Answer::Promised
+        );
+    }
+    let store = &job.services.local.store;
+    until("the disk is free", || store.usage().pack_bytes < 1 << 20).await;
+    assert!(job.row("pr", &own).is_some());
+}
+
+/// Regression test: a laptop closed during the server's copy. A job built the path too, and was refused.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_takes_a_path_from_a_job_just_after_another_holder_has_failed() {
+    let Site { office, job, .. } = Site::new().await;
+    let main = office.cache_id("main");
+    let laptop = Member::start().await;
+    office.admit(&laptop, "*", &["main"]).await;
+    laptop.until_signer(main).await;
+    let (hash, wanted) = laptop.publish("main", 2, noise("app", 1000)).await;
+    office.until_known(main, &hash).await;
+    laptop.stop().await;
+    assert_eq!(
+        final_answer(&office, &job, main, hash).await,
+        Answer::Declined
+    );
+
+    job.until_signer(main).await;
+    job.publish("main", 2, noise("app", 1000)).await;
+    until("the job is a holder", || {
+        office.cluster().finder.holders(&wanted.nar) == [job.id()]
+    })
+    .await;
+    assert_eq!(
+        final_answer(&office, &job, main, hash).await,
+        Answer::Promised
+    );
+}
+
+/// Asks `member` to keep a path, until it has decided.
+async fn final_answer(
+    member: &Member,
+    asker: &Member,
+    cache: CacheId,
+    hash: StorePathHash,
+) -> Answer {
+    member.until_known(cache, &hash).await;
+    let cluster = member.cluster();
+    let request = KeepRequest {
+        cache,
+        builds: vec![Build::of(&cluster.view.path(cache, &hash).unwrap().info)],
+        is_handover: false,
+        frontiers: Vec::new(),
+    };
+    let mut poll = tokio::time::interval(Duration::from_millis(20));
+    loop {
+        poll.tick().await;
+        let answer = cluster.promiser.answer(asker.id(), request.clone()).await[0];
+        if answer != Answer::Working {
+            return answer;
+        }
+    }
 }

@@ -67,7 +67,7 @@ pub(crate) struct Promises {
     /// `service/members/membership.rs` locks it for writing while this node leaves the cluster.
     pub(crate) leaving: RwLock<()>,
     /// The node of a CI job promises nothing.
-    is_temporary: bool,
+    pub(crate) is_temporary: bool,
     unlogged: Arc<Mutex<InFlight>>,
 }
 
