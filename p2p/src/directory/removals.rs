@@ -55,6 +55,17 @@ impl Directory {
             .max()
     }
 
+    /// The paths of a cache that a record has quarantined, each with the time. Includes quarantines
+    /// that are lifted or void.
+    pub fn quarantines(&self, cache: CacheId) -> impl Iterator<Item = (StorePathHash, UnixTime)> {
+        let number = self.cache_numbers.number(&cache);
+        number
+            .into_iter()
+            .flat_map(|number| self.tombstones.with_prefix(number, |row| row.cache))
+            .filter(|row| row.reason == DelReason::Quarantine)
+            .map(|row| (StorePathHash::from_bytes(row.hash), UnixTime(row.at.into())))
+    }
+
     /// The time of the quarantine that a push of this build would lift. The push of another build
     /// does not lift it for this one, which may be the very contents that were quarantined.
     pub fn quarantine_of_build(
