@@ -10,8 +10,8 @@ use std::process::Command;
 use std::{fs, io};
 
 use attic_node_core::nix_store::derivation::{named_outputs, split_outputs};
-pub use attic_node_core::nix_store::inputs::Registration;
-use attic_node_core::nix_store::inputs::{InputStore, ValidPath};
+pub use attic_node_core::nix_store::input_store::Registration;
+use attic_node_core::nix_store::input_store::{InputStore, ValidPath};
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use attic_node_core::api::PLAN_PATHS_MAX;
-use attic_node_core::nix_store::holds::Quarantined;
+use attic_node_core::nix_store::holds::facts::Quarantined;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath};

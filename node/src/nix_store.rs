@@ -21,10 +21,11 @@ use crate::data_dir::DataDir;
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Check, Checked, Checks, Outcome};
 use crate::nix_store::entry::Details;
-use crate::nix_store::holds::Decision;
-use crate::nix_store::inputs::{Input, InputStore};
+use crate::nix_store::holds::inputs::Input;
+use crate::nix_store::holds::local_builds::{PrivateInputs, judge};
+use crate::nix_store::holds::rules::Decision;
+use crate::nix_store::input_store::InputStore;
 use crate::nix_store::inventory::{Inventory, each_offered};
-use crate::nix_store::private_inputs::{PrivateInputs, judge};
 use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
@@ -42,10 +43,8 @@ mod file_places;
 pub(crate) mod filter;
 mod gaps;
 pub mod holds;
-pub mod inputs;
+pub mod input_store;
 mod inventory;
-mod private_inputs;
-pub mod rebuilt;
 mod refresh;
 pub(crate) mod rules;
 mod scan;
@@ -165,6 +164,7 @@ impl NixStore {
     }
 
     fn has_private_input(&self, knowledge: &Knowledge, cache: &Cache, build: &PathInfo) -> bool {
+        let _search = self.catalog.search();
         self.private_inputs
             .has_any(&self.catalog, knowledge, cache, build)
     }

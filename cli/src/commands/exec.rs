@@ -4,7 +4,7 @@ use std::future::pending;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use attic_node_core::nix_store::holds::Pusher;
+use attic_node_core::nix_store::holds::facts::Pusher;
 use tokio::process::Command;
 
 use self::private::Reserver;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use attic_node_core::nix_store::inputs::Inputs;
+use attic_node_core::nix_store::holds::inputs::Inputs;
 use attic_store::{CacheName, StorePath};
 
 use self::selection::{Selection, Unusable, arguments, may_build, select};

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::path_filter::QueueTarget;
 use attic_node_core::config::BaseDir;
-use attic_node_core::nix_store::holds::Pusher;
+use attic_node_core::nix_store::holds::facts::Pusher;
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
 use serde_json::json;

@@ -6,7 +6,7 @@ use std::mem::take;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use attic_node_core::nix_store::holds::Pusher;
+use attic_node_core::nix_store::holds::facts::Pusher;
 use attic_store::store_path::StorePath;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;

@@ -1,7 +1,7 @@
 //! Recognises a shell whose environment unattended pushes leave out. Blocking.
 
 use attic_node_core::nix_store::derivation::{inputs, records_shell, sources};
-use attic_node_core::nix_store::inputs::InputStore;
+use attic_node_core::nix_store::input_store::InputStore;
 use attic_store::StorePath;
 
 use crate::nix::LocalStore;

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_node_core::nix_store::inputs::Registration;
+use attic_node_core::nix_store::input_store::Registration;
 use attic_store::hash::HashError;
 use attic_store::narinfo::{ContentAddress, PathInfo};
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use attic_node_core::api::{PrivateQuery, PrivateReply, PrivateReport};
 use attic_node_core::nix_conf::trusted_keys;
-use attic_node_core::nix_store::holds::Privacy;
+use attic_node_core::nix_store::holds::facts::Privacy;
 use attic_store::{CacheName, PathInfo, StorePathHash};
 
 use crate::client::{Client, ClientError};

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::{PLAN_PATHS_MAX, PushUses};
-use attic_node_core::nix_store::inputs::Inputs;
+use attic_node_core::nix_store::holds::inputs::Inputs;
 use attic_store::{CacheName, StorePath, StorePathHash};
 use tokio::task::spawn_blocking;
 

@@ -15,7 +15,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use attic_node_core::nix_store::holds::Pusher;
+use attic_node_core::nix_store::holds::facts::Pusher;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 

@@ -6,9 +6,10 @@ use std::ops::Range;
 
 use attic_node_core::api::path_filter::{Exclusion, UpstreamKeys};
 use attic_node_core::api::{PlanPath, PushPlan, PushSession};
-use attic_node_core::nix_store::holds::{Decision, Omission, Privacy, Push, Pusher, Verdict};
-use attic_node_core::nix_store::inputs::{Input, Inputs};
-use attic_node_core::nix_store::rebuilt::Quarantine;
+use attic_node_core::nix_store::holds::facts::{Privacy, Push, Pusher};
+use attic_node_core::nix_store::holds::inputs::{Input, Inputs};
+use attic_node_core::nix_store::holds::rebuilt::Quarantine;
+use attic_node_core::nix_store::holds::rules::{Decision, Omission, Verdict};
 use attic_node_core::push_queue::HoldCause;
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::{CacheName, StorePath};

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_node_core::nix_store::holds::{Omission, Pusher, Verdict};
+use attic_node_core::nix_store::holds::facts::Pusher;
+use attic_node_core::nix_store::holds::rules::{Omission, Verdict};
 use attic_node_core::push_queue::{DirectInputs, HoldCause};
 use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;

@@ -13,7 +13,7 @@ use rusqlite::Connection;
 use crate::nix_store::daemon::Daemon;
 use crate::nix_store::database;
 use crate::nix_store::entry::{CatalogEntry, Details, closure, store_path};
-use crate::nix_store::inputs::{InputStore, ValidPath};
+use crate::nix_store::input_store::{InputStore, ValidPath};
 use crate::nix_store::session::Session;
 use crate::sys::log::chain;
 use crate::sys::sqlite;

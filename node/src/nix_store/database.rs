@@ -8,7 +8,7 @@ use attic_store::{StorePath, StorePathHash};
 use rusqlite::{Connection, OptionalExtension, Result, Row};
 
 use crate::nix_store::entry::{CatalogEntry, Details, closure};
-use crate::nix_store::inputs::ValidPath;
+use crate::nix_store::input_store::ValidPath;
 use crate::sys::sqlite;
 use crate::sys::stamp::Stamp;
 

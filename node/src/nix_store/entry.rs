@@ -5,7 +5,7 @@ use std::{io, mem};
 
 use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 
-use crate::nix_store::inputs::{Registration, ValidPath};
+use crate::nix_store::input_store::{Registration, ValidPath};
 
 /// The fields that decide whether a path is offered.
 #[derive(Clone, Debug, Default)]

@@ -10,7 +10,7 @@ use crate::api::PlanPath;
 use crate::api::failure::Failure;
 use crate::caches::{Cache, SharedCache};
 use crate::local::removals::Quarantines;
-use crate::nix_store::rebuilt::has_quarantined_contents;
+use crate::nix_store::holds::rebuilt::has_quarantined_contents;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 

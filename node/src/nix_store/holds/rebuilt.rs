@@ -4,8 +4,8 @@ use attic_p2p::record::NarTag;
 use attic_store::StorePathHash;
 
 use crate::api::PushSession;
-use crate::nix_store::holds::Quarantined;
-use crate::nix_store::inputs::ValidPath;
+use crate::nix_store::holds::facts::Quarantined;
+use crate::nix_store::input_store::ValidPath;
 use crate::push_queue::{HoldCause, QueueEntry};
 
 /// A path's quarantine, as a node reports it. An older node reports fewer fields.
@@ -69,7 +69,7 @@ mod tests {
     use attic_store::{NarHash, PathInfo, SecretKey, StorePath};
 
     use super::*;
-    use crate::nix_store::inputs::Registration;
+    use crate::nix_store::input_store::Registration;
 
     #[test]
     fn only_a_build_from_after_the_quarantine_is_new() {

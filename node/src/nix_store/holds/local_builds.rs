@@ -11,12 +11,13 @@ use crate::api::path_filter::UpstreamKeys;
 use crate::caches::Cache;
 use crate::caches::audience::audience;
 use crate::caches::privacy::{Knowledge, PrivacyVersion};
-use crate::nix_store::catalog::Catalog;
-use crate::nix_store::holds::{Decision, Privacy, Push, Pusher};
-use crate::nix_store::inputs::{Input, Inputs, Registration, ValidPath};
+use crate::nix_store::holds::facts::{Privacy, Push, Pusher};
+use crate::nix_store::holds::inputs::{Input, Inputs};
+use crate::nix_store::holds::rules::Decision;
+use crate::nix_store::input_store::{InputStore, Registration, ValidPath};
 
 #[derive(Default)]
-pub(super) struct PrivateInputs {
+pub(crate) struct PrivateInputs {
     judged: Mutex<Judged>,
 }
 
@@ -29,9 +30,9 @@ struct Judged {
 
 impl PrivateInputs {
     /// Whether a local build was made with a path that not all readers of the cache may see.
-    pub(super) fn has_any(
+    pub(crate) fn has_any(
         &self,
-        catalog: &Catalog,
+        catalog: &impl InputStore<Error = io::Error>,
         knowledge: &Knowledge,
         cache: &Cache,
         build: &PathInfo,
@@ -65,8 +66,8 @@ impl PrivateInputs {
 }
 
 /// Decides on a build as the service would. `complete` may add to the facts of each path.
-pub(super) fn judge(
-    catalog: &Catalog,
+pub(crate) fn judge(
+    catalog: &impl InputStore<Error = io::Error>,
     knowledge: &Knowledge,
     cache: &Cache,
     info: PathInfo,
@@ -83,7 +84,6 @@ pub(super) fn judge(
     build.facts.is_queued = true;
     build.facts.is_missing = true;
     complete(build);
-    let _search = catalog.search();
     let mut round = 0..1;
     while !round.is_empty() {
         round = inputs.follow(catalog, round)?;

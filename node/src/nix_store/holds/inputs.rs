@@ -8,50 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use attic_store::{NarHash, PathInfo, StoreDir, StorePath, StorePathHash, TrustedKeys};
+use attic_store::{NarHash, PathInfo, StorePath, TrustedKeys};
 
 use crate::nix_store::derivation::{
     allows_substitutes, inputs, named_outputs, records_shell, sources,
 };
-use crate::nix_store::holds::{self, Decision, Facts, Kind, Privacy, Push, Quarantined};
+use crate::nix_store::holds::facts::{Facts, Kind, Privacy, Push, Quarantined};
+use crate::nix_store::holds::rules::{Decision, decide};
+use crate::nix_store::input_store::{InputStore, ValidPath};
 use crate::push_queue::reservations::ExecReservations;
 use crate::push_queue::{DirectInputs, QueueEntry};
-
-/// How a path came into a Nix store. The default says nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Registration {
-    /// Whether this store's Nix has built it.
-    pub is_ultimate: bool,
-    /// When it became valid, in seconds since 1970.
-    pub at: Option<u64>,
-}
-
-/// A valid path of a Nix store.
-#[derive(Clone, Debug)]
-pub struct ValidPath {
-    /// Metadata from Nix's database.
-    pub info: PathInfo,
-    /// How it came there.
-    pub registration: Registration,
-}
-
-/// The Nix store of the builds.
-pub trait InputStore {
-    /// The store cannot be read.
-    type Error;
-
-    /// The directory with which its paths begin.
-    fn store_dir(&self) -> StoreDir;
-
-    /// The text of a derivation, if the store has it.
-    fn derivation(&self, path: &StorePath) -> Option<String>;
-
-    /// Whether the store has a directory at this path.
-    fn is_directory(&self, path: &StorePath) -> bool;
-
-    /// The valid paths among these, and all that they refer to.
-    fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, Self::Error>;
-}
 
 /// A path of a push, or one that it was made with.
 #[derive(Debug)]
@@ -83,42 +49,6 @@ pub struct Inputs {
     remembered: BTreeMap<StorePath, DirectInputs>,
     /// The inputs for which builds are held back.
     held_for: BTreeSet<StorePath>,
-}
-
-impl ValidPath {
-    /// Whether Nix has fetched it with a signature under such a key name. Nix has checked that, and
-    /// to do so again for a thousand inputs would slow each push.
-    pub fn is_fetched_with(&self, is_meant: impl Fn(&str) -> bool) -> bool {
-        let mut signatures = self.info.signatures.iter();
-        !self.registration.is_ultimate && signatures.any(|signature| is_meant(signature.key_name()))
-    }
-
-    /// Whether no other contents could have this path. Nix takes the content address of a signed
-    /// path on trust, so it is computed here.
-    ///
-    /// **Source**: `makeFixedOutputPath` and `compressHash` of Nix.
-    fn is_content_addressed(&self, store_dir: &StoreDir) -> bool {
-        let PathInfo { path, nar_hash, .. } = &self.info;
-        if self.info.ca.is_some() && self.info.signatures.is_empty() {
-            return true;
-        }
-        let text = format!(
-            "source:sha256:{}:{store_dir}:{}",
-            nar_hash.hex(),
-            path.name()
-        );
-        let mut hash = [0; 20];
-        for (at, byte) in NarHash::of(text.as_bytes()).as_bytes().iter().enumerate() {
-            hash[at % hash.len()] ^= byte;
-        }
-        StorePathHash::from_bytes(hash) == *path.hash()
-    }
-
-    /// The output of a remote builder is not ultimate, but has no signature either.
-    fn built_at(&self) -> Option<u64> {
-        let is_built = self.registration.is_ultimate || self.info.signatures.is_empty();
-        is_built.then(|| self.registration.at.unwrap_or(u64::MAX))
-    }
 }
 
 impl Input {
@@ -290,7 +220,7 @@ impl Inputs {
                 }
             }
         }
-        holds::decide(&facts, push)
+        decide(&facts, push)
     }
 
     /// The direct inputs of derivations, and all that those refer to.
@@ -411,7 +341,10 @@ impl Inputs {
 mod tests {
     use std::convert::Infallible;
 
+    use attic_store::{StoreDir, StorePathHash};
+
     use super::*;
+    use crate::nix_store::input_store::Registration;
 
     #[derive(Default)]
     struct FakeStore {

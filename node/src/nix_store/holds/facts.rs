@@ -1,0 +1,97 @@
+//! The facts by which a path is judged. Paths name each other by their place in a list.
+
+/// The command that pushes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pusher {
+    /// The service, or `queue`.
+    Queue,
+    /// `watch-store`, which queues sources too.
+    StoreWatcher,
+    /// `exec` or `ci`. Whoever names both the build and the cache may mean to use a private tool.
+    Job,
+}
+
+/// A push, apart from its paths.
+#[derive(Clone, Copy, Debug)]
+pub struct Push {
+    /// The command.
+    pub pusher: Pusher,
+    /// Whether the cache is public.
+    pub is_public: bool,
+}
+
+/// All that is known of one path. The default is a public path that the cache has.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    /// The paths that it refers to.
+    pub references: Vec<usize>,
+    /// The paths that it was built with. Empty if it is published.
+    pub inputs: Vec<usize>,
+    /// The sort of path.
+    pub kind: Kind,
+    /// Whether it comes from a private cache.
+    pub privacy: Privacy,
+    /// Whether the cache has quarantined it.
+    pub quarantined: Quarantined,
+    /// Whether it is in the batch, and not only needed by such a path.
+    pub is_queued: bool,
+    /// Whether the push would have to upload it.
+    pub is_missing: bool,
+    /// Whether the cache or an upstream has these contents.
+    pub is_published: bool,
+    /// Whether `--exclude` or `--size-max` leaves it out.
+    pub is_excluded: bool,
+    /// Whether it was built by a command that pushes it by itself.
+    pub is_reserved: bool,
+    /// Whether an earlier attempt has held a build back for this input.
+    pub was_held_for: bool,
+    /// Whether it has a public upstream's verified signature.
+    pub is_signed_by_upstream: bool,
+    /// Whether a path with that signature refers to it, and its contents match its name.
+    pub is_source_of_upstream: bool,
+}
+
+/// The sorts of paths that have rules of their own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Kind {
+    /// Any other path.
+    #[default]
+    Package,
+    /// A file that evaluation has added.
+    Source,
+    /// A directory that evaluation has added, such as a working tree.
+    Tree,
+    /// A `*.sh` or `*.pl` file that each machine adds or builds itself, as nixpkgs' builders are.
+    Script,
+    /// The environment that `nix develop` records.
+    Shell,
+}
+
+/// The node's verdict on a path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Privacy {
+    /// The cache's readers may see it.
+    #[default]
+    Public,
+    /// No member that is on can tell.
+    Unknown,
+    /// A private cache has held or signed it.
+    Private {
+        /// Whether such a cache has it now.
+        is_held: bool,
+        /// Whether it has the signature of such a cache.
+        is_signed: bool,
+    },
+}
+
+/// How a quarantine concerns this machine's copy of a path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Quarantined {
+    /// There is none, or Nix has built the path since.
+    #[default]
+    No,
+    /// The quarantined contents were other bytes.
+    OtherBytes,
+    /// They were these bytes, or may have been.
+    TheseBytes,
+}

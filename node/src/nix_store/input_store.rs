@@ -1,0 +1,77 @@
+//! A Nix store, as the node and the command line read it to judge builds. Blocking.
+
+use std::collections::BTreeSet;
+
+use attic_store::{NarHash, PathInfo, StoreDir, StorePath, StorePathHash};
+
+/// How a path came into a Nix store. The default says nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Registration {
+    /// Whether this store's Nix has built it.
+    pub is_ultimate: bool,
+    /// When it became valid, in seconds since 1970.
+    pub at: Option<u64>,
+}
+
+/// A valid path of a Nix store.
+#[derive(Clone, Debug)]
+pub struct ValidPath {
+    /// Metadata from Nix's database.
+    pub info: PathInfo,
+    /// How it came there.
+    pub registration: Registration,
+}
+
+/// The Nix store of the builds.
+pub trait InputStore {
+    /// The store cannot be read.
+    type Error;
+
+    /// The directory with which its paths begin.
+    fn store_dir(&self) -> StoreDir;
+
+    /// The text of a derivation, if the store has it.
+    fn derivation(&self, path: &StorePath) -> Option<String>;
+
+    /// Whether the store has a directory at this path.
+    fn is_directory(&self, path: &StorePath) -> bool;
+
+    /// The valid paths among these, and all that they refer to.
+    fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, Self::Error>;
+}
+
+impl ValidPath {
+    /// Whether Nix has fetched it with a signature under such a key name. Nix has checked that, and
+    /// to do so again for a thousand inputs would slow each push.
+    pub fn is_fetched_with(&self, is_meant: impl Fn(&str) -> bool) -> bool {
+        let mut signatures = self.info.signatures.iter();
+        !self.registration.is_ultimate && signatures.any(|signature| is_meant(signature.key_name()))
+    }
+
+    /// Whether no other contents could have this path. Nix takes the content address of a signed
+    /// path on trust, so it is computed here.
+    ///
+    /// **Source**: `makeFixedOutputPath` and `compressHash` of Nix.
+    pub(super) fn is_content_addressed(&self, store_dir: &StoreDir) -> bool {
+        let PathInfo { path, nar_hash, .. } = &self.info;
+        if self.info.ca.is_some() && self.info.signatures.is_empty() {
+            return true;
+        }
+        let text = format!(
+            "source:sha256:{}:{store_dir}:{}",
+            nar_hash.hex(),
+            path.name()
+        );
+        let mut hash = [0; 20];
+        for (at, byte) in NarHash::of(text.as_bytes()).as_bytes().iter().enumerate() {
+            hash[at % hash.len()] ^= byte;
+        }
+        StorePathHash::from_bytes(hash) == *path.hash()
+    }
+
+    /// The output of a remote builder is not ultimate, but has no signature either.
+    pub(super) fn built_at(&self) -> Option<u64> {
+        let is_built = self.registration.is_ultimate || self.info.signatures.is_empty();
+        is_built.then(|| self.registration.at.unwrap_or(u64::MAX))
+    }
+}
