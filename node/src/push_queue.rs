@@ -10,7 +10,10 @@ use std::path::Path;
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
+use self::hold::{Hold, input_in_reason};
+
 pub mod dropped;
+pub mod hold;
 pub mod reservations;
 pub mod roots;
 
@@ -44,6 +47,9 @@ pub struct QueueEntry {
     /// Reason for the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// Why the last attempt has held it back, if it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold: Option<Hold>,
     /// The private and quarantined paths that it was built with, if it is held back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub held_for: DirectInputs,
@@ -61,75 +67,22 @@ impl QueueEntry {
         }
     }
 
-    /// [`QueueEntry::held_for`], or the one input that version 0.5.0 has named in the reason.
-    pub(crate) fn bad_inputs(&self) -> DirectInputs {
-        let reason = self.reason.as_deref().unwrap_or_default();
-        let mut inputs = self.held_for.clone();
-        if let Some((input, _)) = reason
-            .strip_prefix(HAS_INPUT)
-            .and_then(|rest| rest.split_once(','))
-            && let Ok(input) = input.parse()
+    /// Fills in the hold of an entry that has it only in words: one of an older version, or the refusal
+    /// of a member that signs.
+    fn complete_hold(&mut self) {
+        if self.hold.is_none()
+            && let Some(reason) = &self.reason
         {
-            inputs.entry(input).or_default();
+            self.hold = Hold::in_reason(reason);
+            if let Some(input) = input_in_reason(reason) {
+                self.held_for.entry(input).or_default();
+            }
         }
-        inputs
     }
 
     /// False for a private or quarantined path that is queued only because a build needs it.
     pub fn is_build(&self) -> bool {
-        self.derivation.is_some()
-            || !HoldCause::of(self).is_some_and(|cause| cause.is_about_itself(self))
-    }
-}
-
-/// Why an unattended push holds a path back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HoldCause {
-    /// It comes from a private cache.
-    Private,
-    /// No member that is on can tell whether it does.
-    Unknown,
-    /// It was quarantined, and is still in this machine's store.
-    Quarantined,
-}
-
-impl HoldCause {
-    /// The words for it in the reason of a failure. Queues keep that reason, so they must stay.
-    pub fn words(self) -> &'static str {
-        match self {
-            HoldCause::Private => "comes from a private cache",
-            HoldCause::Unknown => "may come from a private cache",
-            HoldCause::Quarantined => "is quarantined",
-        }
-    }
-
-    /// The start of the reason for which `path` is held back. The cause lies in `needed`.
-    pub fn reason(self, path: &StorePath, needed: &StorePath, is_input: bool) -> String {
-        if path == needed {
-            format!("it {}", self.words())
-        } else if is_input {
-            format!("{HAS_INPUT}{needed}, which {}", self.words())
-        } else {
-            format!("it needs {needed}, which {}", self.words())
-        }
-    }
-
-    /// Whether a queued path has this cause itself, and not through a reference.
-    pub fn is_about_itself(self, entry: &QueueEntry) -> bool {
-        let reason = entry.reason.as_deref().unwrap_or_default();
-        reason.starts_with(&format!("it {}", self.words()))
-    }
-
-    /// Why a queued path was held back at its last attempt, if it was.
-    pub fn of(entry: &QueueEntry) -> Option<HoldCause> {
-        let reason = entry.reason.as_ref()?;
-        [
-            HoldCause::Private,
-            HoldCause::Unknown,
-            HoldCause::Quarantined,
-        ]
-        .into_iter()
-        .find(|cause| reason.contains(cause.words()))
+        self.derivation.is_some() || !self.hold.is_some_and(|hold| hold.is_own)
     }
 }
 
@@ -141,7 +94,8 @@ pub fn visit_records(path: &Path, mut visit: impl FnMut(Record)) -> io::Result<(
         opened => opened?,
     };
     for line in BufReader::new(file).split(b'\n') {
-        if let Ok(record) = serde_json::from_slice(&line?) {
+        if let Ok(mut record) = serde_json::from_slice::<Record>(&line?) {
+            record.entry.complete_hold();
             visit(record);
         }
     }
@@ -158,7 +112,7 @@ pub(crate) fn is_about_to_be_pushed(dir: &Path, path: &StorePath) -> bool {
 /// Whether one of the paths is in the queue, and not held back. Blocks.
 pub(crate) fn may_push_any(dir: &Path, paths: &[StorePath]) -> bool {
     has_record(dir, |record| {
-        paths.contains(&record.path) && HoldCause::of(&record.entry).is_none()
+        paths.contains(&record.path) && record.entry.hold.is_none()
     })
 }
 
@@ -220,7 +174,7 @@ impl QueueHealth {
         self.entries
             .iter()
             .filter(move |(_, entry)| {
-                HoldCause::of(entry).is_some() && now.abs_diff(entry.since) >= GRACE_SECONDS
+                entry.hold.is_some() && now.abs_diff(entry.since) >= GRACE_SECONDS
             })
             .filter_map(|(path, entry)| Some((path, entry.reason.as_deref()?)))
     }
@@ -229,9 +183,7 @@ impl QueueHealth {
 fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Option<QueueStall> {
     // A time in the future came from a wrong clock, and must not hide a stall.
     let age = |time: u64| now.abs_diff(time);
-    let waiting = entries
-        .iter()
-        .filter(|(_, entry)| HoldCause::of(entry).is_none());
+    let waiting = entries.iter().filter(|(_, entry)| entry.hold.is_none());
     for (path, entry) in waiting.clone() {
         if let Some(reason) = &entry.reason
             && age(entry.since) >= GRACE_SECONDS
@@ -271,7 +223,6 @@ pub const LOCK: &str = "lock";
 pub const TARGET: &str = "target";
 /// Records go from the first file to the last, and are in two of them for a moment.
 pub const RECORD_FILES: [&str; 3] = [INCOMING, TAKEN, PENDING];
-const HAS_INPUT: &str = "it may have parts of its input ";
 /// Enough for a worker to restart, or to try again a few times.
 const GRACE_SECONDS: u64 = 15;
 const TURN_SECONDS_MAX: u64 = 30 * 60;

@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use attic_node_core::push_queue::DirectInputs;
 pub(crate) use attic_node_core::push_queue::QueueEntry;
-use attic_node_core::push_queue::{DirectInputs, HoldCause};
+use attic_node_core::push_queue::hold::Hold;
 use attic_store::Backoff;
 use attic_store::store_path::StorePath;
 
@@ -73,6 +74,7 @@ impl Backlog {
     pub(crate) fn put_back_because(&mut self, mut batch: Batch, reason: &str) {
         for entry in batch.values_mut() {
             entry.reason = Some(reason.to_owned());
+            entry.hold = None;
         }
         self.put_back(batch);
     }
@@ -95,15 +97,17 @@ impl Backlog {
             entry.failures = entry.failures.saturating_add(1);
             entry.due = now + pause(entry.failures);
             entry.reason = Some(reason);
+            entry.hold = None;
             self.add(path, entry);
         }
         dropped
     }
 
-    /// Notes for which inputs these paths are held back, since Nix may collect their derivations.
-    pub(crate) fn remember_inputs(&mut self, held_for: BTreeMap<StorePath, DirectInputs>) {
-        for (path, inputs) in held_for {
+    /// Marks failed paths as held back. Their bad inputs are noted, since Nix may collect their derivations.
+    pub(crate) fn hold_back(&mut self, holds: BTreeMap<StorePath, (Hold, DirectInputs)>) {
+        for (path, (hold, inputs)) in holds {
             if let Some(entry) = self.entries.get_mut(&path) {
+                entry.hold = Some(hold);
                 entry.held_for = inputs;
             }
         }
@@ -113,7 +117,7 @@ impl Backlog {
     pub(crate) fn held_back(&self) -> Batch {
         self.entries
             .iter()
-            .filter(|(_, entry)| HoldCause::of(entry).is_some() || !entry.held_for.is_empty())
+            .filter(|(_, entry)| entry.hold.is_some() || !entry.held_for.is_empty())
             .map(|(path, entry)| (path.clone(), entry.clone()))
             .collect()
     }

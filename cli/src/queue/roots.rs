@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::push_queue::{HoldCause, roots};
+use attic_node_core::push_queue::roots;
 use attic_node_core::sys::clock::unix_now;
 use attic_store::StorePath;
 
@@ -35,7 +35,7 @@ impl Queue {
     /// Ends the root of a path that has been tried, unless it is still queued and may be pushed soon.
     pub(crate) fn review_root(&self, path: &StorePath, entry: Option<&QueueEntry>) {
         let is_spared = entry.is_some_and(|entry| {
-            HoldCause::of(entry).is_none() && unix_now().abs_diff(entry.since) < roots::AGE_MAX
+            entry.hold.is_none() && unix_now().abs_diff(entry.since) < roots::AGE_MAX
         });
         if !is_spared {
             self.remove_root(path);
@@ -65,6 +65,8 @@ const UNATTENDED_ROOTS_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
+    use attic_node_core::push_queue::hold::{Hold, HoldCause};
+
     use super::*;
     use crate::fixtures::path;
 
@@ -90,16 +92,18 @@ mod tests {
     fn a_path_that_is_pushed_held_back_or_old_loses_its_root() {
         let dir = tempfile::tempdir().unwrap();
         let queue = Queue::new(dir.path());
-        let failed = |reason: String| QueueEntry {
-            reason: Some(reason),
+        let failed = |hold| QueueEntry {
+            reason: Some("no".to_owned()),
+            hold,
             ..QueueEntry::new(unix_now())
         };
+        let private = Hold {
+            cause: HoldCause::Private,
+            is_own: false,
+        };
         let rows = [
-            (Some(failed("the node is down".to_owned())), 1),
-            (
-                Some(failed(HoldCause::Private.reason(&path(1), &path(2), false))),
-                0,
-            ),
+            (Some(failed(None)), 1),
+            (Some(failed(Some(private))), 0),
             (Some(QueueEntry::new(unix_now() - roots::AGE_MAX)), 0),
             (None, 0),
         ];

@@ -10,7 +10,7 @@ use attic_node_core::nix_store::holds::facts::{Privacy, Push, Pusher};
 use attic_node_core::nix_store::holds::inputs::{Input, Inputs};
 use attic_node_core::nix_store::holds::rebuilt::Quarantine;
 use attic_node_core::nix_store::holds::rules::{Decision, Omission, Verdict};
-use attic_node_core::push_queue::HoldCause;
+use attic_node_core::push_queue::hold::{Hold, HoldCause};
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::{CacheName, StorePath};
 use tokio::task::spawn_blocking;
@@ -175,7 +175,11 @@ impl Judge<'_> {
     }
 
     /// Why the path at `place` is held back, and the ways out.
-    pub(super) fn explain_hold(&self, judgement: &Judgement, place: usize) -> Option<String> {
+    pub(super) fn explain_hold(
+        &self,
+        judgement: &Judgement,
+        place: usize,
+    ) -> Option<(Hold, String)> {
         let Verdict::HoldBack {
             cause,
             needed,
@@ -222,7 +226,8 @@ impl Judge<'_> {
             );
         }
         let reason = cause.reason(path, &needed.path, is_input);
-        Some(format!("{reason}, and {remedy}"))
+        let is_own = *path == needed.path;
+        Some((Hold { cause, is_own }, format!("{reason}, and {remedy}")))
     }
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use attic_node_core::nix_store::holds::facts::Pusher;
 use attic_node_core::nix_store::holds::rules::{Omission, Verdict};
-use attic_node_core::push_queue::{DirectInputs, HoldCause};
+use attic_node_core::push_queue::DirectInputs;
+use attic_node_core::push_queue::hold::{Hold, HoldCause};
 use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;
 
@@ -67,8 +68,8 @@ pub(crate) struct Unsent {
     pub(crate) reserved: Vec<StorePath>,
     /// How many other paths of the batch are left out.
     pub(crate) excluded: u64,
-    /// The bad inputs of the paths that are held back.
-    held_for: BTreeMap<StorePath, DirectInputs>,
+    /// The failed paths that are held back, with their bad inputs.
+    holds: BTreeMap<StorePath, (Hold, DirectInputs)>,
 }
 
 impl<'a> BatchPusher<'a> {
@@ -200,7 +201,7 @@ impl<'a> BatchPusher<'a> {
                     ));
                     dropped.push(path);
                 }
-                backlog.remember_inputs(unsent.held_for);
+                backlog.hold_back(unsent.holds);
             }
             Outcome::Retry => backlog.put_back(batch),
             Outcome::Unavailable(error) => {
@@ -322,12 +323,14 @@ impl<'a> BatchPusher<'a> {
         for (place, planned) in judgement.planned.iter().enumerate() {
             let info = &planned.path.info;
             let decision = &judgement.decisions[place];
-            if let Some(reason) = self.judge.explain_hold(judgement, place) {
+            if let Some((hold, reason)) = self.judge.explain_hold(judgement, place) {
                 self.observer.event(&Event::Failed(&info.path, &reason));
                 unsent.failed.push((info.path.clone(), reason));
                 let inputs = decision.bad_inputs.iter().map(|input| &all[*input]);
                 let inputs = inputs.map(|input| (input.path.clone(), input.derivation.clone()));
-                unsent.held_for.insert(info.path.clone(), inputs.collect());
+                unsent
+                    .holds
+                    .insert(info.path.clone(), (hold, inputs.collect()));
             } else if let Some(reason) = judgement.explain_omission(place) {
                 unsent.excluded += u64::from(all[place].facts.is_queued);
                 excluded.push((info.clone(), reason));
@@ -418,7 +421,7 @@ impl<'a> BatchPusher<'a> {
     /// Takes the paths out of `batch` that another run has held back as private, and returns them,
     /// unless this pusher would hold them back too. Its credentials may see fewer private caches.
     pub(crate) async fn take_held_back(&self, batch: &mut Batch) -> Batch {
-        if batch.values().all(|entry| HoldCause::of(entry).is_none()) {
+        if batch.values().all(|entry| entry.hold.is_none()) {
             return Batch::new();
         }
         if matches!(self.finds_private(batch).await, Ok(true)) {
@@ -432,7 +435,11 @@ impl<'a> BatchPusher<'a> {
     /// Whether the node tells this pusher of the private paths that are queued with their referrers.
     async fn finds_private(&self, batch: &Batch) -> Result<bool> {
         let mut private = batch.clone();
-        private.retain(|_, entry| HoldCause::Private.is_about_itself(entry));
+        private.retain(|_, entry| {
+            entry
+                .hold
+                .is_some_and(|hold| hold.is_own && hold.cause == HoldCause::Private)
+        });
         let closure = self.closure_of(&private).await?;
         let client = self.context.client()?;
         let judgement = self.judge.judge(&client, closure, &private, batch).await?;
@@ -466,7 +473,7 @@ fn unless_postponed(hindrance: Option<&str>) -> Result<()> {
 fn split_held_back(batch: Batch) -> (Batch, Batch) {
     batch
         .into_iter()
-        .partition(|(_, entry)| HoldCause::of(entry).is_some())
+        .partition(|(_, entry)| entry.hold.is_some())
 }
 
 /// Whether the node is unavailable, regardless of the request.

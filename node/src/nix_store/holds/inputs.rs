@@ -132,7 +132,7 @@ impl Inputs {
     /// Takes in what earlier attempts have found out about a queued path.
     pub fn remember(&mut self, path: &StorePath, entry: &QueueEntry) {
         self.held_for.extend(entry.held_for.keys().cloned());
-        self.remembered.insert(path.clone(), entry.bad_inputs());
+        self.remembered.insert(path.clone(), entry.held_for.clone());
     }
 
     /// Adds the inputs of the unpublished paths of a round with their runtime closures, and returns

@@ -6,7 +6,8 @@ use attic_store::StorePathHash;
 use crate::api::PushSession;
 use crate::nix_store::holds::facts::Quarantined;
 use crate::nix_store::input_store::ValidPath;
-use crate::push_queue::{HoldCause, QueueEntry};
+use crate::push_queue::QueueEntry;
+use crate::push_queue::hold::HoldCause;
 
 /// A path's quarantine, as a node reports it. An older node reports fewer fields.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +61,11 @@ fn is_built_since(path: &ValidPath, entry: Option<&QueueEntry>, quarantine: Quar
             built_at > quarantined_at
         }
         // An older node tells no time. A reference that was held back is queued too.
-        _ => entry.is_some_and(|entry| HoldCause::of(entry) != Some(HoldCause::Quarantined)),
+        _ => entry.is_some_and(|entry| {
+            entry
+                .hold
+                .is_none_or(|hold| hold.cause != HoldCause::Quarantined)
+        }),
     }
 }
 
@@ -70,6 +75,7 @@ mod tests {
 
     use super::*;
     use crate::nix_store::input_store::Registration;
+    use crate::push_queue::hold::Hold;
 
     #[test]
     fn only_a_build_from_after_the_quarantine_is_new() {
@@ -89,7 +95,10 @@ mod tests {
             ..QueueEntry::new(0)
         };
         let held = QueueEntry {
-            reason: Some("it is quarantined".to_owned()),
+            hold: Some(Hold {
+                cause: HoldCause::Quarantined,
+                is_own: true,
+            }),
             ..built.clone()
         };
         let watched = QueueEntry::new(0);

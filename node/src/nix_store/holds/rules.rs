@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::nix_store::holds::facts::{Facts, Kind, Privacy, Push, Pusher, Quarantined};
-use crate::push_queue::HoldCause;
+use crate::push_queue::hold::HoldCause;
 
 #[cfg(test)]
 mod tests;

@@ -20,7 +20,7 @@ use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::sole::{SAMPLE_LEN, SoleCopies};
 use crate::nix_conf::installed::{RECORD, is_push_off};
 use crate::nix_conf::system_conf_dir;
-use crate::push_queue::{HoldCause, QueueEntry, QueueHealth, TARGET, roots};
+use crate::push_queue::{QueueEntry, QueueHealth, TARGET, roots};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::hindrance::Hindrance;
@@ -302,7 +302,7 @@ impl<'a> Search<'a> {
         self.add_not_on_server(&hashes, 0);
         let (held_back, waiting): (Queued<'_>, Queued<'_>) = queued
             .into_iter()
-            .partition(|(_, entry)| HoldCause::of(entry).is_some());
+            .partition(|(_, entry)| entry.hold.is_some());
         let reason = match Hindrance::of(self.services, &self.copies.cache) {
             Some(Hindrance::NoSigner) => OnlyHere::NoSigner,
             Some(Hindrance::NotJoined) | None => OnlyHere::Queued,

@@ -208,6 +208,7 @@ fn a_hold_outlasts_the_derivation_also_if_an_earlier_version_made_it() {
             let pending = builder.node.data_dir().join("queue/pending");
             let text = fs::read_to_string(&pending).unwrap();
             assert!(text.contains("held_for"));
+            let text = text.replace("\"hold\"", "\"later\"");
             fs::write(pending, text.replace("held_for", "unknown")).unwrap();
         }
         let collect = format!(

@@ -1,0 +1,90 @@
+//! Why a queued path is held back.
+
+use attic_store::StorePath;
+use serde::{Deserialize, Serialize};
+
+/// The hold of a queued path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// Its cause.
+    pub cause: HoldCause,
+    /// Whether the cause lies in the path itself, and not in a reference or an input.
+    pub is_own: bool,
+}
+
+/// Why an unattended push holds a path back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HoldCause {
+    /// It comes from a private cache.
+    Private,
+    /// No member that is on can tell whether it does.
+    Unknown,
+    /// It was quarantined, and is still in this machine's store.
+    Quarantined,
+}
+
+impl Hold {
+    /// The inverse of [`HoldCause::reason`].
+    pub(super) fn in_reason(reason: &str) -> Option<Hold> {
+        let causes = [
+            HoldCause::Private,
+            HoldCause::Unknown,
+            HoldCause::Quarantined,
+        ];
+        let cause = causes
+            .into_iter()
+            .find(|cause| reason.contains(cause.words()))?;
+        let is_own = reason.starts_with(&format!("it {}", cause.words()));
+        Some(Hold { cause, is_own })
+    }
+}
+
+impl HoldCause {
+    /// The start of the reason for which `path` is held back. The cause lies in `needed`.
+    pub fn reason(self, path: &StorePath, needed: &StorePath, is_input: bool) -> String {
+        if path == needed {
+            format!("it {}", self.words())
+        } else if is_input {
+            format!("{HAS_INPUT}{needed}, which {}", self.words())
+        } else {
+            format!("it needs {needed}, which {}", self.words())
+        }
+    }
+
+    /// Older versions know a hold only by these words, so they must stay.
+    fn words(self) -> &'static str {
+        match self {
+            HoldCause::Private => "comes from a private cache",
+            HoldCause::Unknown => "may come from a private cache",
+            HoldCause::Quarantined => "is quarantined",
+        }
+    }
+}
+
+/// The input that [`HoldCause::reason`] has named. Version 0.5.0 has kept it nowhere else.
+pub(super) fn input_in_reason(reason: &str) -> Option<StorePath> {
+    let (input, _) = reason.strip_prefix(HAS_INPUT)?.split_once(',')?;
+    input.parse().ok()
+}
+
+const HAS_INPUT: &str = "it may have parts of its input ";
+
+#[cfg(test)]
+mod tests {
+    use super::HoldCause::{Private, Quarantined, Unknown};
+    use super::*;
+
+    #[test]
+    fn the_reasons_of_older_queues_give_their_holds() {
+        let hold = |cause, is_own| Some(Hold { cause, is_own });
+        for (reason, expected) in [
+            ("it comes from a private cache, and", hold(Private, true)),
+            ("it may come from a private cache", hold(Unknown, true)),
+            ("it needs a, which is quarantined", hold(Quarantined, false)),
+            ("connection refused", None),
+        ] {
+            assert_eq!(Hold::in_reason(reason), expected, "{reason}");
+        }
+    }
+}
