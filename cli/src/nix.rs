@@ -160,9 +160,12 @@ impl InputStore for LocalStore {
         self.read_derivation(path).ok()
     }
 
-    fn is_directory(&self, path: &StorePath) -> bool {
-        let metadata = fs::symlink_metadata(self.location(path));
-        metadata.is_ok_and(|metadata| metadata.is_dir())
+    fn location(&self, path: &StorePath) -> PathBuf {
+        LocalStore::location(self, path)
+    }
+
+    fn referrers(&self, paths: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, NixError> {
+        self.read_referrers(paths)
     }
 
     fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, NixError> {

@@ -20,9 +20,30 @@ pub(crate) struct FilterArgs {
     /// Do not push paths whose uncompressed NAR is larger, such as 2GiB, nor those that refer to them
     #[arg(long, value_name = "SIZE", value_parser = size_max)]
     pub(crate) size_max: Option<u64>,
+    /// From [`PackagesArgs`].
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) packages_only: bool,
+}
+
+/// For the commands that push whatever a machine builds.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct PackagesArgs {
+    /// Push a generated file, such as a dotfile, a profile or a system, only if a pushed package refers
+    /// to it
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    pub(crate) packages_only: Option<bool>,
+}
+
+impl PackagesArgs {
+    /// Leaves the filter as it is unless the option was given.
+    pub(crate) fn apply(self, filter: &mut FilterArgs) {
+        filter.packages_only = self.packages_only.unwrap_or(filter.packages_only);
+    }
 }
 
 impl FilterArgs {
+    /// Whether it leaves out nothing by name or size.
     pub(crate) fn is_empty(&self) -> bool {
         self.exclude.is_empty() && self.size_max.is_none()
     }
@@ -48,6 +69,7 @@ impl FilterArgs {
         FilterArgs {
             exclude: exclude.clone(),
             size_max: self.size_max.or(earlier.size_max),
+            packages_only: self.packages_only || earlier.packages_only,
         }
     }
 
@@ -60,7 +82,8 @@ impl FilterArgs {
         let size_max = self
             .size_max
             .map(|size| format!("{SIZE_MAX}{}", exact_size(size)));
-        patterns.chain(size_max).collect()
+        let packages_only = self.packages_only.then(|| PACKAGES_ONLY.to_owned());
+        patterns.chain(size_max).chain(packages_only).collect()
     }
 
     /// The options to append to a command in a hint, each after a space.
@@ -80,6 +103,8 @@ impl FilterArgs {
                 filter.exclude.extend(pattern.parse::<NamePattern>().ok());
             } else if let Some(size) = word.strip_prefix(SIZE_MAX) {
                 filter.size_max = size_max(size).ok();
+            } else if word == PACKAGES_ONLY {
+                filter.packages_only = true;
             }
         }
         filter
@@ -123,4 +148,5 @@ const UNITS: [(&str, u64); 4] = [
     ("MB", 1_000_000),
 ];
 const EXCLUDE: &str = "--exclude=";
+const PACKAGES_ONLY: &str = "--packages-only";
 const SIZE_MAX: &str = "--size-max=";

@@ -29,9 +29,9 @@ use std::sync::Arc;
 use std::thread::available_parallelism;
 
 use attic_node_core::api::path_filter::{Exclusion, PathFilter};
+use attic_node_core::api::quarantine::Quarantine;
 use attic_node_core::api::{PlanPath, PushPlan, PushSession};
 use attic_node_core::nix_store::holds::facts::Privacy;
-use attic_node_core::nix_store::holds::rebuilt::Quarantine;
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
 use attic_store::frame::FrameEncoder;

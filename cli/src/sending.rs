@@ -186,7 +186,7 @@ pub(crate) async fn warn_of_disclosed(ui: &Ui, plan: &Plan) -> Result<()> {
 /// Names the quarantined paths that a push brings back.
 pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &Plan) {
     for (path, quarantine) in plan.quarantined() {
-        if quarantine.concerns(Some(&path.clone().into()), None) == Quarantined::No {
+        if Quarantined::of(quarantine, Some(&path.clone().into()), None) == Quarantined::No {
             continue;
         }
         ui.warn(format_args!(

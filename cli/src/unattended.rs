@@ -5,10 +5,12 @@
 mod burst;
 pub(crate) mod job;
 mod judge;
+mod judgement;
 mod process;
 pub(crate) mod pusher;
 pub(crate) mod run;
 pub(crate) mod runner;
+mod substituters;
 pub(crate) mod unhooked;
 pub(crate) mod watch;
 pub(crate) mod worker;

@@ -94,6 +94,7 @@ mod paths;
 mod pins;
 mod push;
 pub mod pushers;
+pub mod quarantine;
 pub(crate) mod report;
 pub(crate) mod rights;
 pub mod sharing;

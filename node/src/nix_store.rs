@@ -20,14 +20,14 @@ use crate::config::{Config, NixStoreConfig};
 use crate::data_dir::DataDir;
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Check, Checked, Checks, Outcome};
-use crate::nix_store::entry::Details;
-use crate::nix_store::holds::inputs::Input;
-use crate::nix_store::holds::local_builds::{PrivateInputs, judge};
-use crate::nix_store::holds::rules::Decision;
-use crate::nix_store::input_store::InputStore;
+use crate::nix_store::entry::{Details, store_path};
+use crate::nix_store::holds::local_builds::{LocalJudge, Outlet};
+use crate::nix_store::holds::rules::Verdict;
+use crate::nix_store::input_store::{InputStore, Registration, ValidPath};
 use crate::nix_store::inventory::{Inventory, each_offered};
 use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
+use crate::nix_store::shared_builds::SharedBuilds;
 use crate::nix_store::switch::Switch;
 use crate::sys::clock::unix_now;
 
@@ -49,6 +49,7 @@ mod refresh;
 pub(crate) mod rules;
 mod scan;
 mod session;
+mod shared_builds;
 mod switch;
 
 pub(crate) struct NixStore {
@@ -58,7 +59,7 @@ pub(crate) struct NixStore {
     public_keys: TrustedKeys,
     catalog: Catalog,
     checks: Checks,
-    private_inputs: PrivateInputs,
+    builds: SharedBuilds,
     inventory: RwLock<Arc<Inventory>>,
     scan: Mutex<Scan>,
     /// Only `unreadable` and `shut_out` are set.
@@ -75,7 +76,7 @@ impl NixStore {
             public_keys: config.public_keys.iter().cloned().collect(),
             catalog: Catalog::new(&config.root),
             checks: Checks::open(data.damaged_store_paths()),
-            private_inputs: PrivateInputs::default(),
+            builds: SharedBuilds::new(&data),
             inventory: RwLock::default(),
             scan: Mutex::default(),
             errors: Mutex::default(),
@@ -150,7 +151,7 @@ impl NixStore {
             && rules.is_local_build(&details.entry)
             && check_required(cache, &info).is_ok()
         {
-            if self.has_private_input(knowledge, cache, &info) {
+            if self.holds_back(rules, knowledge, cache, details) {
                 return None;
             }
             sign(cache, &mut info);
@@ -163,10 +164,19 @@ impl NixStore {
         self.trusts(cache, &info).then_some(info)
     }
 
-    fn has_private_input(&self, knowledge: &Knowledge, cache: &Cache, build: &PathInfo) -> bool {
-        let _search = self.catalog.search();
-        self.private_inputs
-            .has_any(&self.catalog, knowledge, cache, build)
+    fn holds_back(
+        &self,
+        rules: &Rules,
+        knowledge: &Knowledge,
+        cache: &Cache,
+        build: &Details,
+    ) -> bool {
+        let is_offered =
+            |referrer: &Details| self.offer(rules, knowledge, cache, referrer).is_some();
+        self.builds.is_left_out(&self.catalog, build, is_offered)
+            || self
+                .builds
+                .has_bad_input(&self.catalog, knowledge, cache, build)
     }
 
     /// Decides on an output that Nix has yet to build. `None` if the store does not tell its inputs.
@@ -174,12 +184,23 @@ impl NixStore {
         &self,
         cache: &Cache,
         output: &StorePath,
-        complete: impl Fn(&mut Input),
-    ) -> Option<Decision> {
+        outlet: Outlet,
+    ) -> Option<Verdict> {
         let _search = self.catalog.search();
         let mut info = PathInfo::new(output.clone(), NarHash::of(b""), 0);
         info.deriver = Some(self.catalog.derivation_of(output)?);
-        judge(&self.catalog, &self.privacy.now(), cache, info, complete).ok()
+        let registration = Registration {
+            is_ultimate: true,
+            at: None,
+        };
+        let judge = LocalJudge {
+            knowledge: &self.privacy.now(),
+            queue: &self.builds.queue,
+            cache,
+            outlet,
+        };
+        let decision = judge.judge(&self.catalog, ValidPath { info, registration });
+        Some(decision.ok()?.verdict)
     }
 
     /// Whether a path is offered to the readers of `cache`, and why not.
@@ -198,17 +219,15 @@ impl NixStore {
             let signers = details.entry.signer_names();
             let by_names = knowledge.of_signers(hash, &signers, || details.parse());
             let by_contents = details.parse().map(|info| knowledge.of_path(&info));
-            let is_built_from_private = || {
+            let is_held_back = || {
                 details.entry.built_here
-                    && details
-                        .parse()
-                        .is_some_and(|info| self.has_private_input(&knowledge, cache, &info))
+                    && self.holds_back(&self.rules(caches), &knowledge, cache, &details)
             };
             [by_names]
                 .iter()
                 .chain(&by_contents)
                 .any(|audience| !is_for_readers(audience, cache))
-                || is_built_from_private()
+                || is_held_back()
         };
         if !self.is_on() {
             StoreOffer::NotShared
@@ -287,7 +306,7 @@ impl NixStore {
         let with_builds = with_builds.or(self.switch.builds()) == Some(true);
         let knowledge = self.privacy.now();
         let rules = self.rules_with(caches, with_builds);
-        list(&self.catalog, &rules, |hash, signers| {
+        list(&self.catalog, &self.builds, &rules, |hash, signers| {
             knowledge.of_signers(hash, signers, || self.catalog.info(hash))
         })
     }
@@ -423,10 +442,12 @@ pub fn saved_offer(data: &DataDir, config: &NixStoreConfig) -> OfferStatus {
 }
 
 /// The paths that a new node would offer. A running one adds those that its caches have signed.
-pub fn preview(config: &NixStoreConfig, with_builds: bool) -> io::Result<BTreeSet<StorePath>> {
+pub fn preview(config: &Config, with_builds: bool) -> io::Result<BTreeSet<StorePath>> {
+    let builds = SharedBuilds::new(&DataDir::new(&config.data_dir));
+    let config = &config.nix_store;
     let mut rules = Rules::new(config, with_builds, [], unix_now());
     rules.local_builds = with_builds.then_some(Scope::AllMembers);
-    list(&Catalog::new(&config.root), &rules, |_, _| {
+    list(&Catalog::new(&config.root), &builds, &rules, |_, _| {
         Audience::Everybody
     })
 }
@@ -447,6 +468,7 @@ fn has_valid_signature(cache: &Cache, info: &PathInfo) -> bool {
 
 fn list(
     catalog: &Catalog,
+    builds: &SharedBuilds,
     rules: &Rules,
     audience_of: impl FnMut(&StorePathHash, &[&str]) -> Audience,
 ) -> io::Result<BTreeSet<StorePath>> {
@@ -454,7 +476,22 @@ fn list(
     each_offered(catalog, rules, audience_of, |path, _| {
         paths.insert(path);
     })?;
-    Ok(paths)
+    if rules.local_builds.is_none() {
+        return Ok(paths);
+    }
+    let _search = catalog.search();
+    let is_listed =
+        |other: &Details| store_path(&other.entry.path).is_some_and(|path| paths.contains(&path));
+    let mut left_out = BTreeSet::new();
+    for path in &paths {
+        if let Some(build) = catalog.find(path.hash())?
+            && rules.is_local_build(&build.entry)
+            && builds.is_left_out(catalog, &build, is_listed)
+        {
+            left_out.insert(path.clone());
+        }
+    }
+    Ok(&paths - &left_out)
 }
 
 /// A client waits while a path is cut into chunks, to be searched or to serve as a base.

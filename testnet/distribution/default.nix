@@ -72,11 +72,32 @@ rec {
 
   buildEnv = name: paths: runLocally name "perl ${linkPackages}" { inherit paths; };
 
+  # Unlike `runLocally`, its derivation looks like that of a package.
+  runCommand = name: command: mkDerivation { inherit name command; };
+
+  # A language's library brings it. No upstream has it, and all projects of that language share it.
+  languageHook = runCommand "language-hook" "mkdir $out; cp ${./hook.sh} $out/setup-hook";
+
+  # Its output has all its variables.
   mkShell =
-    name: tools:
+    attributes:
+    mkDerivation (
+      {
+        phases = [ "buildPhase" ];
+        shellHook = "";
+        command = "export > $out";
+        preferLocalBuild = true;
+      }
+      // attributes
+    );
+
+  # Each dotfile is a build or a source of its own. The generation itself allows substitutes.
+  mkHome =
+    files: packages:
     mkDerivation {
-      inherit name tools;
-      command = "exit 1";
+      name = "home";
+      command = "echo ${buildEnv "home-files" files} ${buildEnv "home-packages" packages} > $out";
+      preferLocalBuild = true;
     };
 
   # As with a flake registry, a system refers to the whole source of the distribution.

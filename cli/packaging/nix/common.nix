@@ -39,7 +39,8 @@ let
   cacheName = types.strMatching "[A-Za-z0-9][A-Za-z0-9_+-]*";
   flags = flag: lib.concatMapStrings (name: " '--${flag}=${name}'");
   filterFlags = flags "exclude" cfg.pushExclude
-    + flags "size-max" (lib.optional (cfg.pushSizeMax != null) (lib.replaceStrings [ " " ] [ "" ] (toString cfg.pushSizeMax)));
+    + flags "size-max" (lib.optional (cfg.pushSizeMax != null) (lib.replaceStrings [ " " ] [ "" ] (toString cfg.pushSizeMax)))
+    + lib.optionalString cfg.packagesOnly " --packages-only";
   # The plain cases. `attic-node doctor` knows more.
   looksLikeRegex = pattern: builtins.match "-.*|.*[.][+].*|([^*]*[-_])?[.][*].*|[^*.]*[A-Za-z][.][*]" pattern != null;
   # The program's own rule. It leaves nothing that a shell or systemd would expand in quotes.
@@ -116,7 +117,14 @@ in
       type = types.nullOr cacheName;
       default = null;
       example = "main";
-      description = "The cache to which all that Nix builds on this machine is pushed, whoever builds it.";
+      description = "The cache to which all that Nix builds on this machine is pushed, whoever builds it. Shells are not.";
+    };
+
+    packagesOnly = mkOption {
+      type = types.bool;
+      default = false;
+      example = true;
+      description = "Whether `push` leaves out generated files, such as dotfiles, units and whole systems, unless a pushed package refers to them. Shared builds then do so too. Otherwise the cache's readers can read home and system configurations.";
     };
 
     pushExclude = mkOption {

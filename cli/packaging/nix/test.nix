@@ -118,8 +118,8 @@ lib.runTests {
   testPusherEqualsThatOfInstall = is
     (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; StartLimitIntervalSec = pusher.startLimitIntervalSec; WantedBy = lib.head pusher.wantedBy; }))
     (lib.mapAttrs (_: lib.replaceStrings [ "@PROGRAM@" "@CACHE@" ] [ "/usr/bin/attic-node" "main" ]) (settingsOf ../attic-node-push.service.in));
-  testExclusionsReachThePusher = let options = { push = "main"; pushExclude = [ "*.iso" "-a?" ]; pushSizeMax = "1.5 GiB"; }; in is
-    (map (lib.hasInfix " main '--exclude=*.iso' '--exclude=-a?' '--size-max=1.5GiB' ")
+  testExclusionsReachThePusher = let options = { push = "main"; pushExclude = [ "*.iso" "-a?" ]; pushSizeMax = "1.5 GiB"; packagesOnly = true; }; in is
+    (map (lib.hasInfix " main '--exclude=*.iso' '--exclude=-a?' '--size-max=1.5GiB' --packages-only ")
       [ (nixos options).systemd.services.attic-node-push.serviceConfig.ExecStart (darwin options).launchd.daemons.attic-node-push.command ])
     [ true true ];
   testPatternThatMatchesNothing = is

@@ -10,18 +10,20 @@ use clap::{ArgGroup, Args, Subcommand};
 use crate::args::file::file;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::share::ShareArgs;
-use crate::path_filter::FilterArgs;
+use crate::path_filter::{FilterArgs, PackagesArgs};
 
 #[derive(Args, Debug)]
-#[command(group(ArgGroup::new("filter").args(["exclude", "size_max"]).multiple(true).requires("push")))]
+#[command(group(ArgGroup::new("filter").args(["exclude", "size_max", "packages_only"]).multiple(true).requires("push")))]
 pub(crate) struct InstallArgs {
     /// A ticket from `invite`, or a file with it; `-` reads it from standard input
     pub(crate) ticket: Vec<String>,
     #[command(flatten)]
     pub(crate) share: ShareArgs,
-    /// Push all that Nix builds here to this cache, until --no-push
+    /// Push all that Nix builds here to this cache, except shells, until --no-push
     #[arg(long, value_name = "CACHE")]
     pub(crate) push: Option<CacheName>,
+    #[command(flatten)]
+    pub(crate) packages: PackagesArgs,
     #[command(flatten)]
     pub(crate) filter: FilterArgs,
     /// Stop pushing what Nix builds here; paths that were pushed stay

@@ -10,7 +10,7 @@ use crate::args::Expiry;
 use crate::args::file::file;
 use crate::args::flags::{JsonArgs, SendArgs};
 use crate::args::login::cache_name;
-use crate::path_filter::FilterArgs;
+use crate::path_filter::{FilterArgs, PackagesArgs};
 use crate::shell::file_option;
 
 #[derive(Args, Debug)]
@@ -90,6 +90,8 @@ pub(crate) struct WatchArgs {
     pub(crate) cache: CacheName,
     #[command(flatten)]
     pub(crate) send: SendArgs,
+    #[command(flatten)]
+    pub(crate) packages: PackagesArgs,
     /// Write metrics to this `*.prom` file every 15 seconds, for node_exporter's textfile collector
     #[arg(long, value_name = "FILE", value_parser = file())]
     pub(crate) metrics_file: Option<PathBuf>,
@@ -161,6 +163,8 @@ pub(crate) struct QueueRunArgs {
     pub(crate) queue: QueueDirArgs,
     #[command(flatten)]
     pub(crate) send: SendArgs,
+    #[command(flatten)]
+    pub(crate) packages: PackagesArgs,
     /// Print events as JSON, one object per line
     #[arg(long)]
     pub(crate) json: bool,

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, panic, process, thread};
 
+use attic_node_core::nix_store::derivation::is_shell;
 use attic_node_core::push_queue::dropped::DropCause;
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
@@ -118,7 +119,7 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
     let store = LocalStore::assumed();
     as_owner(&queue, || match args.gcroots {
         Some(_) => add_to_run(&queue, &batch, &args.reservations),
-        None if env::var_os(RESERVED).is_some() => reserve(&queue, &batch),
+        None if env::var_os(RESERVED).is_some() => reserve(&queue, &batch, &store),
         None => add_to_queue(&queue, &batch, &store),
     })?;
     // Only root may write below `gcroots`. Nix spares the outputs until its hook has returned.
@@ -169,13 +170,18 @@ fn add_to_queue(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), 
 
 /// The command that has built them may end before a private cache has them. Other builds must not
 /// take them along then.
-fn reserve(queue: &Queue, batch: &Batch) -> Result<(), HookError> {
+fn reserve(queue: &Queue, batch: &Batch, store: &LocalStore) -> Result<(), HookError> {
     queue.create()?;
     let paths: Vec<StorePath> = batch.keys().cloned().collect();
     let reserved = ExecReservations::of_queue(queue.dir()).add_all(&paths);
     reserved.map_err(CliError::file("reserve builds in", queue.dir()))?;
-    for path in &paths {
-        queue.count_reserved(path);
+    for (path, entry) in batch {
+        let derivation = entry.derivation.as_ref();
+        let text = derivation.and_then(|path| store.read_derivation(path).ok());
+        // The command may leave a shell out, which is no loss.
+        if !text.is_some_and(|text| is_shell(&text)) {
+            queue.count_reserved(path);
+        }
     }
     Ok(())
 }

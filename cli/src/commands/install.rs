@@ -174,6 +174,7 @@ async fn start_service(
         wanted.pusher = None;
     } else if args.push == wanted.pusher && !dry_run {
         wanted.push_filter = args.filter.or(&wanted.push_filter);
+        args.packages.apply(&mut wanted.push_filter);
     }
     machine.apply(&wanted, Restart::Never)?;
     let client = service.client()?;
@@ -212,6 +213,7 @@ fn set_pushing(wanted: &mut Setup, args: &InstallArgs, has_other_hook: bool) {
     if let Some(cache) = &args.push {
         wanted.pusher = Some(cache.clone());
         wanted.push_filter = args.filter.or(&wanted.push_filter);
+        args.packages.apply(&mut wanted.push_filter);
         wanted.queue_hook = None;
     } else if !wanted.push_hook.is_wanted() {
         return;
@@ -283,10 +285,21 @@ async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &Setup) {
 
 /// The options may be those of an earlier `install`.
 fn note_filter(ui: &Ui, setup: &Setup) {
-    if setup.pusher.is_some() && !setup.push_filter.is_empty() {
+    let Some(cache) = &setup.pusher else {
+        return;
+    };
+    if !setup.push_filter.packages_only {
+        ui.warn(format_args!(
+            "home and system configurations that are built here become readable in \"{cache}\", with any password in them"
+        ));
+        ui.hint(format_args!(
+            "to keep them here, run `sudo attic-node install --push {cache} --packages-only`"
+        ));
+    }
+    if !setup.push_filter.is_empty() {
         let options = setup.push_filter.to_words().join(" ");
         ui.note(format_args!("Builds are pushed with {options}"));
-        ui.note("That does not limit a shared Nix store; `nix-store.exclude` does.");
+        ui.note("Names and sizes do not limit a shared Nix store; `nix-store.exclude` does.");
     }
 }
 
@@ -386,6 +399,9 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     lines.push(format!("followCaches = [ \"{followed}\" ];"));
     if let Some(cache) = &args.push {
         lines.push(format!("push = \"{cache}\";"));
+    }
+    if let Some(is_on) = args.packages.packages_only {
+        lines.push(format!("packagesOnly = {is_on};"));
     }
     if !args.filter.exclude.is_empty() {
         let patterns: Vec<String> = args

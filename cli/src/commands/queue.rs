@@ -45,10 +45,11 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let signals = Signals::new();
     let queue = open(context, &args.queue)?;
     let observer = observer(&context.ui, args.json, false);
-    let send = send_args(&queue, &args.send);
+    let send = send_args(&queue, args);
     let target = QueueTarget {
         cache: args.cache.clone(),
         filter: send.filter.to_filter(),
+        packages_only: send.filter.packages_only,
     };
     if let Err(error) = queue.set_target(&target) {
         context.ui.warn(chain(&error));
@@ -109,13 +110,14 @@ async fn push_all(
 }
 
 /// The hook queues all builds, so the service's queue needs the filter of `install --push`.
-fn send_args(queue: &Queue, given: &SendArgs) -> SendArgs {
-    let mut args = given.clone();
+fn send_args(queue: &Queue, given: &QueueRunArgs) -> SendArgs {
+    let mut args = given.send.clone();
     if let Ok(dir) = service::queue().canonicalize()
         && queue.dir().canonicalize().is_ok_and(|other| other == dir)
     {
-        args.filter = given.filter.or(&push_filter());
+        args.filter = args.filter.or(&push_filter());
     }
+    given.packages.apply(&mut args.filter);
     args
 }
 
@@ -142,7 +144,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     leave_to_owner(&Queue::new(context.queue_dir(&args.run.queue)?))?;
     let queue = open(context, &args.run.queue)?;
     let observer = observer(&context.ui, args.run.json, true);
-    let send = send_args(&queue, &args.run.send);
+    let send = send_args(&queue, &args.run);
     let mut pusher = BatchPusher::new(context, &args.run.cache, &send, Pusher::Queue, observer)?;
     pusher.judge.reservations = Some(ExecReservations::of_queue(queue.dir()));
     let ui = &context.ui;

@@ -32,13 +32,9 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     let ui = &context.ui;
     let mut signals = Signals::new();
     let observer = observer(ui, args.json, false);
-    let mut pusher = BatchPusher::new(
-        context,
-        &args.cache,
-        &args.send,
-        Pusher::StoreWatcher,
-        observer,
-    )?;
+    let mut send = args.send.clone();
+    args.packages.apply(&mut send.filter);
+    let mut pusher = BatchPusher::new(context, &args.cache, &send, Pusher::StoreWatcher, observer)?;
     if !pusher.judge.store.is_local {
         return Err(CliError::Usage(NOT_LOCAL.to_owned()));
     }

@@ -1,33 +1,43 @@
-//! Recognises a shell whose environment unattended pushes leave out. Blocking.
+//! Recognises a shell, which unattended pushes leave out. Blocking.
 
-use attic_node_core::nix_store::derivation::{inputs, records_shell, sources};
+use std::collections::BTreeSet;
+
+use attic_node_core::nix_store::derivation::{allows_substitutes, inputs, is_shell};
+use attic_node_core::nix_store::holds::facts::Kind;
+use attic_node_core::nix_store::holds::kind::Classifier;
 use attic_node_core::nix_store::input_store::InputStore;
 use attic_store::StorePath;
 
 use crate::nix::LocalStore;
 
-/// The tools of a shell that refers to a source directory. `None` for any other derivation.
+/// The packages that a shell names. `None` for any other derivation.
 pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>> {
     let store = LocalStore::assumed();
-    let parse = |path: &str| StorePath::parse_full(&store.store_dir, path).ok();
     let text = store.derivation(derivation)?;
-    if !records_shell(&text) {
+    if !is_shell(&text) {
         return None;
     }
-    let sources = store
-        .closure(&sources(&text).filter_map(parse).collect())
-        .ok()?;
-    if !sources
-        .iter()
-        .any(|source| store.is_directory(&source.info.path))
-    {
-        return None;
+    let mut classifier = Classifier::new(&store);
+    let mut tools = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut todo = vec![text];
+    while let Some(text) = todo.pop() {
+        for (input, names) in inputs(&text) {
+            let input = StorePath::parse_full(&store.store_dir, input).ok()?;
+            let text = store.derivation(&input)?;
+            if !matches!(classifier.of_unbuilt(&text), Kind::Generated | Kind::Shell) {
+                let names: Vec<String> = names.into_iter().map(str::to_owned).collect();
+                tools.extend(
+                    store
+                        .outputs_named(&input, &names)
+                        .ok()?
+                        .unwrap_or_default(),
+                );
+            } else if !allows_substitutes(&text) && seen.insert(input) {
+                // Nix builds it in any case, and so needs its inputs.
+                todo.push(text);
+            }
+        }
     }
-    let mut tools = Vec::new();
-    for (input, names) in inputs(&text) {
-        let names: Vec<String> = names.into_iter().map(str::to_owned).collect();
-        let outputs = store.outputs_named(&parse(input)?, &names).ok()?;
-        tools.extend(outputs.unwrap_or_default());
-    }
-    Some(tools)
+    Some(tools.into_iter().collect())
 }

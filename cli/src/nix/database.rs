@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::nix_store::database::read_closure;
+use attic_node_core::nix_store::database::{read_closure, read_referrers};
 use attic_node_core::nix_store::input_store::ValidPath;
 use attic_node_core::sys::sqlite;
 use attic_store::{NarHash, StorePath};
 
-use super::{Closure, Extent, LocalPath, LocalStore, NixError};
+use super::program::nix_command;
+use super::{
+    ARGUMENTS_MAX, Closure, Extent, LocalPath, LocalStore, NixError, parse_paths, printed_by,
+};
 
 impl LocalStore {
     /// Like [`LocalStore::query`] for a closure. It runs Nix if the store is not local, or if the database
@@ -29,6 +32,36 @@ impl LocalStore {
         }
         paths.sort_by(|a, b| a.info.path.cmp(&b.info.path));
         Ok(Closure::new(self.store_dir.clone(), paths))
+    }
+
+    /// The paths that refer to one of these. It runs Nix if the database cannot be read.
+    pub(super) fn read_referrers(
+        &self,
+        paths: &BTreeSet<StorePath>,
+    ) -> Result<BTreeSet<StorePath>, NixError> {
+        let paths: Vec<String> = paths
+            .iter()
+            .map(|path| path.full(&self.store_dir))
+            .collect();
+        let mut referrers = BTreeSet::new();
+        if self.is_local
+            && let Some(found) = read_referrers(&self.state_dir.join("db/db.sqlite"), &paths)
+        {
+            referrers.extend(parse_paths(found.iter().map(String::as_str))?);
+            return Ok(referrers);
+        }
+        for group in paths.chunks(ARGUMENTS_MAX) {
+            let mut command = nix_command("nix-store");
+            command
+                .args(["--query", "--referrers"])
+                .args(&self.options)
+                .args(group);
+            let printed = printed_by(&mut command, |message| {
+                NixError::Command("nix-store --query", message)
+            })?;
+            referrers.extend(parse_paths(String::from_utf8_lossy(&printed).lines())?);
+        }
+        Ok(referrers)
     }
 
     /// Whether the paths of `closure` are in these directories. Another store may have the same

@@ -32,15 +32,13 @@ pub(crate) async fn find(
             },
             PrivateReply::Report(report) => report,
         };
-        let [private, unknown, held, unsigned] =
-            [report.private, report.unknown, report.held, report.unsigned].map(BTreeSet::from_iter);
+        let [private, unknown, held] =
+            [report.private, report.unknown, report.held].map(BTreeSet::from_iter);
         for info in &query.paths {
             let hash = *info.path.hash();
             if private.contains(&hash) {
                 let is_held = held.contains(&hash);
-                // An older node does not tell, so any signature counts then.
-                let is_signed = !info.signatures.is_empty() && !unsigned.contains(&hash);
-                found.insert(hash, Privacy::Private { is_held, is_signed });
+                found.insert(hash, Privacy::Private { is_held });
             } else if unknown.contains(&hash) {
                 found.insert(hash, Privacy::Unknown);
             }

@@ -54,9 +54,16 @@ pub(crate) async fn set(context: &Context, args: ShareArgs) -> Result<()> {
 
 /// The dry run of [`decide`], which needs no node.
 pub(crate) fn preview(context: &Context, args: ShareArgs) -> Result<()> {
-    let config = context.config()?.nix_store;
-    let with_builds = args.share_builds.unwrap_or(config.share_local_builds);
-    if args.share_store.or(args.share_builds).or(config.share) != Some(true) {
+    let config = context.config()?;
+    let with_builds = args
+        .share_builds
+        .unwrap_or(config.nix_store.share_local_builds);
+    if args
+        .share_store
+        .or(args.share_builds)
+        .or(config.nix_store.share)
+        != Some(true)
+    {
         context.ui.note(
             "Nothing was changed. Add --share-store to list the paths that would be offered.",
         );

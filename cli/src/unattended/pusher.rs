@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_node_core::nix_store::holds::facts::Pusher;
+use attic_node_core::nix_store::holds::facts::{Kind, Pusher};
 use attic_node_core::nix_store::holds::rules::{Omission, Verdict};
 use attic_node_core::push_queue::DirectInputs;
 use attic_node_core::push_queue::hold::{Hold, HoldCause};
@@ -25,7 +25,8 @@ use crate::queue::Queue;
 use crate::queue::backlog::{Backlog, Batch, QueueEntry, pause};
 use crate::sending::{empty_plan, left_out, report_private_push, report_too_large};
 use crate::ui::unix_now;
-use crate::unattended::judge::{Judge, Judgement};
+use crate::unattended::judge::Judge;
+use crate::unattended::judgement::Judgement;
 
 /// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
 /// batch to isolate the offending path.
@@ -46,6 +47,8 @@ pub(crate) struct BatchPusher<'a> {
     hinted_left_out: bool,
     /// Whether the warning about missing derivations was shown.
     warned_of_unjudged: bool,
+    /// The private tooling that the log has named.
+    named_tooling: BTreeSet<StorePath>,
 }
 
 pub(crate) enum Outcome {
@@ -64,7 +67,7 @@ pub(crate) struct Unsent {
     pub(crate) failed: Vec<(StorePath, String)>,
     /// Paths that are not valid in the local store, or no longer.
     pub(crate) gone: BTreeSet<StorePath>,
-    /// Paths that another command pushes.
+    /// Paths that another command pushes. It may leave a shell out, so none is listed.
     pub(crate) reserved: Vec<StorePath>,
     /// How many other paths of the batch are left out.
     pub(crate) excluded: u64,
@@ -98,6 +101,7 @@ impl<'a> BatchPusher<'a> {
             last_warning: None,
             hinted_left_out: false,
             warned_of_unjudged: false,
+            named_tooling: BTreeSet::new(),
         })
     }
 
@@ -261,7 +265,7 @@ impl<'a> BatchPusher<'a> {
         let failed = plan.push(&options, Arc::clone(&self.observer)).await?;
         unsent.failed.extend(failed);
         builds
-            .report_inputs(&client, cache, store, judgement.inputs)
+            .report_inputs(&client, cache, store, judgement.gatherer.inputs)
             .await;
         Ok(Some(unsent))
     }
@@ -288,7 +292,7 @@ impl<'a> BatchPusher<'a> {
         for (place, planned) in judgement.planned.iter().enumerate() {
             let is_renewed = planned.verdict == SendVerdict::Cached
                 && judgement.decisions[place].verdict == Verdict::Send
-                && (judgement.inputs.all[place].facts.is_queued || !args.no_closure);
+                && (judgement.at(place).facts.is_queued || !args.no_closure);
             if judgement.uploads(place) {
                 uploads.insert(&planned.path.info.path);
             } else if !is_renewed {
@@ -318,23 +322,25 @@ impl<'a> BatchPusher<'a> {
             self.context.ui.hint(left_out);
             self.hinted_left_out = true;
         }
-        let all = &judgement.inputs.all;
+        let Judge { cache, store, .. } = &self.judge;
         let mut excluded = Vec::new();
         for (place, planned) in judgement.planned.iter().enumerate() {
             let info = &planned.path.info;
             let decision = &judgement.decisions[place];
-            if let Some((hold, reason)) = self.judge.explain_hold(judgement, place) {
+            if let Some((hold, reason)) = judgement.explain_hold(place, cache, &store.store_dir) {
                 self.observer.event(&Event::Failed(&info.path, &reason));
                 unsent.failed.push((info.path.clone(), reason));
-                let inputs = decision.bad_inputs.iter().map(|input| &all[*input]);
+                let inputs = decision.bad_inputs.iter().map(|input| judgement.at(*input));
                 let inputs = inputs.map(|input| (input.path.clone(), input.derivation.clone()));
                 unsent
                     .holds
                     .insert(info.path.clone(), (hold, inputs.collect()));
             } else if let Some(reason) = judgement.explain_omission(place) {
-                unsent.excluded += u64::from(all[place].facts.is_queued);
+                unsent.excluded += u64::from(judgement.at(place).facts.is_queued);
                 excluded.push((info.clone(), reason));
-            } else if decision.verdict == Verdict::LeaveOut(Omission::Reserved) {
+            } else if decision.verdict == Verdict::LeaveOut(Omission::Reserved)
+                && judgement.at(place).facts.kind != Kind::Shell
+            {
                 unsent.reserved.push(info.path.clone());
             }
         }
@@ -345,13 +351,19 @@ impl<'a> BatchPusher<'a> {
     fn warn_of_inputs(&mut self, judgement: &Judgement, batch: &Batch) {
         let Judge { cache, store, .. } = &self.judge;
         let ui = &self.context.ui;
-        let all = &judgement.inputs.all;
+        for tooling in judgement.private_tooling() {
+            if self.named_tooling.insert(tooling.clone()) {
+                ui.note(format_args!(
+                    "{tooling} is private, but counts as shared tooling: whatever a build copies from it is public in \"{cache}\""
+                ));
+            }
+        }
         for place in (0..judgement.planned.len()).filter(|place| judgement.uploads(*place)) {
-            let path = &all[place].path;
+            let path = &judgement.at(place).path;
             if let Some(input) = judgement.decisions[place].bad_inputs.first() {
                 ui.warn(format_args!(
                     "{path} was built with {}, which comes from a private cache: whatever it has copied from there is public in \"{cache}\"",
-                    all[*input].path
+                    judgement.at(*input).path
                 ));
             }
             if judgement.reply.check_private
@@ -444,7 +456,7 @@ impl<'a> BatchPusher<'a> {
         let client = self.context.client()?;
         let judgement = self.judge.judge(&client, closure, &private, batch).await?;
         let discloses = |place: usize| {
-            let input = &judgement.inputs.all[place];
+            let input = judgement.at(place);
             input.facts.is_queued
                 && judgement.uploads(place)
                 && !judgement.reply.in_cluster.contains(input.path.hash())

@@ -26,6 +26,9 @@ pub struct QueueTarget {
     pub cache: CacheName,
     /// The paths that it leaves out.
     pub filter: PathFilter,
+    /// Whether it has `--packages-only`, which shared builds follow too.
+    #[serde(default)]
+    pub packages_only: bool,
 }
 
 /// Why a filter matches a path.
@@ -177,6 +180,12 @@ impl UpstreamKeys {
     pub fn has_name(&self, name: &str) -> bool {
         self.keys.keys().iter().any(|key| key.name() == name)
             || self.names.iter().any(|known| known == name)
+    }
+
+    /// Whether a path has a signature by one of the keys that verifies.
+    pub fn has_signed(&self, info: &PathInfo, store_dir: &StoreDir) -> bool {
+        let fingerprint = info.fingerprint(store_dir);
+        self.keys.verify(&fingerprint, &info.signatures).is_some()
     }
 
     /// The name of the key that has signed a path, if one has.

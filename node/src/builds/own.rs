@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::builds::claims::BUILD_TIME_MIN;
 use attic_p2p::ids::{BuildId, CacheId};
-use attic_p2p::record::NarTag;
 use attic_store::{PathInfo, StorePath};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -19,11 +18,8 @@ use crate::caches::Cache;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
-use crate::nix_store::holds::facts::{Privacy, Quarantined};
-use crate::nix_store::holds::inputs::Input;
-use crate::nix_store::holds::rebuilt::{Quarantine, has_quarantined_contents};
+use crate::nix_store::holds::local_builds::Outlet;
 use crate::nix_store::holds::rules::Verdict;
-use crate::push_queue::reservations::ExecReservations;
 use crate::push_queue::{has_stopped_worker, may_push_any};
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
@@ -256,38 +252,13 @@ impl OwnBuilds {
         let Some(output) = main_output(&own.outputs) else {
             return false;
         };
-        if !own.is_pushed {
-            let decision = store.judge_unbuilt(&own.cache, output, |_| {});
-            return decision.is_some_and(|decision| !decision.bad_inputs.is_empty());
-        }
-        let reservations = ExecReservations::of_queue(&self.local.data.queue());
-        let decision = store.judge_unbuilt(&own.cache, output, |input| {
-            input.facts.is_reserved = input.is_among(&reservations);
-            if !input.facts.is_queued {
-                input.facts.quarantined = self.quarantined(&own.cache, input);
-            }
-            if !own.cache.settings.public {
-                input.facts.privacy = Privacy::Public;
-            }
-        });
-        decision.is_some_and(|decision| decision.verdict != Verdict::Send)
-    }
-
-    fn quarantined(&self, cache: &Cache, input: &Input) -> Quarantined {
-        let hash = *input.path.hash();
-        let nar = NarTag::of(&input.nar_hash());
-        let quarantine = self.context.view.with_directory(|directory| {
-            let id = cache.settings.shared_as?;
-            let at = directory.quarantine_of_build(id, hash, nar)?;
-            let builds = directory.quarantined_builds(id, hash);
-            Some(Quarantine {
-                at: Some(at.0),
-                is_of_these_contents: has_quarantined_contents(&builds, nar),
-            })
-        });
-        quarantine.map_or(Quarantined::No, |quarantine| {
-            quarantine.concerns(input.valid.as_deref(), None)
-        })
+        let outlet = if own.is_pushed {
+            Outlet::Queue
+        } else {
+            Outlet::SharedStore
+        };
+        let verdict = store.judge_unbuilt(&own.cache, output, outlet);
+        verdict.is_some_and(|verdict| verdict != Verdict::Send)
     }
 
     /// Blocks.

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
 use attic_store::pusher::Pushers;
-use attic_store::{PathInfo, PublicKey, StorePathHash};
+use attic_store::{NarHash, PathInfo, PublicKey, StorePathHash};
 use parking_lot::RwLock;
 
+use crate::api::quarantine::Quarantine;
 use crate::caches::Cache;
 use crate::caches::audience::PrivateCache;
 
@@ -40,6 +41,12 @@ pub(crate) trait Announce: Send + Sync {
 
     /// Whether the logs still tell that the path is or was in the cache.
     fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool;
+
+    /// The quarantine of a path, unless a push of these contents has lifted it.
+    fn quarantine(&self, id: CacheId, hash: &StorePathHash, nar: &NarHash) -> Option<Quarantine>;
+
+    /// The times of all quarantines in the cache, lifted ones included.
+    fn quarantine_times(&self, id: CacheId) -> Vec<u64>;
 
     /// The private caches whose records this node can read, destroyed ones included.
     fn private_caches(&self) -> Vec<LoggedCache>;

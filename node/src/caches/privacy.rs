@@ -34,7 +34,7 @@ pub(crate) struct Privacy {
 pub(crate) struct Knowledge<'a> {
     privacy: &'a Privacy,
     caches: Arc<Snapshot>,
-    cluster: Option<Arc<dyn Announce>>,
+    pub(crate) cluster: Option<Arc<dyn Announce>>,
     /// The private caches in the cluster's logs.
     logged: Vec<PrivateCache>,
     /// The tenants' private caches that the machine's Nix does not use.

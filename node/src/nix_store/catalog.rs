@@ -79,9 +79,21 @@ impl InputStore for Catalog {
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    fn is_directory(&self, path: &StorePath) -> bool {
-        let metadata = self.location(path).symlink_metadata();
-        metadata.is_ok_and(|metadata| metadata.is_dir())
+    fn location(&self, path: &StorePath) -> PathBuf {
+        Catalog::location(self, path)
+    }
+
+    fn referrers(&self, paths: &BTreeSet<StorePath>) -> io::Result<BTreeSet<StorePath>> {
+        let _search = self.search();
+        let mut referrers = BTreeSet::new();
+        for path in paths {
+            let path = path.full(&StoreDir::default());
+            let found = self
+                .read(|database| database::referrers(database, &path))
+                .or_else(|_| self.request(|daemon| daemon.referrers(&path)))?;
+            referrers.extend(found.iter().filter_map(|path| store_path(path)));
+        }
+        Ok(referrers)
     }
 
     fn closure(&self, paths: &BTreeSet<StorePath>) -> io::Result<Vec<ValidPath>> {

@@ -103,6 +103,11 @@ impl<S: Read + Write> Daemon<S> {
         self.0.texts()
     }
 
+    pub(super) fn referrers(&mut self, path: &str) -> io::Result<Vec<String>> {
+        self.call(QUERY_REFERRERS, path)?;
+        self.0.texts()
+    }
+
     fn call(&mut self, operation: u64, argument: &str) -> io::Result<()> {
         self.send(WireMessage::default().number(operation).text(argument))?;
         self.skip_log()
@@ -160,6 +165,7 @@ const SENDS_RELEASE: u64 = 256 + 33;
 const SENDS_TRUST: u64 = 256 + 35;
 const LOG_LINE: u64 = 0x6f6c_6d67;
 const LOG_END: u64 = 0x616c_7473;
+const QUERY_REFERRERS: u64 = 6;
 const ADD_TEMP_ROOT: u64 = 11;
 const QUERY_ALL_VALID_PATHS: u64 = 23;
 const QUERY_PATH_INFO: u64 = 26;

@@ -15,18 +15,44 @@ use crate::sys::stamp::Stamp;
 /// The valid paths among these and all that they refer to, for a caller that can ask Nix instead.
 /// `None` if the file cannot be read, or Nix might tell more. Blocks.
 pub fn read_closure(file: &Path, paths: &BTreeSet<StorePath>) -> Option<Vec<ValidPath>> {
+    read(file, |database| {
+        let all = database.prepare("SELECT * FROM ValidPaths").ok()?;
+        // Determinate Nix adds a path's provenance.
+        if all.column_count() != COLUMNS {
+            return None;
+        }
+        let find_all = |hashes: &[StorePathHash]| find(database, hashes).map_err(io::Error::other);
+        closure(paths, find_all).ok()
+    })
+}
+
+/// Like [`read_closure`], for the paths that refer to one of these. All paths are full ones.
+pub fn read_referrers(file: &Path, paths: &[String]) -> Option<Vec<String>> {
+    read(file, |database| {
+        let mut found = Vec::new();
+        for path in paths {
+            found.extend(referrers(database, path).ok()?);
+        }
+        Some(found)
+    })
+}
+
+fn read<T>(file: &Path, query: impl FnOnce(&Connection) -> Option<T>) -> Option<T> {
     let before = Stamp::of(file);
     let database = sqlite::open(file).ok()?;
     database.execute_batch("BEGIN").ok()?;
-    let all = database.prepare("SELECT * FROM ValidPaths").ok()?;
-    // Determinate Nix adds a path's provenance.
-    if all.column_count() != COLUMNS {
-        return None;
-    }
-    let find_all = |hashes: &[StorePathHash]| find(&database, hashes).map_err(io::Error::other);
-    let closure = closure(paths, find_all).ok()?;
+    let found = query(&database)?;
     // A file that had no write-ahead log is read without locks.
-    (Stamp::of(file) == before).then_some(closure)
+    (Stamp::of(file) == before).then_some(found)
+}
+
+pub(super) fn referrers(database: &Connection, path: &str) -> Result<Vec<String>> {
+    let query = "SELECT path FROM Refs JOIN ValidPaths ON referrer = id \
+        WHERE reference = (SELECT id FROM ValidPaths WHERE path = ?)";
+    database
+        .prepare(query)?
+        .query_map([path], |row| row.get(0))?
+        .collect()
 }
 
 /// The valid derivations that have this output.

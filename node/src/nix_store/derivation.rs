@@ -44,11 +44,30 @@ pub fn sources(derivation: &str) -> impl Iterator<Item = &str> {
     quoted(list.unwrap_or_default())
 }
 
-/// Whether `nix develop` has made it from the derivation of a shell, to record that one's variables.
+/// Whether its output has the variables of a shell: `nix develop` has made it to record them, or it
+/// comes from `mkShell`. A package may have a `shellHook` too, but has more phases.
 ///
-/// **Source**: `getDerivationEnvironment` in Nix's `develop.cc`.
-pub fn records_shell(derivation: &str) -> bool {
-    sources(derivation).any(|path| path.ends_with("-get-env.sh"))
+/// **Source**: `getDerivationEnvironment` in Nix's `develop.cc`, and `mkshell` in nixpkgs.
+pub fn is_shell(derivation: &str) -> bool {
+    let has = |text: &str| derivation.contains(text);
+    let has_hook = has(r#"("shellHook","#) || has(r#"\"shellHook\":"#);
+    let has_one_phase = has(r#"("phases","buildPhase")"#) || has(r#"\"phases\":[\"buildPhase\"]"#);
+    (has_hook && has_one_phase) || sources(derivation).any(|path| path.ends_with("-get-env.sh"))
+}
+
+/// Whether the hash of its output is fixed.
+pub(super) fn is_download(derivation: &str) -> bool {
+    let fields = output_fields(derivation);
+    fields
+        .iter()
+        .any(|[_, path, _, hash]| !path.is_empty() && !hash.is_empty())
+}
+
+/// Whether it has `preferLocalBuild`, or `allowSubstitutes = false`.
+pub(super) fn prefers_local(derivation: &str) -> bool {
+    derivation.contains(r#"("preferLocalBuild","1")"#)
+        || derivation.contains(r#"\"preferLocalBuild\":true"#)
+        || !allows_substitutes(derivation)
 }
 
 /// Splits `a.drv^dev,out`, or `a.drv!dev` as older Nix writes it, into the derivation and the names.
@@ -134,6 +153,29 @@ mod tests {
         ] {
             let text = format!(r#"Derive([("out",{output})],[],[],"s","b",[],[{variable}])"#);
             assert_eq!(is_substitutable_by_inputs(&text), is_it, "{text}");
+        }
+    }
+
+    #[test]
+    fn shells_and_local_builds_are_known_by_plain_and_by_structured_attributes() {
+        for (variables, expected) in [
+            (r#"("phases","buildPhase"),("shellHook","")"#, (true, false)),
+            (
+                r#"("__json","{\"phases\":[\"buildPhase\"],\"shellHook\":\"\"}")"#,
+                (true, false),
+            ),
+            (
+                r#"("preferLocalBuild",""),("shellHook","a")"#,
+                (false, false),
+            ),
+            (
+                r#"("phases","buildPhase"),("preferLocalBuild","1")"#,
+                (false, true),
+            ),
+            (r#"("__json","{\"preferLocalBuild\":true}")"#, (false, true)),
+        ] {
+            let text = format!(r#"Derive([("out","/a","","")],[],[],"s","b",[],[{variables}])"#);
+            assert_eq!((is_shell(&text), prefers_local(&text)), expected, "{text}");
         }
     }
 

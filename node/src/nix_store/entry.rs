@@ -33,6 +33,7 @@ impl CatalogEntry {
 }
 
 /// All fields of a narinfo.
+#[derive(Clone)]
 pub(super) struct Details {
     pub(super) entry: CatalogEntry,
     pub(super) nar_hash: String,
@@ -44,6 +45,16 @@ pub(super) struct Details {
 }
 
 impl Details {
+    pub(super) fn to_valid(&self) -> Option<ValidPath> {
+        Some(ValidPath {
+            info: self.parse()?,
+            registration: Registration {
+                is_ultimate: self.entry.built_here,
+                at: Some(self.registered_at),
+            },
+        })
+    }
+
     pub(super) fn parse(&self) -> Option<PathInfo> {
         let signatures = self.entry.signatures.split(' ');
         let references = self.references.iter().map(|path| store_path(path));
@@ -70,14 +81,10 @@ pub(super) fn closure(
     let mut closure = Vec::new();
     while !next.is_empty() {
         for details in find_all(&mem::take(&mut next))? {
-            let info = details.parse().ok_or(io::ErrorKind::InvalidData)?;
-            let references = info.references.iter().map(|path| *path.hash());
+            let valid = details.to_valid().ok_or(io::ErrorKind::InvalidData)?;
+            let references = valid.info.references.iter().map(|path| *path.hash());
             next.extend(references.filter(|hash| seen.insert(*hash)));
-            let registration = Registration {
-                is_ultimate: details.entry.built_here,
-                at: Some(details.registered_at),
-            };
-            closure.push(ValidPath { info, registration });
+            closure.push(valid);
         }
     }
     Ok(closure)

@@ -1,6 +1,7 @@
 //! A Nix store, as the node and the command line read it to judge builds. Blocking.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use attic_store::{NarHash, PathInfo, StoreDir, StorePath, StorePathHash};
 
@@ -33,8 +34,11 @@ pub trait InputStore {
     /// The text of a derivation, if the store has it.
     fn derivation(&self, path: &StorePath) -> Option<String>;
 
-    /// Whether the store has a directory at this path.
-    fn is_directory(&self, path: &StorePath) -> bool;
+    /// The place of a path in the file system.
+    fn location(&self, path: &StorePath) -> PathBuf;
+
+    /// The valid paths that refer to one of these.
+    fn referrers(&self, paths: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, Self::Error>;
 
     /// The valid paths among these, and all that they refer to.
     fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, Self::Error>;

@@ -2,10 +2,12 @@
 
 mod builder;
 mod fake_nix;
+mod generated;
 mod health;
 mod holds;
 mod inputs;
 mod shells;
+mod tooling;
 mod workers;
 
 use std::fs::{self, Permissions};
@@ -316,6 +318,15 @@ fn the_hook_is_not_led_astray_by_links() {
     assert!(at("roots/queue/incoming").exists());
 }
 
+/// Copies a build of the host into this store. A watcher sends no source by itself.
+fn add_build(nix: &NixClient, name: &str) -> String {
+    let host = NixClient::host();
+    let path = fresh_path(&host, name);
+    let to = format!("local?root={}", nix.physical("/").display());
+    host.run_ok("nix", &["copy", "--no-check-sigs", "--to", &to, &path]);
+    path
+}
+
 #[test]
 fn new_store_paths_are_pushed_automatically() {
     let node = TestNode::start();
@@ -324,7 +335,7 @@ fn new_store_paths_are_pushed_automatically() {
     let root = nix.physical("/").display().to_string();
     let watch = node.cli().start(&["watch-store", "main", "--store", &root]);
     watch.wait_for_stderr("Pushing new store paths");
-    let path = nix.add_file("watching-new", b"new");
+    let path = add_build(&nix, "watching-new");
     until("it to be pushed", || narinfo_status(&node, &path) == 200);
     watch.terminate().succeeds();
 }
@@ -341,13 +352,13 @@ fn a_stopped_watcher_pushes_the_last_paths_or_fails_and_names_them() {
         watch
     };
     let watcher = watch(&node);
-    let last = nix.add_file("last", b"last");
+    let last = add_build(&nix, "last");
     watcher.terminate().succeeds();
     assert_eq!(narinfo_status(&node, &last), 200);
 
     let watcher = watch(&node);
     node.kill();
-    let lost = nix.add_file("lost", b"lost");
+    let lost = add_build(&nix, "lost");
     let named = format!("not pushed: {}", base_name(&lost));
     watcher.terminate().exits_with(1).prints(&named);
 }
@@ -361,7 +372,7 @@ fn a_second_signal_stops_a_watcher_at_once() {
     let watcher = node.cli().start(&["watch-store", "main", "--store", &root]);
     watcher.wait_for_stderr("Pushing new store paths");
     node.freeze();
-    let path = nix.add_file("stuck", b"stuck");
+    let path = add_build(&nix, "stuck");
     kill_process(watcher.pid(), Signal::INT).expect("signal the watcher");
     watcher.wait_for_stderr("another signal");
     watcher.terminate().exits_with(130).prints(base_name(&path));
@@ -403,7 +414,7 @@ fn a_watcher_reports_liveness_and_backlog() {
         waiting == 0 && pushed_until == seen
     });
     node.kill();
-    let path = nix.add_file("watching-waits", b"waits");
+    let path = add_build(&nix, "watching-waits");
     let later = wait("a path to wait", &|[seen, pushed_until, waiting]| {
         waiting == 1 && pushed_until < seen
     });

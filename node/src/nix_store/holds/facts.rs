@@ -18,6 +18,8 @@ pub struct Push {
     pub pusher: Pusher,
     /// Whether the cache is public.
     pub is_public: bool,
+    /// `--packages-only`.
+    pub packages_only: bool,
 }
 
 /// All that is known of one path. The default is a public path that the cache has.
@@ -29,6 +31,14 @@ pub struct Facts {
     pub inputs: Vec<usize>,
     /// The sort of path.
     pub kind: Kind,
+    /// Whether it is tooling if its inputs allow: a little text, whose inputs are all known.
+    pub may_be_tooling: bool,
+    /// Whether its derivation has `preferLocalBuild`, or `allowSubstitutes = false`.
+    pub prefers_local: bool,
+    /// Whether the derivation of a shell names it, perhaps through generated files.
+    pub is_of_shell: bool,
+    /// Whether it has a signature. A source without one has never left this machine.
+    pub is_signed: bool,
     /// Whether it comes from a private cache.
     pub privacy: Privacy,
     /// Whether the cache has quarantined it.
@@ -61,9 +71,12 @@ pub enum Kind {
     Source,
     /// A directory that evaluation has added, such as a working tree.
     Tree,
-    /// A `*.sh` or `*.pl` file that each machine adds or builds itself, as nixpkgs' builders are.
-    Script,
-    /// The environment that `nix develop` records.
+    /// The output of a derivation with a fixed hash.
+    Download,
+    /// A dotfile, a unit, a profile or a whole system: a build that Nix prefers to run locally, or a
+    /// little text that was made from no tree or download.
+    Generated,
+    /// The variables of a shell, as `nix develop` records them or `mkShell` builds them.
     Shell,
 }
 
@@ -79,8 +92,6 @@ pub enum Privacy {
     Private {
         /// Whether such a cache has it now.
         is_held: bool,
-        /// Whether it has the signature of such a cache.
-        is_signed: bool,
     },
 }
 

@@ -1,23 +1,17 @@
-//! Finds the paths that builds were made with, and gathers the [`Facts`] of all. A build may have copied
-//! from any input, as a linker does, and keeps no reference then.
-//!
-//! The caller adds what the node knows to each round of paths, which tells whose inputs make the next
-//! round. Blocking.
+//! Finds the paths that builds were made with. A build may have copied from any input, as a linker does,
+//! and keeps no reference then. Blocking.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use attic_store::{NarHash, PathInfo, StorePath, TrustedKeys};
+use attic_store::{NarHash, PathInfo, StorePath};
 
-use crate::nix_store::derivation::{
-    allows_substitutes, inputs, named_outputs, records_shell, sources,
-};
-use crate::nix_store::holds::facts::{Facts, Kind, Privacy, Push, Quarantined};
-use crate::nix_store::holds::rules::{Decision, decide};
+use crate::api::path_filter::UpstreamKeys;
+use crate::nix_store::derivation::{inputs, named_outputs, prefers_local, sources};
+use crate::nix_store::holds::facts::Facts;
 use crate::nix_store::input_store::{InputStore, ValidPath};
-use crate::push_queue::reservations::ExecReservations;
-use crate::push_queue::{DirectInputs, QueueEntry};
+use crate::push_queue::DirectInputs;
 
 /// A path of a push, or one that it was made with.
 #[derive(Debug)]
@@ -30,6 +24,8 @@ pub struct Input {
     pub derivation: Option<StorePath>,
     /// As far as they are gathered.
     pub facts: Facts,
+    /// Whether [`Facts::inputs`] is complete.
+    pub(super) are_inputs_known: bool,
     /// When the contents were made, or the first known build from them. `None` if that was elsewhere.
     built_at: Option<u64>,
 }
@@ -46,9 +42,7 @@ pub struct Inputs {
     /// The outputs of the derivations that were read as inputs, by their names.
     outputs: BTreeMap<StorePath, BTreeMap<String, StorePath>>,
     /// Stands in for the derivation of a build that is held back, once Nix has collected that.
-    remembered: BTreeMap<StorePath, DirectInputs>,
-    /// The inputs for which builds are held back.
-    held_for: BTreeSet<StorePath>,
+    pub(super) remembered: BTreeMap<StorePath, DirectInputs>,
 }
 
 impl Input {
@@ -66,49 +60,18 @@ impl Input {
         }
     }
 
-    /// Whether it is reserved, by its path or by its derivation.
-    pub fn is_among(&self, reservations: &ExecReservations) -> bool {
-        reservations.covers(&self.path, self.derivations().next())
+    pub(super) fn is_from(&self, upstream: &UpstreamKeys) -> bool {
+        let valid = self.valid.as_ref();
+        valid.is_some_and(|valid| valid.is_fetched_with(|name| upstream.has_name(name)))
     }
 
-    fn derivations(&self) -> impl Iterator<Item = &StorePath> {
+    pub(super) fn derivations(&self) -> impl Iterator<Item = &StorePath> {
         let deriver = self.valid.iter().flat_map(|valid| &valid.info.deriver);
         deriver.chain(&self.derivation)
     }
 
-    fn derivation_text(&self, store: &impl InputStore) -> Option<String> {
+    pub(super) fn derivation_text(&self, store: &impl InputStore) -> Option<String> {
         self.derivations().find_map(|path| store.derivation(path))
-    }
-
-    fn kind(&self, store: &impl InputStore) -> Kind {
-        let name = self.path.name();
-        let is_file = || !store.is_directory(&self.path);
-        let is_script = (name.ends_with(".sh") || name.ends_with(".pl")) && is_file();
-        let Some(derivation) = self.derivations().next() else {
-            return match &self.valid {
-                Some(valid) if valid.is_content_addressed(&store.store_dir()) => {
-                    if is_script {
-                        Kind::Script
-                    } else if is_file() || !valid.info.signatures.is_empty() {
-                        Kind::Source
-                    } else {
-                        Kind::Tree
-                    }
-                }
-                Some(_) | None => Kind::Package,
-            };
-        };
-        let text = || self.derivation_text(store);
-        if is_script && text().is_some_and(|text| !allows_substitutes(&text)) {
-            Kind::Script
-        } else if derivation.name().ends_with("-env.drv")
-            // A remote builder has no derivation. Other paths of this name are directories.
-            && text().map_or_else(is_file, |text| records_shell(&text))
-        {
-            Kind::Shell
-        } else {
-            Kind::Package
-        }
     }
 }
 
@@ -129,31 +92,38 @@ impl Inputs {
         inputs
     }
 
-    /// Takes in what earlier attempts have found out about a queued path.
-    pub fn remember(&mut self, path: &StorePath, entry: &QueueEntry) {
-        self.held_for.extend(entry.held_for.keys().cloned());
-        self.remembered.insert(path.clone(), entry.held_for.clone());
-    }
-
     /// Adds the inputs of the unpublished paths of a round with their runtime closures, and returns
     /// the new places as the next round.
     ///
     /// An input with unknown contents cannot be found to be published, so it is followed at once.
-    /// That is, unless a build elsewhere has used it, for which this store never needed it.
-    pub fn follow<S: InputStore>(
+    /// That is, unless a build elsewhere has used it, for which this store never needed it, and it
+    /// cannot be tooling.
+    pub(super) fn follow<S: InputStore>(
         &mut self,
         store: &S,
         round: Range<usize>,
     ) -> Result<Range<usize>, S::Error> {
         let first = self.all.len();
         let is_open = |input: &Input| input.valid.is_some() && !input.facts.is_published;
+        let is_followed_at_once = |input: &Input| {
+            let is_local = || {
+                input
+                    .derivation_text(store)
+                    .is_some_and(|text| prefers_local(&text))
+            };
+            input.valid.is_none() && (input.built_at.is_some() || is_local())
+        };
         let mut places: Vec<usize> = round.filter(|place| is_open(&self.all[*place])).collect();
         while !places.is_empty() {
             let mut needs = Vec::new();
             for place in places {
                 let input = &self.all[place];
                 let direct = match input.derivation_text(store) {
-                    Some(text) => Some(self.direct(store, &text)),
+                    Some(text) => {
+                        let direct = self.direct(store, &text);
+                        self.all[place].are_inputs_known = has_all_outputs(&direct, &text);
+                        Some(direct)
+                    }
                     None => self.remembered.get(&input.path).cloned(),
                 };
                 needs.push((place, direct.unwrap_or_default()));
@@ -166,61 +136,10 @@ impl Inputs {
                 }
             }
             places = (round..self.all.len())
-                .filter(|place| self.all[*place].valid.is_none())
-                .filter(|place| self.all[*place].built_at.is_some())
+                .filter(|place| is_followed_at_once(&self.all[*place]))
                 .collect();
         }
         Ok(first..self.all.len())
-    }
-
-    /// Adds the facts that the store has, and decides. `upstream` has the keys of the public upstreams.
-    pub fn decide(
-        &self,
-        store: &impl InputStore,
-        upstream: &TrustedKeys,
-        push: Push,
-    ) -> Vec<Decision> {
-        let store_dir = store.store_dir();
-        let completed = |input: &Input| {
-            let was_held_for = self.held_for.contains(&input.path);
-            let kind = match input.kind(store) {
-                // Nothing shows any more that it was a single file without a signature.
-                Kind::Script if was_held_for && input.valid.is_none() => Kind::Package,
-                kind => kind,
-            };
-            Facts {
-                kind,
-                was_held_for,
-                ..input.facts.clone()
-            }
-        };
-        let mut facts: Vec<Facts> = self.all.iter().map(completed).collect();
-        // Verifying the signatures of all inputs would slow each push.
-        let is_suspect = |facts: &Facts| {
-            facts.privacy != Privacy::Public
-                || facts.quarantined != Quarantined::No
-                || facts.is_reserved
-                || facts.kind == Kind::Tree
-        };
-        for (place, input) in self.all.iter().enumerate() {
-            let references = &input.facts.references;
-            let mut concerned = references.iter().chain([&place]);
-            if let Some(ValidPath { info, .. }) = input.valid.as_deref()
-                && concerned.any(|place| is_suspect(&facts[*place]))
-                && !matches!(input.facts.privacy, Privacy::Private { .. })
-                && upstream
-                    .verify(&info.fingerprint(&store_dir), &info.signatures)
-                    .is_some()
-            {
-                facts[place].is_signed_by_upstream = true;
-                for reference in references.iter().filter(|reference| **reference != place) {
-                    let valid = self.all[*reference].valid.as_ref();
-                    facts[*reference].is_source_of_upstream =
-                        valid.is_some_and(|valid| valid.is_content_addressed(&store_dir));
-                }
-            }
-        }
-        decide(&facts, push)
     }
 
     /// The direct inputs of derivations, and all that those refer to.
@@ -327,6 +246,7 @@ impl Inputs {
         *self.places.entry(key).or_insert_with(|| {
             self.all.push(Input {
                 facts: Facts::default(),
+                are_inputs_known: false,
                 derivation: None,
                 built_at: valid.as_ref().map_or(used_at, |valid| valid.built_at()),
                 path,
@@ -337,9 +257,19 @@ impl Inputs {
     }
 }
 
+/// A content-addressed derivation does not tell the paths of its outputs.
+fn has_all_outputs(direct: &DirectInputs, derivation: &str) -> bool {
+    let used: usize = inputs(derivation)
+        .iter()
+        .map(|(_, names)| names.len())
+        .sum();
+    direct.values().flatten().count() == used
+}
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::path::PathBuf;
 
     use attic_store::{StoreDir, StorePathHash};
 
@@ -363,8 +293,12 @@ mod tests {
             self.derivations.get(path).cloned()
         }
 
-        fn is_directory(&self, _: &StorePath) -> bool {
-            false
+        fn location(&self, _: &StorePath) -> PathBuf {
+            PathBuf::new()
+        }
+
+        fn referrers(&self, _: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, Infallible> {
+            Ok(BTreeSet::new())
         }
 
         fn closure(&self, _: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, Infallible> {

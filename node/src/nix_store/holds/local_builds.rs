@@ -1,124 +1,126 @@
-//! Judges a local build by its inputs, with the facts that the node has. Blocking.
+//! Judges a build of the node's own machine as the service would. Blocking.
 
-use std::collections::BTreeSet;
-use std::io;
+use std::fs;
+use std::path::Path;
 
 use attic_p2p::ids::CacheId;
-use attic_store::{PathInfo, StorePathHash};
-use parking_lot::Mutex;
 
-use crate::api::path_filter::UpstreamKeys;
+use crate::api::path_filter::{QueueTarget, UpstreamKeys};
 use crate::caches::Cache;
 use crate::caches::audience::audience;
-use crate::caches::privacy::{Knowledge, PrivacyVersion};
+use crate::caches::privacy::Knowledge;
 use crate::nix_store::holds::facts::{Privacy, Push, Pusher};
+use crate::nix_store::holds::gather::{Answer, Gatherer};
 use crate::nix_store::holds::inputs::{Input, Inputs};
-use crate::nix_store::holds::rules::Decision;
-use crate::nix_store::input_store::{InputStore, Registration, ValidPath};
+use crate::nix_store::holds::rules::{Decision, Verdict};
+use crate::nix_store::input_store::{InputStore, ValidPath};
+use crate::push_queue::TARGET;
+use crate::push_queue::reservations::ExecReservations;
 
-#[derive(Default)]
-pub(crate) struct PrivateInputs {
-    judged: Mutex<Judged>,
+/// The way by which a build reaches the readers of a cache.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outlet {
+    Queue,
+    SharedStore,
 }
 
-/// The builds that were found to have no private input. A member asks several times for one transfer.
-#[derive(Default)]
-struct Judged {
-    version: Option<PrivacyVersion>,
-    clean: BTreeSet<(CacheId, StorePathHash)>,
+pub(crate) struct LocalJudge<'a> {
+    pub(crate) knowledge: &'a Knowledge<'a>,
+    pub(crate) cache: &'a Cache,
+    /// The directory of the service's queue.
+    pub(crate) queue: &'a Path,
+    pub(crate) outlet: Outlet,
 }
 
-impl PrivateInputs {
-    /// Whether a local build was made with a path that not all readers of the cache may see.
-    pub(crate) fn has_any(
+impl LocalJudge<'_> {
+    /// Goes by the kind of the build and by its inputs. The caller checks who may see the path itself.
+    pub(crate) fn judge<S: InputStore>(
         &self,
-        catalog: &impl InputStore<Error = io::Error>,
-        knowledge: &Knowledge,
-        cache: &Cache,
-        build: &PathInfo,
-    ) -> bool {
-        let Some(id) = cache.settings.shared_as else {
-            return false;
+        store: &S,
+        build: ValidPath,
+    ) -> Result<Decision, S::Error> {
+        let public_keys = self.knowledge.public_keys().keys().iter().cloned();
+        let upstream = UpstreamKeys::all_of(&self.cache.view()).with_public(public_keys);
+        let push = Push {
+            is_public: self.cache.settings.public,
+            ..push_of(self.queue)
         };
-        if !knowledge.has_private_caches() {
-            return false;
+        let mut gatherer = Gatherer::new(queued(build), push, upstream);
+        if self.outlet == Outlet::Queue {
+            gatherer.reservations = Some(ExecReservations::of_queue(self.queue));
         }
-        let key = (id, *build.path.hash());
-        let is_current = |judged: &Judged| judged.version.as_ref() == Some(&knowledge.version);
-        {
-            let judged = self.judged.lock();
-            if is_current(&judged) && judged.clean.contains(&key) {
-                return false;
-            }
+        let mut answers = vec![Answer::default()];
+        while !answers.is_empty() {
+            gatherer.answer(store, answers)?;
+            let round = gatherer.unanswered().iter();
+            answers = round
+                .map(|input| self.answer(input, &gatherer.upstream))
+                .collect();
         }
-        let decision = judge(catalog, knowledge, cache, build.clone(), |_| {});
-        if !decision.is_ok_and(|decision| decision.bad_inputs.is_empty()) {
-            return true;
+        gatherer.finish(store)?;
+        Ok(gatherer.decide().swap_remove(0))
+    }
+
+    fn answer(&self, input: &Input, upstream: &UpstreamKeys) -> Answer {
+        let Some(id) = self.cache.settings.shared_as else {
+            return Answer::default();
+        };
+        let cluster = self.knowledge.cluster.as_ref();
+        Answer {
+            privacy: self.privacy(id, input),
+            // The first check spares the second its verifying.
+            is_published: input.is_from(upstream) || self.knowledge.is_published(&input.info()),
+            quarantine: cluster
+                .and_then(|cluster| cluster.quarantine(id, input.path.hash(), &input.nar_hash())),
         }
-        let mut judged = self.judged.lock();
-        if !is_current(&judged) || judged.clean.len() >= JUDGED_MAX {
-            judged.version = Some(knowledge.version.clone());
-            judged.clean.clear();
+    }
+
+    fn privacy(&self, id: CacheId, input: &Input) -> Privacy {
+        if self.outlet == Outlet::Queue && !self.cache.settings.public {
+            return Privacy::Public;
         }
-        judged.clean.insert(key);
-        false
+        let hash = input.path.hash();
+        let facts = match &input.valid {
+            Some(valid) => self.knowledge.facts(&valid.info),
+            None => self.knowledge.facts_of_hash(id, hash),
+        };
+        if !audience(facts.clone()).excludes(id) {
+            return Privacy::Public;
+        }
+        Privacy::Private {
+            is_held: self.knowledge.has_any(&facts.held_by, hash),
+        }
     }
 }
 
-/// Decides on a build as the service would. `complete` may add to the facts of each path.
-pub(crate) fn judge(
-    catalog: &impl InputStore<Error = io::Error>,
-    knowledge: &Knowledge,
-    cache: &Cache,
-    info: PathInfo,
-    complete: impl Fn(&mut Input),
-) -> io::Result<Decision> {
-    let public_keys = knowledge.public_keys().keys().iter().cloned();
-    let upstream = UpstreamKeys::all_of(&cache.view()).with_public(public_keys);
-    let registration = Registration {
-        is_ultimate: true,
-        at: None,
-    };
-    let mut inputs = Inputs::of(vec![ValidPath { info, registration }]);
-    let build = &mut inputs.all[0];
-    build.facts.is_queued = true;
-    build.facts.is_missing = true;
-    complete(build);
-    let mut round = 0..1;
-    while !round.is_empty() {
-        round = inputs.follow(catalog, round)?;
-        for input in &mut inputs.all[round.clone()] {
-            input.facts.privacy = privacy_of(knowledge, cache, input);
-            input.facts.is_published = input.valid.as_ref().is_some_and(|valid| {
-                valid.is_fetched_with(|name| upstream.has_name(name))
-                    || knowledge.is_published(&valid.info)
-            });
-            complete(input);
-        }
-    }
-    let push = Push {
+/// Goes by the kind of the build alone, which takes far less time.
+pub(crate) fn judge_kind<S: InputStore>(
+    store: &S,
+    queue: &Path,
+    build: ValidPath,
+) -> Result<Verdict, S::Error> {
+    let mut gatherer = Gatherer::new(queued(build), push_of(queue), UpstreamKeys::default());
+    gatherer.finish(store)?;
+    Ok(gatherer.decide()[0].verdict)
+}
+
+/// `None` until a worker has run on the queue.
+pub(crate) fn queue_target(queue: &Path) -> Option<QueueTarget> {
+    serde_json::from_slice(&fs::read(queue.join(TARGET)).ok()?).ok()
+}
+
+fn push_of(queue: &Path) -> Push {
+    Push {
         pusher: Pusher::Queue,
-        is_public: cache.settings.public,
-    };
-    Ok(inputs.decide(catalog, &upstream.keys, push).swap_remove(0))
-}
-
-fn privacy_of(knowledge: &Knowledge, cache: &Cache, input: &Input) -> Privacy {
-    let Some(id) = cache.settings.shared_as else {
-        return Privacy::Public;
-    };
-    let hash = input.path.hash();
-    let facts = match &input.valid {
-        Some(valid) => knowledge.facts(&valid.info),
-        None => knowledge.facts_of_hash(id, hash),
-    };
-    if !audience(facts.clone()).excludes(id) {
-        return Privacy::Public;
-    }
-    Privacy::Private {
-        is_held: knowledge.has_any(&facts.held_by, hash),
-        is_signed: !facts.signed_by.is_empty(),
+        is_public: true,
+        packages_only: queue_target(queue).is_some_and(|target| target.packages_only),
     }
 }
 
-const JUDGED_MAX: usize = 4096;
+fn queued(build: ValidPath) -> Inputs {
+    let mut inputs = Inputs::of(vec![build]);
+    let facts = &mut inputs.all[0].facts;
+    facts.is_queued = true;
+    facts.is_missing = true;
+    inputs
+}

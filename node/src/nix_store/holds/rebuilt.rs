@@ -1,47 +1,24 @@
 //! Tells a new build of a quarantined path from the contents that were quarantined. Does no I/O.
 
-use attic_p2p::record::NarTag;
-use attic_store::StorePathHash;
-
-use crate::api::PushSession;
+use crate::api::quarantine::Quarantine;
 use crate::nix_store::holds::facts::Quarantined;
 use crate::nix_store::input_store::ValidPath;
 use crate::push_queue::QueueEntry;
 use crate::push_queue::hold::HoldCause;
 
-/// A path's quarantine, as a node reports it. An older node reports fewer fields.
-#[derive(Clone, Copy, Debug)]
-pub struct Quarantine {
-    pub(crate) at: Option<u64>,
-    /// Whether it is about the contents that this machine has.
-    pub(crate) is_of_these_contents: Option<bool>,
-}
-
-impl Quarantine {
-    /// For a path among [`PushSession::quarantined`].
-    pub fn of(reply: &PushSession, hash: &StorePathHash) -> Quarantine {
-        Quarantine {
-            at: reply.quarantined_at.get(hash).copied(),
-            is_of_these_contents: reply.quarantined_contents.get(hash).copied(),
-        }
-    }
-
-    /// How it concerns this machine's copy. `entry` is the path in the queue, if it is there.
-    pub fn concerns(self, valid: Option<&ValidPath>, entry: Option<&QueueEntry>) -> Quarantined {
+impl Quarantined {
+    /// How a quarantine concerns this machine's copy. `entry` is the path in the queue, if it is there.
+    pub fn of(
+        quarantine: Quarantine,
+        valid: Option<&ValidPath>,
+        entry: Option<&QueueEntry>,
+    ) -> Quarantined {
         match valid {
-            Some(valid) if is_built_since(valid, entry, self) => Quarantined::No,
-            Some(_) if self.is_of_these_contents == Some(false) => Quarantined::OtherBytes,
+            Some(valid) if is_built_since(valid, entry, quarantine) => Quarantined::No,
+            Some(_) if quarantine.is_of_these_contents == Some(false) => Quarantined::OtherBytes,
             Some(_) | None => Quarantined::TheseBytes,
         }
     }
-}
-
-/// Whether `nar` is among the quarantined builds of a path, each with its time. `None` if none is known.
-pub(crate) fn has_quarantined_contents<T>(builds: &[(T, NarTag)], nar: NarTag) -> Option<bool> {
-    if builds.is_empty() {
-        return None;
-    }
-    Some(builds.iter().any(|(_, quarantined)| *quarantined == nar))
 }
 
 fn is_built_since(path: &ValidPath, entry: Option<&QueueEntry>, quarantine: Quarantine) -> bool {

@@ -15,6 +15,11 @@ pub struct Decision {
     pub verdict: Verdict,
     /// The quarantined and private paths that it was built with, up to 32.
     pub bad_inputs: Vec<usize>,
+    /// Whether the path itself counts as private.
+    pub is_private: bool,
+    /// Whether it is a little text that was made only from such text and from public paths. Projects
+    /// share their setup hooks and wrappers, so these are no private inputs.
+    pub is_tooling: bool,
 }
 
 /// A push sends a path, leaves it out, or holds it back.
@@ -43,8 +48,16 @@ pub enum Omission {
     Excluded,
     /// See [`Facts::is_reserved`].
     Reserved,
-    /// It is or needs a shell that refers to the [`Kind::Tree`] at this place.
+    /// It is or needs a shell.
+    Shell,
+    /// In a job, it is or needs a shell that refers to the [`Kind::Tree`] at this place.
     Tree(usize),
+    /// It is generated, [`Push::packages_only`] is set, and no sent path refers to it.
+    Generated,
+    /// It is generated for a shell, and no sent path refers to it.
+    OfShell,
+    /// It is generated, and uses the private path at this place.
+    UsesPrivate(usize),
     /// It belongs to a private cache, and no other path needs it.
     Private,
     /// It is quarantined, and an upstream has the true path.
@@ -56,6 +69,7 @@ pub enum Omission {
 /// Returns a decision for each of the paths.
 pub fn decide(paths: &[Facts], push: Push) -> Vec<Decision> {
     let mut graph = Graph::of(paths, push);
+    graph.find_tooling();
     graph.leave_out();
     graph.hold_back();
     graph.drop_unneeded();
@@ -84,8 +98,12 @@ impl Graph<'_> {
                 users[*input].push(place);
             }
         }
+        let undecided = |path: &Facts| Decision {
+            is_private: path.is_private(push),
+            ..Decision::default()
+        };
         Graph {
-            decisions: vec![Decision::default(); paths.len()],
+            decisions: paths.iter().map(undecided).collect(),
             paths,
             push,
             referrers,
@@ -93,16 +111,28 @@ impl Graph<'_> {
         }
     }
 
+    fn find_tooling(&mut self) {
+        let paths = self.paths;
+        let is_unpublished = |place: usize| !paths[place].is_public();
+        let others = (0..paths.len())
+            .filter(|place| is_unpublished(*place) && !paths[*place].may_be_tooling);
+        let ruled_out = reach(others, |place| {
+            let next = self.referrers[place].iter().chain(&self.users[place]);
+            next.filter(|next| is_unpublished(**next))
+        });
+        for (place, decision) in self.decisions.iter_mut().enumerate() {
+            decision.is_tooling = paths[place].may_be_tooling && !ruled_out.contains(&place);
+        }
+    }
+
     fn leave_out(&mut self) {
         let paths = self.paths;
         let mut referrers = VecDeque::new();
         for (place, path) in paths.iter().enumerate() {
-            let omission = if path.kind == Kind::Shell
-                && let Some(tree) = self.own_tree(path)
-            {
-                let verdict = Verdict::LeaveOut(Omission::Tree(tree));
+            let omission = if let Some(omission) = self.omission_of_shell(path) {
+                let verdict = Verdict::LeaveOut(omission);
                 referrers.extend(self.referrers[place].iter().map(|next| (*next, verdict)));
-                Omission::Tree(tree)
+                omission
             } else if path.is_excluded {
                 Omission::Excluded
             } else if path.quarantined != Quarantined::No && !path.is_harmful() {
@@ -115,28 +145,42 @@ impl Graph<'_> {
         self.spread(referrers);
     }
 
+    fn omission_of_shell(&self, path: &Facts) -> Option<Omission> {
+        if path.kind != Kind::Shell {
+            None
+        } else if self.push.pusher == Pusher::Job {
+            self.own_tree(path).map(Omission::Tree)
+        } else {
+            Some(Omission::Shell)
+        }
+    }
+
     /// A tree that a shell names, perhaps through a file such as `builtins.toFile` makes.
     fn own_tree(&self, shell: &Facts) -> Option<usize> {
         let paths = self.paths;
         let named = shell.references.iter().chain(&shell.inputs).copied();
         let reached = reach(named, |place| {
             let references = paths[place].references.iter();
-            references.take_while(move |_| paths[place].kind != Kind::Package)
+            references.take_while(move |_| matches!(paths[place].kind, Kind::Source | Kind::Shell))
         });
-        reached
-            .into_iter()
-            .find(|place| paths[*place].kind == Kind::Tree && !paths[*place].is_source_of_upstream)
+        reached.into_iter().find(|place| {
+            let path = &paths[*place];
+            path.kind == Kind::Tree && !path.is_signed && !path.is_source_of_upstream
+        })
     }
 
     fn hold_back(&mut self) {
-        let mut held = VecDeque::new();
-        for (place, path) in self.paths.iter().enumerate() {
-            held.extend(
-                path.cause(self.push)
-                    .map(|cause| (place, hold(cause, place, false))),
-            );
+        // The remedy for a private reference is to push the closure, which would lift a quarantine.
+        for cause in [
+            HoldCause::Quarantined,
+            HoldCause::Private,
+            HoldCause::Unknown,
+        ] {
+            let held = (0..self.paths.len())
+                .filter(|place| self.paths[*place].cause(self.push) == Some(cause))
+                .map(|place| (place, hold(cause, place, false)));
+            self.spread(held.collect());
         }
-        self.spread(held);
         let built_with = self.find_bad_inputs();
         self.spread(built_with);
     }
@@ -144,7 +188,7 @@ impl Graph<'_> {
     /// Fills in [`Decision::bad_inputs`], and returns the holds that follow from them.
     fn find_bad_inputs(&mut self) -> VecDeque<(usize, Verdict)> {
         let mut bad: Vec<(usize, HoldCause)> = (0..self.paths.len())
-            .filter_map(|place| Some((place, self.paths[place].cause_as_input(self.push)?)))
+            .filter_map(|place| Some((place, self.cause_as_input(place)?)))
             .collect();
         bad.sort_by_key(|(_, cause)| *cause != HoldCause::Quarantined);
         let mut holds = VecDeque::new();
@@ -172,6 +216,17 @@ impl Graph<'_> {
         holds
     }
 
+    /// Why a path that was built with this one must not be sent.
+    fn cause_as_input(&self, place: usize) -> Option<HoldCause> {
+        let path = &self.paths[place];
+        match path.cause(self.push)? {
+            HoldCause::Quarantined => Some(HoldCause::Quarantined),
+            _ if self.decisions[place].is_tooling => None,
+            HoldCause::Unknown if !path.was_held_for => None,
+            cause => Some(cause),
+        }
+    }
+
     /// Gives each path its verdict unless it has one, and then does so for its referrers.
     fn spread(&mut self, mut todo: VecDeque<(usize, Verdict)>) {
         while let Some((place, verdict)) = todo.pop_front() {
@@ -182,31 +237,89 @@ impl Graph<'_> {
         }
     }
 
-    /// The tools of a path that is left out are sent if they may be. Its sources are not.
+    /// The packages behind a path that is not sent are sent if they may be. Its sources are not.
     fn drop_unneeded(&mut self) {
         let paths = self.paths;
-        let is_left_out =
-            |place: usize| matches!(self.decisions[place].verdict, Verdict::LeaveOut(_));
+        let verdict = |place: usize| self.decisions[place].verdict;
+        let unless_needed = self.omissions_unless_needed();
+        let stands_alone = |place: &usize| unless_needed[*place].is_none();
         let roots = (0..paths.len())
-            .filter(|place| paths[*place].is_queued && paths[*place].omission(self.push).is_none());
-        let required = reach(roots.clone(), |place| {
+            .filter(|place| paths[*place].is_queued && self.left_to_other_cache(*place).is_none());
+        let required = reach(roots.clone().filter(stands_alone), |place| {
             let references = paths[place].references.iter();
-            references.take_while(move |_| !is_left_out(place))
+            references.take_while(move |_| !matches!(verdict(place), Verdict::LeaveOut(_)))
         });
-        let is_tool = |place: usize| matches!(paths[place].kind, Kind::Package | Kind::Shell);
-        let wanted = reach(roots, |place| {
+        let closure = reach(roots, |place| paths[place].references.iter());
+        let wanted = reach(closure.into_iter().filter(stands_alone), |place| {
             let references = paths[place].references.iter();
-            references.filter(move |next| !is_left_out(place) || is_tool(**next))
+            references.take_while(move |_| verdict(place) == Verdict::Send)
         });
-        for (place, decision) in self.decisions.iter_mut().enumerate() {
-            let is_needed = match decision.verdict {
+        for (place, path) in paths.iter().enumerate() {
+            let is_needed = match self.decisions[place].verdict {
                 Verdict::HoldBack { .. } => required.contains(&place),
                 Verdict::Send | Verdict::LeaveOut(_) => wanted.contains(&place),
             };
-            if !is_needed {
-                let omission = paths[place].omission(self.push);
-                decision.verdict = Verdict::LeaveOut(omission.unwrap_or(Omission::Unneeded));
+            if is_needed {
+                continue;
             }
+            let omission = match self.left_to_other_cache(place).or(unless_needed[place]) {
+                Some(omission) if path.is_queued => omission,
+                Some(_) | None => Omission::Unneeded,
+            };
+            self.decisions[place].verdict = Verdict::LeaveOut(omission);
+        }
+    }
+
+    /// For each path, why it is sent only with one that refers to it.
+    fn omissions_unless_needed(&self) -> Vec<Option<Omission>> {
+        let paths = self.paths;
+        let pusher = self.push.pusher;
+        let shells = (0..paths.len())
+            .filter(|place| paths[*place].kind == Kind::Shell || paths[*place].is_of_shell);
+        let of_shells = reach(shells, |place| {
+            let references = paths[place].references.iter();
+            references.filter(|next| paths[**next].kind == Kind::Generated)
+        });
+        let omission = |(place, path): (usize, &Facts)| match path.kind {
+            Kind::Package | Kind::Download | Kind::Shell => None,
+            Kind::Source | Kind::Tree => {
+                // `watch-store` sees a source before the shell that names it.
+                let is_meant = path.is_queued && (pusher != Pusher::StoreWatcher || path.is_signed);
+                (!is_meant).then_some(Omission::Unneeded)
+            }
+            Kind::Generated if pusher == Pusher::Job => None,
+            Kind::Generated if self.push.packages_only => Some(Omission::Generated),
+            Kind::Generated if of_shells.contains(&place) => Some(Omission::OfShell),
+            Kind::Generated => self.private_tool_of(place).map(Omission::UsesPrivate),
+        };
+        paths.iter().enumerate().map(omission).collect()
+    }
+
+    /// The private path that a generated file uses. A profile keeps no reference to a package of which
+    /// it links nothing.
+    fn private_tool_of(&self, place: usize) -> Option<usize> {
+        match self.decisions[place].verdict {
+            Verdict::HoldBack {
+                cause: HoldCause::Private,
+                needed,
+                is_input,
+            } if needed != place && (!is_input || self.paths[place].prefers_local) => Some(needed),
+            _ => None,
+        }
+    }
+
+    /// Why neither a queued path nor its closure is sent, unless another path needs it.
+    fn left_to_other_cache(&self, place: usize) -> Option<Omission> {
+        let path = &self.paths[place];
+        let decision = &self.decisions[place];
+        let is_held = path.privacy == Privacy::Private { is_held: true };
+        let is_dropped = decision.is_tooling || (is_held && self.push.pusher != Pusher::Job);
+        if path.is_reserved {
+            Some(Omission::Reserved)
+        } else if decision.is_private && is_dropped {
+            Some(Omission::Private)
+        } else {
+            None
         }
     }
 }
@@ -214,39 +327,12 @@ impl Graph<'_> {
 impl Facts {
     /// Why the path itself must not be sent.
     fn cause(&self, push: Push) -> Option<HoldCause> {
-        if self.is_private(push) {
+        if self.is_harmful() {
+            Some(HoldCause::Quarantined)
+        } else if self.is_private(push) {
             Some(HoldCause::Private)
         } else if self.privacy == Privacy::Unknown && !self.is_source_of_upstream {
             Some(HoldCause::Unknown)
-        } else {
-            self.is_harmful().then_some(HoldCause::Quarantined)
-        }
-    }
-
-    /// Why a path that was built with this one must not be sent.
-    fn cause_as_input(&self, push: Push) -> Option<HoldCause> {
-        match self.cause(push)? {
-            _ if self.is_harmful() => Some(HoldCause::Quarantined),
-            _ if self.is_build_script() => None,
-            HoldCause::Unknown if !self.was_held_for => None,
-            cause => Some(cause),
-        }
-    }
-
-    /// Why a queued path is sent only if another one needs it.
-    fn omission(&self, push: Push) -> Option<Omission> {
-        let is_held = matches!(self.privacy, Privacy::Private { is_held: true, .. });
-        let is_dropped = self.is_build_script() || (is_held && push.pusher != Pusher::Job);
-        let may_have_tree =
-            self.kind == Kind::Tree || (self.kind == Kind::Source && !self.references.is_empty());
-        if !self.is_queued {
-            None
-        } else if self.is_reserved {
-            Some(Omission::Reserved)
-        } else if may_have_tree && push.pusher == Pusher::StoreWatcher {
-            Some(Omission::Unneeded)
-        } else if self.is_private(push) && is_dropped {
-            Some(Omission::Private)
         } else {
             None
         }
@@ -260,15 +346,12 @@ impl Facts {
         is_private && !self.is_source_of_upstream
     }
 
-    fn is_build_script(&self) -> bool {
-        let is_signed = matches!(
-            self.privacy,
-            Privacy::Private {
-                is_signed: true,
-                ..
-            }
-        );
-        self.kind == Kind::Script && !is_signed
+    /// Whether a public cache or an upstream has it.
+    fn is_public(&self) -> bool {
+        let is_private = matches!(self.privacy, Privacy::Private { .. });
+        self.is_source_of_upstream
+            || self.is_signed_by_upstream
+            || (self.is_published && !is_private)
     }
 
     fn is_harmful(&self) -> bool {
@@ -289,7 +372,7 @@ fn hold(cause: HoldCause, needed: usize, is_input: bool) -> Verdict {
 }
 
 /// The `starts`, and all places that `next` leads to from them.
-fn reach<'a, Next: Iterator<Item = &'a usize>>(
+pub fn reach<'a, Next: Iterator<Item = &'a usize>>(
     starts: impl IntoIterator<Item = usize>,
     next: impl Fn(usize) -> Next,
 ) -> BTreeSet<usize> {

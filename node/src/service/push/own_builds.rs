@@ -4,7 +4,6 @@
 //! order, so one that moves on meanwhile is not missed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::sync::Arc;
 
 use attic_p2p::copies::{Depth, Whereabouts};
@@ -20,7 +19,8 @@ use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::sole::{SAMPLE_LEN, SoleCopies};
 use crate::nix_conf::installed::{RECORD, is_push_off};
 use crate::nix_conf::system_conf_dir;
-use crate::push_queue::{QueueEntry, QueueHealth, TARGET, roots};
+use crate::nix_store::holds::local_builds;
+use crate::push_queue::{QueueEntry, QueueHealth, roots};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::hindrance::Hindrance;
@@ -163,8 +163,7 @@ pub(crate) fn queue(services: &Services) -> Arc<QueueHealth> {
 
 /// `None` until a worker has run.
 pub(crate) fn queue_target(services: &Services) -> Option<QueueTarget> {
-    let text = fs::read(services.local.data.queue().join(TARGET)).ok()?;
-    serde_json::from_slice(&text).ok()
+    local_builds::queue_target(&services.local.data.queue())
 }
 
 /// Adds the paths of one cache.

@@ -8,9 +8,9 @@ use attic_store::{NarHash, StoreError, StorePathHash};
 
 use crate::api::PlanPath;
 use crate::api::failure::Failure;
+use crate::api::quarantine::has_quarantined_contents;
 use crate::caches::{Cache, SharedCache};
 use crate::local::removals::Quarantines;
-use crate::nix_store::holds::rebuilt::has_quarantined_contents;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 

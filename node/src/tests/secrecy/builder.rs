@@ -75,12 +75,14 @@ impl Builder {
         assert_eq!(self.database.execute(insert, paths), Ok(1));
     }
 
-    /// Gives a build a derivation with this input, to which it keeps no reference.
+    /// Gives a build a derivation with a source tree and this input, to which it keeps no reference.
     pub(super) fn derive(&self, build: StorePathHash, input: StorePathHash) {
         let derivation = |hash| format!("/nix/store/{hash}-file.drv");
+        let tree = format!("/nix/store/{:032}-source", 0);
+        fs::create_dir_all(self.root.path().join(&tree[1..])).unwrap();
         let write = |hash, inputs: &str| {
             let text = format!(
-                r#"Derive([("out","/nix/store/{hash}-file","","")],[{inputs}],[],"s","b",[],[])"#
+                r#"Derive([("out","/nix/store/{hash}-file","","")],[{inputs}],["{tree}"],"s","b",[],[])"#
             );
             fs::write(self.root.path().join(&derivation(hash)[1..]), text).unwrap();
         };

@@ -159,3 +159,26 @@ async fn an_answer_has_the_closure_of_a_path_but_nothing_of_a_private_reference(
     let hashes: Vec<_> = paths.iter().map(|info| *info.path.hash()).collect();
     assert_eq!(hashes, [root, library, libc]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shared_build_is_no_longer_offered_once_its_input_is_quarantined() {
+    let builder = Builder::new();
+    let founder = &builder.start().await;
+    let reader = Member::with(&[PATIENT]).await;
+    founder.admit(&reader, "*", &[]).await;
+    let [other, compiler, app] = [11, 12, 13].map(|number| StorePathHash::from_bytes([number; 20]));
+    for path in [compiler, app] {
+        builder.build(path, b"open");
+    }
+    builder.derive(app, compiler);
+    builder.await_offer_at(&reader, 2).await;
+    let local = &founder.cluster().context.local;
+    let main = local.caches.find("main").unwrap();
+    for (path, is_offered) in [(other, true), (compiler, false)] {
+        let removal = json!({ "paths": [path], "quarantine": true });
+        founder.post("/caches/main/remove", removal).await;
+        let offer = local.nix_store.offered(&local.caches, &main, &app);
+        assert_eq!(offer.is_some(), is_offered);
+    }
+    assert_eq!(reader.get_narinfo(app).await.status(), 404);
+}

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use testnet::nix::{KeyPair, NixClient};
+use testnet::nix::{KeyPair, NixClient, built_path};
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome};
 use testnet::sys::{base_name, unix_time};
 
-use crate::support::{fresh_path, narinfo_status, root_and_leaf};
+use crate::support::{fresh_path, narinfo_status};
 
 /// Creates the private cache `team`, and returns its key.
 fn create_team(node: &TestNode) -> KeyPair {
@@ -17,9 +17,17 @@ fn create_team(node: &TestNode) -> KeyPair {
     key
 }
 
-/// New at each run, since signatures stay in the store.
+/// A binary that ends in `text`. New at each run, since signatures stay in the store.
+fn program(name: &str, text: &str) -> String {
+    let now = unix_time().as_nanos();
+    let script = format!("echo {now} {text} | cat /bin/true - > $out");
+    built_path(&format!("private-{name}"), &script)
+}
+
 fn app_and_library() -> (String, String) {
-    root_and_leaf(&format!("private-{}", unix_time().as_nanos()))
+    let library = program("library", "");
+    let app = program("app", &format!("${{builtins.storePath {library}}}"));
+    (app, library)
 }
 
 fn enqueue(node: &TestNode, paths: &[&str]) {
@@ -86,8 +94,7 @@ fn paths_that_an_earlier_version_stored_stay_private_after_their_cache_is_destro
     let mut node = TestNode::start();
     let key = create_team(&node);
     let nix = NixClient::host();
-    let [removed, kept, signed] =
-        ["removed", "kept", "signed"].map(|name| fresh_path(&nix, &format!("private-{name}")));
+    let [removed, kept, signed] = ["removed", "kept", "signed"].map(|name| program(name, ""));
     nix.sign(&signed, &key);
     node.run_ok(&["push", "team", &removed, &kept]);
     node.run_ok(&["rm", "team", &removed]);

@@ -59,18 +59,43 @@ impl Builder {
         self.run("attic-node queue flush main")
     }
 
+    /// Sorted, and without the hashes.
+    pub(super) fn names_in_main(&self) -> Vec<String> {
+        let listed = self.node.run_ok(&["ls", "main"]);
+        let name = |path: &str| path.split_once('-').unwrap().1.to_owned();
+        let mut names: Vec<String> = listed.lines().map(name).collect();
+        names.sort();
+        names
+    }
+
     pub(super) fn is_public(&self, path: &str) -> bool {
         narinfo_status(&self.node, path) == 200
     }
 }
 
+/// A build with a source tree, which is empty.
+pub(super) fn package(name: &str, script: &str) -> String {
+    let tree =
+        format!(r#"builtins.path {{ name = "{name}-tree"; path = ./.; filter = _: _: false; }}"#);
+    with(&derivation(name, script), &format!("tree = {tree};"))
+}
+
+/// A file as `writeText` makes it.
+pub(super) fn text_file(name: &str, text: &str) -> String {
+    let attributes = "preferLocalBuild = true; allowSubstitutes = false;";
+    with(
+        &derivation(name, &format!("echo {text} > $out")),
+        attributes,
+    )
+}
+
 pub(super) fn library() -> String {
-    derivation("library", "/bin/date +%N > $out")
+    package("library", "/bin/date +%N > $out")
 }
 
 /// A build that copies its input, and keeps no reference to it.
 pub(super) fn linked(name: &str, input: &str) -> String {
-    derivation(name, &format!("/bin/cat ${{{input}}} > $out"))
+    package(name, &format!("/bin/cat ${{{input}}} > $out"))
 }
 
 /// A derivation with more attributes.

@@ -9,9 +9,6 @@ use testnet::sys::base_name;
 use super::builder::{Builder, library, linked, with};
 use crate::workstation::derivation;
 
-/// As `writeText` has it.
-const LOCAL: &str = "allowSubstitutes = false;";
-
 /// A machine whose store has a signed `stdenv`, which refers to the source `fix.patch`.
 struct Distribution {
     builder: Builder,
@@ -75,56 +72,6 @@ fn a_quarantined_source_of_an_upstream_stops_no_build_and_stays_out() {
     assert!(builder.is_public(&wrapper) && !builder.is_public(&patch));
 }
 
-#[test]
-fn build_scripts_are_no_private_inputs_even_after_a_collection() {
-    let builder = Builder::new();
-    builder.run("echo a > default-builder.sh").succeeds();
-    let helper = with(&derivation("builder.pl", "echo > $out"), LOCAL);
-    let scripts = format!("helper = {helper}; script = ./default-builder.sh;");
-    let environment = |name: &str| with(&derivation(name, "echo > $out"), &scripts);
-    let private = builder.build(&environment("private"));
-    builder.push("team", &format!("{private} --build-closure"));
-
-    let helper = builder.build(&helper);
-    let collect = format!("nix-store --delete --ignore-liveness {helper}");
-    builder.flush().succeeds();
-    let later = builder.build(&environment("later"));
-    builder.run(&collect).succeeds();
-    builder.flush().succeeds();
-    assert!(builder.is_public(&later));
-
-    let job = environment("job");
-    let job = builder.run(&format!("attic-node exec main -- nix-build -E '{job}'"));
-    let job = job.succeeds().prints("belongs to a private cache").stdout;
-    assert!(builder.is_public(job.trim()));
-    assert!(!builder.is_public(&helper) && !builder.is_public(&private));
-}
-
-#[test]
-fn an_image_with_any_other_private_input_stays_back() {
-    let builder = Builder::new();
-    builder
-        .run("mkdir tree tree.sh; echo a > tree/key; echo b > tree.sh/key; echo c > code.tar")
-        .succeeds();
-    let inputs = [
-        with(&derivation("settings.json", "echo > $out"), LOCAL),
-        derivation("substitutable.sh", "echo > $out"),
-        "./tree".to_owned(),
-        "./tree.sh".to_owned(),
-        "./code.tar".to_owned(),
-    ];
-    let mut images = Vec::new();
-    for input in inputs {
-        let image = derivation("image", &format!("/bin/cp -r ${{{input}}} $out"));
-        images.push(builder.build(&image));
-        builder.push("team", &builder.path_of(&input));
-    }
-    builder.flush().fails();
-    for image in images {
-        assert!(!builder.is_public(&image), "{image}");
-    }
-}
-
 /// A program that is held back for a private library, and that library.
 fn held_back(builder: &Builder) -> (String, String) {
     let private = builder.build(&library());
@@ -183,20 +130,29 @@ fn the_derivation_of_a_queued_build_is_kept_until_that_is_judged() {
 }
 
 #[test]
-fn the_advice_frees_the_builds_from_a_quarantined_path_of_an_upstream() {
+fn no_advice_lifts_a_quarantine() {
     let distribution = Distribution::new();
     let builder = &distribution.builder;
     let stdenv = builder.path_of(&distribution.stdenv);
+    let bad = builder.build(&library());
     // A queued build from the second of its quarantine counts as a new one.
     builder.flush().succeeds();
     builder.push("main", &format!("{stdenv} --ignore-upstream-cache-filter"));
-    builder.node.run_ok(&["quarantine", "main", &stdenv]);
+    builder.node.run_ok(&["quarantine", "main", &stdenv, &bad]);
     let hello = distribution.package("hello", "echo hello > $out");
+    builder.build(&derivation(
+        "wrapper",
+        &format!("echo ${{{}}} > $out", library()),
+    ));
     let refused = builder.flush().fails().stderr;
-    let advice = refused.split("publish the input with `").nth(1).unwrap();
-    builder.run(advice.split('`').next().unwrap()).succeeds();
-    builder.flush().succeeds();
+    for advice in refused
+        .split('`')
+        .filter(|text| text.starts_with("attic-node push"))
+    {
+        builder.run(advice).succeeds();
+    }
     assert!(builder.is_public(&hello));
+    assert!(!builder.is_public(&stdenv) && !builder.is_public(&bad));
 }
 
 #[test]

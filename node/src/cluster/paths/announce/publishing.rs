@@ -5,8 +5,9 @@ use std::io;
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::NarTag;
 use attic_store::pusher::Pushers;
-use attic_store::{PathInfo, StorePathHash};
+use attic_store::{NarHash, PathInfo, StorePathHash};
 
+use crate::api::quarantine::{Quarantine, has_quarantined_contents};
 use crate::caches::announce::{Announce, Cause, LoggedCache};
 use crate::caches::audience::PrivateCache;
 use crate::cluster::membership::members::now;
@@ -54,6 +55,22 @@ impl Announce for PathAnnouncer {
 
     fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool {
         self.view.directory().has_or_had(id, *hash)
+    }
+
+    fn quarantine(&self, id: CacheId, hash: &StorePathHash, nar: &NarHash) -> Option<Quarantine> {
+        let directory = self.view.directory();
+        let nar = NarTag::of(nar);
+        let at = directory.quarantine_of_build(id, *hash, nar)?;
+        let builds = directory.quarantined_builds(id, *hash);
+        Some(Quarantine {
+            at: Some(at.0),
+            is_of_these_contents: has_quarantined_contents(&builds, nar),
+        })
+    }
+
+    fn quarantine_times(&self, id: CacheId) -> Vec<u64> {
+        let directory = self.view.directory();
+        directory.quarantines(id).map(|(_, at)| at.0).collect()
     }
 
     fn private_caches(&self) -> Vec<LoggedCache> {

@@ -88,13 +88,13 @@ fn the_files_of_the_distribution_are_not_private() {
         ),
         (
             Queue,
-            "app queued +deploy; deploy script signed",
-            "app Private(+deploy)",
+            "app queued +deploy; deploy script held fetched",
+            "app sent",
         ),
         (
             Queue,
             "app queued +builder; builder script held +key; key source held",
-            "app Private(+key)",
+            "app Private(+builder)",
         ),
         (
             Job,
@@ -129,7 +129,7 @@ fn a_quarantine_stops_all_but_the_true_paths_of_an_upstream() {
         ),
         (
             Job,
-            "env queued >hook +hook; hook script quarantined of-upstream",
+            "env queued >hook +hook; hook source text quarantined of-upstream",
             "env sent, hook Upstream",
         ),
         (Job, "app queued +lib; lib upstream other-bytes", "app sent"),
@@ -147,10 +147,10 @@ fn a_quarantine_stops_all_but_the_true_paths_of_an_upstream() {
 }
 
 #[test]
-fn a_shell_does_not_publish_its_tree() {
+fn the_shell_of_a_job_does_not_publish_its_tree() {
     check(&[
         (
-            Queue,
+            Job,
             "env queued shell >src >settings >linter; src tree; settings source; linter",
             "env Tree(src), linter sent",
         ),
@@ -160,42 +160,153 @@ fn a_shell_does_not_publish_its_tree() {
             "env Tree(src)",
         ),
         (
-            Queue,
+            Job,
             "profile queued >env; env shell >src; dev queued shell +src; src tree",
             "profile Tree(src), env Tree(src), dev Tree(src)",
         ),
         (
-            Queue,
+            Job,
             "env queued shell cached >src; src tree",
             "env Tree(src)",
         ),
         (
-            StoreWatcher,
-            "env queued shell >src; src queued tree",
-            "env Tree(src)",
-        ),
-        (
-            StoreWatcher,
-            "env queued shell >settings; settings queued source >src; src queued tree",
-            "env Tree(src)",
-        ),
-        (
-            Queue,
+            Job,
             "env queued shell >tool; tool queued >src; src tree",
             "env sent, tool sent, src sent",
         ),
         (Job, "src queued tree", "src sent"),
         (
-            Queue,
+            Job,
             "env queued shell >src; app queued >src; src tree",
             "env Tree(src), app sent, src sent",
         ),
         (
-            Queue,
+            Job,
             "env queued shell >hook >data; hook source; data tree of-upstream",
             "env sent, hook sent, data sent",
         ),
     ]);
+}
+
+#[test]
+fn a_laptop_sends_only_the_packages_of_a_shell() {
+    check(&[
+        (
+            Queue,
+            "env queued shell >dotenv >linter; dotenv source; linter",
+            "env Shell, linter sent",
+        ),
+        (
+            Queue,
+            "env queued shell >rc; rc queued generated >src >linter; src tree; linter",
+            "env Shell, rc OfShell, linter sent",
+        ),
+        (
+            Queue,
+            "rc queued generated of-shell >dotenv; dotenv source",
+            "rc OfShell",
+        ),
+        (
+            Queue,
+            "env queued shell >rc; app queued >rc; rc generated",
+            "env Shell, app sent, rc sent",
+        ),
+        (
+            Queue,
+            "image queued >env; env shell",
+            "image Shell, env Shell",
+        ),
+        (Queue, "env queued shell >tool; tool held", "env Shell"),
+        (StoreWatcher, "dotenv queued source; src queued tree", ""),
+        (StoreWatcher, "patch queued source fetched", "patch sent"),
+        (
+            StoreWatcher,
+            "app queued >src; src queued tree",
+            "app sent, src sent",
+        ),
+        (
+            Job,
+            "env queued shell >rc; rc generated of-shell",
+            "env sent, rc sent",
+        ),
+    ]);
+}
+
+#[test]
+fn with_packages_only_a_generated_file_goes_only_with_a_sent_package() {
+    let push = Push {
+        packages_only: true,
+        ..push_by(Queue)
+    };
+    let home = "home queued generated >rc >key >editor; rc queued generated; key source; editor";
+    for (situation, expected) in [
+        (home, "home Generated, rc Generated, editor sent"),
+        (
+            "app queued >rc; rc queued generated >data; data tree",
+            "app sent, rc sent, data sent",
+        ),
+        ("app queued excluded >rc; rc generated", "app Excluded"),
+        (
+            "app queued +lib >rc; rc generated; lib held",
+            "app Private(+lib)",
+        ),
+        (
+            "home queued generated cached >key; key source",
+            "home Generated",
+        ),
+        ("home queued generated reserved >app; app", "home Reserved"),
+        ("tarball queued download local", "tarball sent"),
+    ] {
+        assert_eq!(outcome(push, situation), expected, "{situation}");
+    }
+    check(&[(Queue, home, "home sent, rc sent, key sent, editor sent")]);
+}
+
+#[test]
+fn using_a_private_tool_is_no_failure() {
+    check(&[
+        (
+            Queue,
+            "home queued generated >tool >editor; tool held; editor",
+            "home UsesPrivate(tool), editor sent",
+        ),
+        (
+            Queue,
+            "manuals queued generated local +tool; tool held",
+            "manuals UsesPrivate(tool)",
+        ),
+        (
+            Queue,
+            "app queued >rc; rc queued generated >tool; tool held",
+            "app Private(tool), rc Private(tool), tool Private(tool)",
+        ),
+        (
+            Queue,
+            "home queued generated >tool >bad; tool held; bad quarantined",
+            "home Quarantined(bad), tool Private(tool), bad Quarantined(bad)",
+        ),
+        (
+            Job,
+            "home queued generated >tool; tool held",
+            "home Private(tool), tool Private(tool)",
+        ),
+    ]);
+}
+
+#[test]
+fn tooling_is_made_only_from_tooling_and_public_paths() {
+    for (part, expected) in [
+        ("source text held", "app sent"),
+        ("upstream", "app sent"),
+        ("tree cached", "app sent"),
+        ("tree", "app Private(+hook)"),
+        ("download", "app Private(+hook)"),
+        ("cached held", "app Private(+hook)"),
+        ("script >lib; lib", "app Private(+hook)"),
+    ] {
+        let situation = format!("app queued +hook; hook script held +part; part {part}");
+        check(&[(Queue, &situation, expected)]);
+    }
 }
 
 #[test]
@@ -231,28 +342,36 @@ fn a_quarantined_input_is_found_among_any_number_of_private_ones() {
         tool += &format!(" +lib{number}");
     }
     situation += &format!("; {tool} +bad; bad quarantined");
-    assert_eq!(outcome(Job, &situation), "app Quarantined(+bad)");
+    assert_eq!(outcome(push_by(Job), &situation), "app Quarantined(+bad)");
 }
 
 #[track_caller]
 fn check(rows: &[(Pusher, &str, &str)]) {
     for (pusher, situation, expected) in rows {
-        assert_eq!(outcome(*pusher, situation), *expected, "{situation}");
+        assert_eq!(
+            outcome(push_by(*pusher), situation),
+            *expected,
+            "{situation}"
+        );
+    }
+}
+
+fn push_by(pusher: Pusher) -> Push {
+    Push {
+        pusher,
+        is_public: true,
+        packages_only: false,
     }
 }
 
 /// Names the verdicts, except for paths that the cache has or that nothing needs.
-fn outcome(pusher: Pusher, situation: &str) -> String {
+fn outcome(push: Push, situation: &str) -> String {
     let lines: Vec<Vec<&str>> = situation
         .split(';')
         .map(|line| line.split_whitespace().collect())
         .collect();
     let names: Vec<&str> = lines.iter().map(|words| words[0]).collect();
     let paths: Vec<Facts> = lines.iter().map(|words| facts(words, &names)).collect();
-    let push = Push {
-        pusher,
-        is_public: true,
-    };
     let mut verdicts = Vec::new();
     for (place, decision) in decide(&paths, push).into_iter().enumerate() {
         let verdict = match decision.verdict {
@@ -263,6 +382,9 @@ fn outcome(pusher: Pusher, situation: &str) -> String {
                 None => "sent".to_owned(),
             },
             Verdict::LeaveOut(Omission::Tree(tree)) => format!("Tree({})", names[tree]),
+            Verdict::LeaveOut(Omission::UsesPrivate(tool)) => {
+                format!("UsesPrivate({})", names[tool])
+            }
             Verdict::LeaveOut(omission) => format!("{omission:?}"),
             Verdict::HoldBack {
                 cause,
@@ -280,7 +402,6 @@ fn outcome(pusher: Pusher, situation: &str) -> String {
 
 fn facts(words: &[&str], names: &[&str]) -> Facts {
     let place = |name: &str| names.iter().position(|known| *known == name).unwrap();
-    let private = |is_held, is_signed| Privacy::Private { is_held, is_signed };
     let mut facts = Facts::default();
     for word in &words[1..] {
         match *word {
@@ -293,12 +414,20 @@ fn facts(words: &[&str], names: &[&str]) -> Facts {
             "held-for" => facts.was_held_for = true,
             "source" => facts.kind = Kind::Source,
             "tree" => facts.kind = Kind::Tree,
-            "script" => facts.kind = Kind::Script,
+            "download" => facts.kind = Kind::Download,
+            "generated" => facts.kind = Kind::Generated,
+            "script" => {
+                facts.kind = Kind::Generated;
+                facts.may_be_tooling = true;
+            }
+            "text" => facts.may_be_tooling = true,
+            "local" => facts.prefers_local = true,
+            "of-shell" => facts.is_of_shell = true,
+            "fetched" => facts.is_signed = true,
             "shell" => facts.kind = Kind::Shell,
             "unknown" => facts.privacy = Privacy::Unknown,
-            "held" => facts.privacy = private(true, false),
-            "signed" => facts.privacy = private(true, true),
-            "was-private" => facts.privacy = private(false, false),
+            "held" => facts.privacy = Privacy::Private { is_held: true },
+            "was-private" => facts.privacy = Privacy::Private { is_held: false },
             "quarantined" => facts.quarantined = Quarantined::TheseBytes,
             "other-bytes" => facts.quarantined = Quarantined::OtherBytes,
             _ if word.starts_with('>') => facts.references.push(place(&word[1..])),

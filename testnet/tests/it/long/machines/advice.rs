@@ -192,7 +192,7 @@ fn builds_that_wait_because_nix_shuts_the_pusher_out_are_reported() {
 fn the_remedy_for_a_private_path_in_the_queue_works() {
     let mut lab = Lab::new();
     let machine = lab.machine();
-    let path = build(&machine, "held-back");
+    let path = printed(machine.user("nix-store --add /usr/bin/true"));
     machine.root_ok(&format!(
         "attic-node install --push main; attic-node cache create team --private
         attic-node push team {path}; attic-node rm team {path}; OUT_PATHS={path} attic-node hook"

@@ -17,11 +17,12 @@ use crate::docs::{recipe, repository};
 fn main_gets_all_public_builds_of_a_team_and_nothing_else() {
     let team = Team::new();
     let mut record = Record::default();
-    let steps: [Step; 7] = [
+    let steps: [Step; 8] = [
         a_build,
         a_shell,
         edits,
         a_private_project_before_and_after_a_public_one,
+        a_home_generation,
         a_public_job,
         an_update_of_stdenv,
         a_collection,
@@ -48,7 +49,6 @@ type Step = fn(&Team, &mut Record);
 
 const PARSER: [&str; 3] = ["parser", "parser-dev", "parser-man"];
 const HOST: [&str; 3] = ["host", "host-hostname", "host-registry"];
-const TESTS: [&str; 2] = ["tests", "test-tools"];
 
 fn a_build(team: &Team, record: &mut Record) {
     record.run(&team.anna, "nix-build app -A app");
@@ -68,6 +68,11 @@ fn a_shell(team: &Team, record: &mut Record) {
     record.run(&team.ben, "echo password > app/.env");
     record.run(&team.ben, "nix print-dev-env -L ./app#development");
     record.expect(team, "the shell of a flake", &[]);
+    record.run(
+        &team.anna,
+        "nix print-dev-env -L -f app shell; nix-build app -A shell",
+    );
+    record.expect(team, "a shell that reads .env", &[]);
 }
 
 fn edits(team: &Team, record: &mut Record) {
@@ -81,14 +86,19 @@ fn edits(team: &Team, record: &mut Record) {
     }
 }
 
-/// The private cache is the first to get the helper of `buildEnv`.
+/// The private cache is the first to get the helper of `buildEnv`, and the setup hook.
 fn a_private_project_before_and_after_a_public_one(team: &Team, record: &mut Record) {
     record.build_privately(team, &team.anna, "acme", 1);
     record.expect(team, "a private project", &[]);
     record.run(&team.ben, "nix-build app -A tests");
-    record.expect(team, "a public project after a private one", &TESTS);
+    record.expect(team, "a public project after a private one", &["tests"]);
     record.build_privately(team, &team.ben, "globex", 1);
     record.expect(team, "a private project after a public one", &[]);
+}
+
+fn a_home_generation(team: &Team, record: &mut Record) {
+    record.run(&team.ben, "nix-build home");
+    record.expect(team, "a home generation", &["editor"]);
 }
 
 fn a_public_job(team: &Team, record: &mut Record) {
@@ -105,16 +115,15 @@ fn a_public_job(team: &Team, record: &mut Record) {
     record.expect(team, "a public job", &expected);
 }
 
-/// This time `main` is the first to get the helper, and the private cache to get a source of `stdenv`.
+/// This time the public project comes first, and the private cache is the first to get a source of `stdenv`.
 fn an_update_of_stdenv(team: &Team, record: &mut Record) {
     record.run(&team.ben, "nix-build app -A tests --arg release 2");
-    let expected = [&PARSER[..], &TESTS, &["link-packages.pl"]].concat();
+    let expected = [&PARSER[..], &["tests"]].concat();
     record.expect(team, "an update", &expected);
     record.build_privately(team, &team.anna, "acme", 2);
     record.expect(team, "a private project after the update", &[]);
     record.run(&team.anna, "nix-build app -A host --arg release 2");
-    let expected = [&HOST[..], &["app"]].concat();
-    record.expect(team, "a system after the update", &expected);
+    record.expect(team, "a system after the update", &["app"]);
     let script = "nix print-dev-env -L -f app development --arg release 2";
     record.run(&team.ben, script);
     let expected = ["linter", "compiler-flags-2"];
@@ -134,7 +143,7 @@ fn a_collection(team: &Team, record: &mut Record) {
     record.expect(team, "a collection", &[]);
     let script = "echo the next release > app/main.txt; nix-build app -A host --arg release 2";
     record.run(&team.anna, script);
-    record.expect(team, "a build after a collection", &["app", "host"]);
+    record.expect(team, "a build after a collection", &["app"]);
 }
 
 /// Each machine has the public project in `app`, and the private one in `customer`.
@@ -155,6 +164,8 @@ impl Team {
         prepare_files(&lab, &key);
         publish_channels(&lab, &upstream, &key);
         let [server, anna, ben, runner] = [(); 4].map(|()| machine(&mut lab, &upstream, &key));
+        // As Determinate Nix and the usual Action set it.
+        ben.root_ok("echo always-allow-substitutes = true >> /etc/nix/nix.conf");
         let team = Team {
             server,
             anna,

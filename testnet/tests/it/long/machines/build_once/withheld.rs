@@ -3,7 +3,7 @@
 use testnet::program::{self, until};
 
 use super::{office, start, start_waiting, status};
-use crate::long::machines::{Lab, derivation, printed};
+use crate::long::machines::{Lab, await_path, derivation, printed};
 
 const HOLD: &str = "echo begun >&2; while [ -e /etc/hold ]; do /bin/sleep 0.1; done";
 
@@ -11,7 +11,12 @@ const HOLD: &str = "echo begun >&2; while [ -e /etc/hold ]; do /bin/sleep 0.1; d
 fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
     let mut lab = Lab::new();
     let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], "--push main");
-    let library = derivation("library", "echo > $out");
+    for machine in [&anna, &ben] {
+        machine.root_ok(&format!(
+            "mkdir -p /srv/tree; echo '{HOLD}' > /srv/tree/setup"
+        ));
+    }
+    let library = derivation("library", "echo > $out # ${/srv/tree}");
     anna.root_ok("attic-node cache create team --private");
     anna.root_ok(&format!(
         "attic-node exec team -- nix-build --no-out-link -E '{library}'"
@@ -29,11 +34,6 @@ fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
     let enter = format!(
         "nix --extra-experimental-features nix-command print-dev-env -L --impure --expr '{shell}'"
     );
-    for machine in [&anna, &ben] {
-        machine.root_ok(&format!(
-            "mkdir -p /srv/tree; echo '{HOLD}' > /srv/tree/setup"
-        ));
-    }
 
     anna.root_ok("touch /etc/hold");
     let building = start(&anna, &app);
@@ -57,4 +57,44 @@ fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
     anna.root_ok("rm /etc/hold");
     building.wait().succeeds();
     assert_eq!(printed(waiting.wait()), "anna");
+}
+
+#[test]
+fn with_packages_only_a_generated_file_is_neither_awaited_nor_shared() {
+    let mut lab = Lab::new();
+    let options = "--push main --packages-only --share-store --share-builds --exclude editor";
+    let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], options);
+    let slow = derivation("rc", &format!("{HOLD}; /bin/cat /etc/who > $out"));
+    anna.root_ok("touch /etc/hold");
+    let building = start(&anna, &slow);
+    building.wait_for_stderr("begun");
+    assert_eq!(printed(start(&ben, &slow).wait()), "ben");
+    anna.root_ok("rm /etc/hold");
+    building.wait().succeeds();
+
+    let build = |expression: &str| printed(anna.user(&format!("nix-build -E '{expression}'")));
+    let dotfile = build(&derivation("dotfile", "echo secret > $out"));
+    let shell = build(&derivation("shell", "export > $out"));
+    let defaults = derivation("defaults", "echo > $out");
+    let script = format!("echo ${{{defaults}}} | /bin/cat /bin/true - > $out");
+    await_path(&ben, &build(&derivation("editor", &script)));
+    await_path(&ben, &build(&defaults));
+    let is_served = |path: &str| {
+        let hash = &path["/nix/store/".len()..][..32];
+        let ask = format!("curl -fs http://127.0.0.1:7745/main/{hash}.narinfo");
+        ben.user(&ask).status.success()
+    };
+    let again = anna.root_ok("attic-node install --push main");
+    assert!(!again.stderr.contains("become readable"));
+    assert!(!is_served(&dotfile) && !is_served(&shell));
+    let listed = printed(anna.root("attic-node share on --dry-run"));
+    assert!(
+        listed.contains("-defaults") && !listed.contains(&dotfile),
+        "{listed}"
+    );
+
+    anna.root_ok("attic-node install --push main --packages-only=false")
+        .prints("become readable");
+    await_path(&ben, &dotfile);
+    assert!(!is_served(&shell));
 }

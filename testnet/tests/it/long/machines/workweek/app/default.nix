@@ -9,6 +9,7 @@ with import distribution { inherit system release; };
 rec {
   parser = mkDerivation {
     name = "parser";
+    src = ./tools;
     outputs = [
       "out"
       "dev"
@@ -25,20 +26,37 @@ rec {
     tools = [ compiler ];
   };
 
+  linter = mkDerivation {
+    name = "linter";
+    src = ./tools;
+  };
+
+  # It has the ignored `.env` in a variable, as a source, and in a generated file.
+  shell = mkShell rec {
+    name = "shell";
+    tools = [ linter ];
+    password = builtins.readFile ./.env;
+    shellHook = "source ${./.env} ${writeText "shell-variables" password}";
+  };
+
   # What a developer enters: the package, with one more tool.
   development = mkDerivation (
     app.drvAttrs
     // {
       tools = [
         compiler
-        (mkDerivation { name = "linter"; })
+        linter
       ];
     }
   );
 
   tests = mkDerivation {
     name = "tests";
-    tools = [ (buildEnv "test-tools" [ parser ]) ];
+    src = ./tools;
+    tools = [
+      languageHook
+      (buildEnv "test-tools" [ parser ])
+    ];
   };
 
   host = mkSystem "host" [

@@ -1,4 +1,4 @@
-# The team's private project. It shares only the distribution with the public one.
+# The team's private project. It shares the distribution and a setup hook with the public one.
 {
   release ? 1,
   customer,
@@ -8,10 +8,17 @@ rec {
   program = mkDerivation {
     name = "${customer}-program";
     libraries = [ libtext.dev ];
-    tools = [ compiler ];
+    src = ./.;
+    tools = [
+      compiler
+      languageHook
+    ];
   };
 
   environment = buildEnv "${customer}-environment" [ program ];
 
-  shell = mkShell "${customer}-shell" [ environment ];
+  shell = mkShell {
+    name = "${customer}-shell";
+    tools = [ environment ];
+  };
 }

@@ -1,0 +1,207 @@
+//! The decisions on a batch, and the words for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use attic_node_core::api::PushSession;
+use attic_node_core::api::path_filter::Exclusion;
+use attic_node_core::nix_store::holds::facts::Kind;
+use attic_node_core::nix_store::holds::gather::Gatherer;
+use attic_node_core::nix_store::holds::inputs::Input;
+use attic_node_core::nix_store::holds::rules::{Decision, Omission, Verdict, reach};
+use attic_node_core::push_queue::hold::{Hold, HoldCause};
+use attic_store::{CacheName, StoreDir, StorePath};
+
+use crate::path_filter::explain;
+use crate::push::plan::Planned;
+
+/// The places of the batch's closure are those in `planned`.
+pub(super) struct Judgement {
+    /// The node's answer to a dry run.
+    pub(super) reply: PushSession,
+    pub(super) planned: Vec<Planned>,
+    pub(super) gatherer: Gatherer,
+    pub(super) decisions: Vec<Decision>,
+    pub(super) exclusions: BTreeMap<StorePath, Exclusion>,
+}
+
+impl Judgement {
+    pub(super) fn at(&self, place: usize) -> &Input {
+        &self.gatherer.inputs.all[place]
+    }
+
+    /// Whether the push uploads the path at `place`.
+    pub(super) fn uploads(&self, place: usize) -> bool {
+        self.decisions[place].verdict == Verdict::Send && self.at(place).facts.is_missing
+    }
+
+    /// The paths that keep others out unless an upstream has them: private ones, and the absent inputs
+    /// that keep those from being tooling.
+    pub(super) fn doubts(&self) -> BTreeSet<usize> {
+        let kept_out = (0..self.planned.len()).filter(|place| {
+            matches!(
+                self.decisions[*place].verdict,
+                Verdict::HoldBack {
+                    cause: HoldCause::Private,
+                    ..
+                } | Verdict::LeaveOut(Omission::UsesPrivate(_))
+            )
+        });
+        let is_generated = |place: usize| self.at(place).facts.kind == Kind::Generated;
+        let mut doubts = BTreeSet::new();
+        for part in self.parts(kept_out, |place| {
+            !self.is_private_input(place) || is_generated(place)
+        }) {
+            let is_reference = part < self.planned.len();
+            if self.is_private_input(part) || (is_reference && self.decisions[part].is_private) {
+                doubts.insert(part);
+                let facts = &self.at(part).facts;
+                if facts.may_be_tooling {
+                    doubts.extend(
+                        facts
+                            .inputs
+                            .iter()
+                            .filter(|input| self.at(**input).valid.is_none()),
+                    );
+                }
+            }
+        }
+        doubts
+    }
+
+    /// The private tooling that the uploads were built with.
+    pub(super) fn private_tooling(&self) -> impl Iterator<Item = &StorePath> {
+        let uploads = (0..self.planned.len()).filter(|place| self.uploads(*place));
+        self.parts(uploads, |_| true)
+            .into_iter()
+            .filter(|place| self.decisions[*place].is_private && self.decisions[*place].is_tooling)
+            .map(|place| &self.at(place).path)
+    }
+
+    /// Why the path at `place` is held back, and the ways out. None of them lifts a quarantine.
+    pub(super) fn explain_hold(
+        &self,
+        place: usize,
+        cache: &CacheName,
+        store_dir: &StoreDir,
+    ) -> Option<(Hold, String)> {
+        let Verdict::HoldBack {
+            cause,
+            needed,
+            is_input,
+        } = self.decisions[place].verdict
+        else {
+            return None;
+        };
+        let path = &self.at(place).path;
+        let needed = &self.at(needed).path;
+        let push = format!("`attic-node push {cache} {}`", path.full(store_dir));
+        let mut remedy = match cause {
+            HoldCause::Private => format!(
+                "\"{cache}\" is public; push to a private cache instead, or publish it with {push}"
+            ),
+            HoldCause::Quarantined if is_input => format!(
+                "may be harmful; delete both from this machine's store and build them again, or if you trust \
+                 this build, publish it with {push}"
+            ),
+            HoldCause::Quarantined => STILL_HERE.to_owned(),
+            HoldCause::Unknown => NOBODY_CAN_TELL.to_owned(),
+        };
+        if cause == HoldCause::Private && is_input {
+            remedy.extend(self.advice_on_inputs(place, cache, store_dir));
+        }
+        let reason = cause.reason(path, needed, is_input);
+        let is_own = path == needed;
+        Some((Hold { cause, is_own }, format!("{reason}, and {remedy}")))
+    }
+
+    /// One command for all private inputs of a build. It leaves out their own inputs, such as the
+    /// source of a library. `None` if Nix has collected one.
+    fn advice_on_inputs(
+        &self,
+        build: usize,
+        cache: &CacheName,
+        store_dir: &StoreDir,
+    ) -> Option<String> {
+        let mut inputs = self.parts([build], |place| !self.is_private_input(place));
+        inputs.retain(|place| self.is_private_input(*place));
+        let is_held = |decision: &&Decision| matches!(decision.verdict, Verdict::HoldBack { .. });
+        if inputs.len() * self.decisions.iter().filter(is_held).count() > NAMED_INPUTS_MAX {
+            return None;
+        }
+        let mut command = format!("attic-node push {cache}");
+        let mut options = "";
+        for place in &inputs {
+            let info = &self.at(*place).valid.as_ref()?.info;
+            command += &format!(" {}", info.path.full(store_dir));
+            if self.gatherer.upstream.signer(info, store_dir).is_some() {
+                options = " --no-closure --ignore-upstream-cache-filter";
+            }
+        }
+        let advice = match inputs.len() {
+            1 => "that input, publish the input".to_owned(),
+            len => format!("its {len} private inputs, if none is secret, publish the inputs"),
+        };
+        Some(format!(
+            "; to free all builds from {advice} with `{command}{options}`"
+        ))
+    }
+
+    /// Why the path at `place` is left out, if a person should hear of it.
+    pub(super) fn explain_omission(&self, place: usize) -> Option<String> {
+        let Verdict::LeaveOut(omission) = self.decisions[place].verdict else {
+            return None;
+        };
+        let Input { path, facts, .. } = self.at(place);
+        Some(match omission {
+            Omission::Excluded => explain(&self.exclusions[path], StorePath::to_string),
+            Omission::Shell if facts.kind == Kind::Shell => {
+                "it has the variables of a shell".to_owned()
+            }
+            Omission::Shell => "it refers to a shell".to_owned(),
+            Omission::Tree(tree) => format!(
+                "it records a shell that refers to {}, a source directory of this machine",
+                self.at(tree).path
+            ),
+            Omission::Generated => {
+                "it is a generated file, and goes only with a package that refers to it".to_owned()
+            }
+            Omission::OfShell => "it is generated for a shell".to_owned(),
+            Omission::UsesPrivate(tool) => format!(
+                "it is a generated file that uses the private {}",
+                self.at(tool).path
+            ),
+            Omission::Private => "it belongs to a private cache".to_owned(),
+            Omission::Upstream if facts.is_missing => {
+                "it is quarantined, and an upstream has it".to_owned()
+            }
+            Omission::Upstream | Omission::Reserved | Omission::Unneeded => return None,
+        })
+    }
+
+    fn is_private_input(&self, place: usize) -> bool {
+        self.decisions[place].is_private && !self.decisions[place].is_tooling
+    }
+
+    /// The `builds` with their closures, and in turn the inputs of each path that `is_followed`.
+    fn parts(
+        &self,
+        builds: impl IntoIterator<Item = usize>,
+        is_followed: impl Fn(usize) -> bool,
+    ) -> BTreeSet<usize> {
+        reach(builds, |place| {
+            let facts = &self.at(place).facts;
+            let inputs: &[usize] = if is_followed(place) {
+                &facts.inputs
+            } else {
+                &[]
+            };
+            facts.references.iter().chain(inputs)
+        })
+    }
+}
+
+/// For all builds of a batch together. The queue's file keeps each reason.
+const NAMED_INPUTS_MAX: usize = 100_000;
+const STILL_HERE: &str = "is still in this machine's store; delete it there and build it again";
+const NOBODY_CAN_TELL: &str = "no member that can tell is on; it waits for an administrator, or for a \
+    member that reads the private caches and runs this version or a later one";

@@ -1,0 +1,60 @@
+//! A home generation gives the team its packages, and keeps its dotfiles.
+
+use super::builder::{Builder, library, package, text_file};
+use crate::workstation::derivation;
+
+/// Has an editor with a file of its own, a program without sources, three dotfiles, and `more`.
+fn build_home(builder: &Builder, more: &str) {
+    builder.run("echo secret > netrc").succeeds();
+    let editor = package(
+        "editor",
+        &format!("echo ${{{}}} > $out", text_file("defaults", "a")),
+    );
+    let program = derivation("program", "/bin/cat /bin/true > $out");
+    let mail = text_file("mail", "secret");
+    let prompt = derivation("prompt", "/bin/mkdir $out; echo secret > $out/rc");
+    let profile = text_file("profile", &format!("${{{editor}}} ${{{program}}} {more}"));
+    builder.build(&text_file(
+        "home",
+        &format!("${{{profile}}} ${{{mail}}} ${{{prompt}}} ${{./netrc}}"),
+    ));
+}
+
+#[test]
+fn only_packages_and_the_files_that_they_refer_to_are_sent() {
+    for (before, option, expected) in [
+        (":", "--packages-only", "defaults editor program"),
+        ("rm /nix/store/*.drv", "--packages-only", "program"),
+        (
+            ":",
+            "",
+            "defaults editor home mail netrc profile program prompt",
+        ),
+    ] {
+        let builder = Builder::new();
+        build_home(&builder, "");
+        builder
+            .run(&format!("{before}; attic-node queue flush main {option}"))
+            .succeeds();
+        assert_eq!(builder.names_in_main().join(" "), expected);
+        builder.flush().succeeds().prints("Nothing is queued");
+    }
+}
+
+#[test]
+fn a_private_tool_in_a_home_generation_is_no_failure() {
+    for (option, expected) in [
+        ("--packages-only", "defaults editor program"),
+        ("", "defaults editor mail program prompt"),
+    ] {
+        let builder = Builder::new();
+        builder.push("team", &builder.build(&library()));
+        build_home(&builder, &format!("${{{}}}", library()));
+        let flushed = builder
+            .run(&format!("attic-node queue flush main {option}"))
+            .succeeds();
+        assert!(!flushed.stderr.contains("warning"), "{}", flushed.stderr);
+        assert_eq!(builder.names_in_main().join(" "), expected);
+        builder.flush().succeeds().prints("Nothing is queued");
+    }
+}

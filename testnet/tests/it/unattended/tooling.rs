@@ -1,0 +1,146 @@
+//! The setup hooks and wrappers that a private project shares with a public one hold nothing back.
+
+use testnet::nginx::Nginx;
+use testnet::nix::KeyPair;
+use testnet::node::TestNode;
+
+use super::builder::{Builder, library, linked, package, text_file, with};
+use crate::workstation::derivation;
+
+/// An empty file with a fixed hash.
+fn download(name: &str) -> String {
+    let attributes = r#"outputHashAlgo = "sha256"; outputHash = builtins.hashString "sha256" "";"#;
+    with(&derivation(name, ": > $out"), attributes)
+}
+
+#[test]
+fn tooling_is_no_private_input_even_after_a_collection() {
+    let builder = Builder::new();
+    builder.run("echo a > default-builder").succeeds();
+    let helper = text_file("linker", "a");
+    let scripts = format!("helper = {helper}; script = ./default-builder;");
+    let environment = |name: &str| with(&derivation(name, "echo > $out"), &scripts);
+    let private = builder.build(&environment("private"));
+    builder.push("team", &format!("{private} --build-closure"));
+
+    let helper = builder.build(&helper);
+    let collect = format!("nix-store --delete --ignore-liveness {helper}");
+    builder.flush().succeeds();
+    let later = builder.build(&environment("later"));
+    builder.run(&collect).succeeds();
+    builder.flush().succeeds();
+    assert!(builder.is_public(&later));
+
+    let job = environment("job");
+    let job = builder.run(&format!("attic-node exec main -- nix-build -E '{job}'"));
+    let job = job.succeeds().prints("belongs to a private cache").stdout;
+    assert!(builder.is_public(job.trim()));
+    assert!(!builder.is_public(&helper) && !builder.is_public(&private));
+}
+
+#[test]
+fn a_build_with_a_private_setup_hook_is_sent_and_the_log_names_the_hook() {
+    let builder = Builder::new();
+    builder.run("echo a > functions").succeeds();
+    let hook = derivation("hook", "/bin/mkdir $out; /bin/cp ${./functions} $out/setup");
+    builder.push("team", &format!("{} --build-closure", builder.build(&hook)));
+    builder.build(&with(
+        &package("app", "echo > $out"),
+        &format!("hook = {hook};"),
+    ));
+    builder
+        .flush()
+        .succeeds()
+        .prints("-hook is private, but counts as shared tooling");
+    builder.build(&package("referrer", &format!("echo ${{{hook}}} > $out")));
+    builder.flush().fails();
+    assert_eq!(builder.names_in_main(), ["app"]);
+}
+
+#[test]
+fn an_image_with_any_other_private_input_stays_back() {
+    let builder = Builder::new();
+    builder
+        .run("mkdir tree; echo a > tree/key; tar cf code.tar tree; seq 99999 > large.sh")
+        .succeeds();
+    let inputs = [
+        library(),
+        download("crate"),
+        derivation(
+            "unpacked",
+            &format!("/bin/cat ${{{}}} > $out", download("unpublished")),
+        ),
+        derivation("program", "/bin/cat /bin/true > $out"),
+        "./tree".to_owned(),
+        "./code.tar".to_owned(),
+        "./large.sh".to_owned(),
+    ];
+    let mut images = Vec::new();
+    for input in inputs {
+        let image = derivation("image", &format!("/bin/cp -r ${{{input}}} $out"));
+        images.push(builder.build(&image));
+        builder.push("team", &builder.path_of(&input));
+    }
+    builder.flush().fails();
+    for image in images {
+        assert!(!builder.is_public(&image), "{image}");
+    }
+}
+
+#[test]
+fn one_command_frees_a_build_from_many_private_downloads_and_publishes_no_tree() {
+    let builder = Builder::new();
+    let crates = format!(
+        "builtins.genList (number: {}) 40",
+        download("crate-${toString number}")
+    );
+    let inputs = format!("{crates} ++ [ ({}) ]", library());
+    let private = builder.build(&inputs).replace('\n', " ");
+    builder.push("team", &format!("{private} --build-closure"));
+    let app = builder.build(&with(
+        &package("app", "echo > $out"),
+        &format!("inputs = {inputs};"),
+    ));
+    let refused = builder.flush().fails().stderr;
+    let advice = refused.split("publish the inputs with `").nth(1).unwrap();
+    builder.run(advice.split('`').next().unwrap()).succeeds();
+    builder.flush().succeeds();
+    assert!(builder.is_public(&app));
+    assert!(!builder.names_in_main().contains(&"library-tree".to_owned()));
+}
+
+#[test]
+fn an_unsigned_build_is_public_if_an_upstream_has_signed_the_same_bytes() {
+    let public = KeyPair::generate("public-1");
+    let namesake = KeyPair::generate("public-1");
+    let config = format!("[nix-store]\npublic-keys = [{:?}]\n", public.public);
+    for (key, script, is_public) in [
+        (&public, "echo > $out", true),
+        (&public, "/bin/date +%N > $out", false),
+        (&namesake, "echo > $out", false),
+    ] {
+        let builder = Builder::with(TestNode::with_config(&config));
+        let helper = with(&package("helper", script), "allowSubstitutes = false;");
+        let path = builder.build(&helper);
+        let url = format!("file://$PWD/upstream?secret-key={}", key.secret_file());
+        builder
+            .run(&format!("nix copy --to {url} {path}"))
+            .succeeds();
+        builder
+            .run("attic-node queue flush main --exclude helper; nix-store --gc")
+            .succeeds();
+        builder.push("team", &builder.build(&helper));
+        let referrer = package("referrer", &format!("echo ${{{helper}}} > $out"));
+        let builds = [referrer, linked("copy", &helper)].map(|build| builder.build(&build));
+
+        let upstream = Nginx::serve(&builder.station.file("upstream"));
+        builder
+            .run(&format!(
+                "echo substituters = {} >> etc/nix.conf",
+                upstream.url()
+            ))
+            .succeeds();
+        assert_eq!(builder.flush().status.success(), is_public, "{script}");
+        assert_eq!(builds.map(|path| builder.is_public(&path)), [is_public; 2]);
+    }
+}
