@@ -91,13 +91,13 @@ const FIRST_VERBS: [&str; 8] = [
 const RECIPE: &str = "\
 Set up an office:
   # on the machine that stays on
-  sudo attic-node install --share-store --push main --build-once --copies all
+  sudo attic-node install --share-store --push main --packages-only --build-once --copies all
   sudo attic-node cache configure main --retention-period 30d
   sudo attic-node invite --write main --uses 10
   # on each laptop, with the ticket that invite has printed
-  sudo attic-node install TICKET --share-store --push main --build-once --size-cap 50GiB
-Members then learn which programs the others have, and can read all that they
-build, with the sources that a build refers to. Anybody who can use Nix on one
+  sudo attic-node install TICKET --share-store --push main --packages-only --build-once --size-cap 50GiB
+Members then learn which programs the others have, and can read the packages that
+they build, with the sources that those refer to. Anybody who can use Nix on one
 member can run code on all the others.";
 
 #[rustfmt::skip]

@@ -76,17 +76,17 @@ function pushing(about, cache) {
 }
 
 const RECIPE = `# on the machine that stays on
-sudo attic-node install --share-store --push main --build-once --copies all
+sudo attic-node install --share-store --push main --packages-only --build-once --copies all
 sudo attic-node cache configure main --retention-period 30d
 sudo attic-node invite --write main --uses 10
 # on each laptop, with the ticket that invite has printed
-sudo attic-node install TICKET --share-store --push main --build-once --size-cap 50GiB`;
+sudo attic-node install TICKET --share-store --push main --packages-only --build-once --size-cap 50GiB`;
 
 const office = () => card("Set up an office",
   prose("The other machines get each new build, and the packages that cache.nixos.org has signed. " +
     "Builds are there while their laptop is off, and expire after 30 days without use."),
   snippet(RECIPE),
-  prose("Members then learn which programs the others have, and can read all that they build, with the sources that a build refers to. Anybody who can use Nix on one member can run code on all the others."));
+  prose("Members then learn which programs the others have, and can read the packages that they build, with the sources that those refer to. Anybody who can use Nix on one member can run code on all the others."));
 
 /**
  * A tenant's cache is offered only to her, and on its own page.
