@@ -93,10 +93,10 @@ pub(crate) enum Verb {
     /// Takes the lines out of the system's nix.conf, leaves the cluster and stops the service. Removes
     /// /usr/local/bin/attic-node too.
     Uninstall(UninstallArgs),
-    /// Find out why Nix does not use the cache, and how to fix it
+    /// Find out why Nix does not use the cache, or who keeps a path
     ///
-    /// With a path, finds out why Nix builds that path instead of fetching it. Exits with 1 if
-    /// something needs fixing.
+    /// With a path, shows who stores it, its reference count (the paths and pins that keep it) and when
+    /// it expires, and finds out why Nix would build it. Exits with 1 if something needs fixing.
     Doctor(DoctorArgs),
     /// Make Nix skip the stopped node (run by systemd)
     #[command(hide = true)]
@@ -107,11 +107,11 @@ pub(crate) enum Verb {
     /// Keep the keys in the system's nix.conf up to date (run as a service, by root)
     #[command(hide = true)]
     Follow(FollowArgs),
-    /// Watch three temporary nodes share a package and survive a crash
+    /// Watch three temporary nodes share a package and collect it
     ///
     /// Starts a cluster on loopback, pushes two versions of a package to one node, kills that node,
-    /// and fetches the package through another. Nix fetches if it is there and works. Needs no root
-    /// and no network, and ignores the configuration and the global options.
+    /// fetches the package through another, and removes it. Nix fetches if it is there and works. Needs
+    /// no root and no network, and ignores the configuration and the global options.
     ///
     /// On a terminal the cluster then stays until Ctrl-C. Its files are in one folder in TMPDIR,
     /// which is removed at the end. Exits with 0 only if the checked bytes arrived.
@@ -168,8 +168,8 @@ pub(crate) enum Verb {
     Cache(CacheVerb),
     /// List the paths in a cache
     ///
-    /// Lists only the paths stored on this node. In a cluster, the node also serves paths stored on
-    /// other nodes.
+    /// Without --cluster, lists only the paths stored on this node. `doctor PATH` says why a path is
+    /// kept, and when it expires.
     Ls(LsArgs),
     /// Show cache sizes and disk usage
     ///
@@ -194,7 +194,8 @@ pub(crate) enum Verb {
     ///
     /// Expires paths that were neither pushed nor read within their cache's retention period, on
     /// all nodes for a cluster cache. Then deletes unreferenced data from this node's disk and, on
-    /// a keeper, from the shared bucket. Exits with 1 if collection of the bucket is blocked.
+    /// a keeper, from the shared bucket. Says what goes later, and when. Exits with 1 if
+    /// collection of the bucket is blocked.
     Gc(GcArgs),
     /// Read all stored data and check its hashes
     ///
@@ -549,7 +550,10 @@ pub(crate) struct LsArgs {
     /// Include their closures
     #[arg(long, requires = "paths")]
     pub(crate) closure: bool,
-    /// Print sizes and times too
+    /// List the paths on all members and in the bucket
+    #[arg(long)]
+    pub(crate) cluster: bool,
+    /// Print sizes and times too, and with --cluster who stores each path
     #[arg(short, long)]
     pub(crate) long: bool,
     /// Print JSON, one object per line

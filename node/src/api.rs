@@ -13,7 +13,7 @@
 //! DELETE caches/{name}                -> CacheView       as it was
 //! POST   caches/{name}/key/import  KeyImport -> CacheView
 //! POST   caches/{name}/key/rotate  KeyRotate -> CacheView
-//! GET    caches/{name}/paths?after=<hash>&limit=<n> -> PathPage
+//! GET    caches/{name}/paths?after=<hash>&limit=<n>&elsewhere=<Elsewhere> -> PathPage
 //! POST   caches/{name}/remove  RemoveRequest -> RemoveReply
 //! POST   caches/{name}/pushed-by  PushedByRequest -> PushedByReply
 //! GET    caches/{name}/pushers        -> [KnownNode]     members, former ones, and all that have pushed
@@ -57,12 +57,12 @@ pub use self::cluster::{
 };
 pub use self::error_kind::ErrorKind;
 pub use self::gc::{
-    BucketGcStatus, EXPIRED_LISTED_MAX, ExpiredPaths, GcFailure, GcProgress, GcReply, GcRequest,
-    GcRun, GcStatus, HeldBack,
+    BucketGcStatus, EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, GcFailure, GcProgress,
+    GcReply, GcRequest, GcRun, GcStatus, HeldBack,
 };
 pub use self::paths::{
-    AtticNars, PATHS_PAGE_MAX, PathPage, PathView, PinnedPath, PushedByReply, PushedByRequest,
-    REMOVE_MAX, RemoveReply, RemoveRequest,
+    AtticNars, Copies, Elsewhere, PATHS_PAGE_MAX, PathPage, PathView, PinnedPath, PushedByReply,
+    PushedByRequest, REMOVE_MAX, RemoveReply, RemoveRequest,
 };
 pub use self::pins::{PinPut, PinView};
 pub use self::push::{

@@ -384,6 +384,16 @@ impl Index {
         self.with_summary(cache, |summary| summary.totals)
     }
 
+    pub(crate) fn referrer_candidates(
+        &self,
+        cache: &CacheName,
+        paths: &BTreeSet<StorePathHash>,
+    ) -> Result<BTreeSet<StorePathHash>> {
+        self.with_summary(cache, |summary| {
+            summary.referrers.candidates(paths).copied().collect()
+        })
+    }
+
     /// Removes from `paths` those that a path of the cache outside of `ignored` refers to.
     pub(crate) fn retain_unreferenced(
         &self,

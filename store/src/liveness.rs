@@ -143,43 +143,61 @@ impl Uses {
         time: u64,
         reach: Reach,
         pinned: impl IntoIterator<Item = StorePathHash>,
-    ) -> Vec<StorePathHash> {
+    ) -> Unused {
         self.references.sort_unstable();
         let pinned = pinned
             .into_iter()
-            .filter_map(|path| self.numbers.get(&path).copied());
-        let mut todo: Vec<u32> = pinned.collect();
+            .filter_map(|path| self.numbers.get(&path));
+        let mut roots: Vec<(u64, u32)> = pinned.map(|path| (FOR_EVER, *path)).collect();
         if reach == Reach::Closure {
-            let used = (0..)
-                .zip(&self.used_at)
-                .filter(|(_, used_at)| used_at.is_some_and(|used_at| used_at >= time));
-            todo.extend(used.map(|(path, _): (u32, _)| path));
+            let used = (0..).zip(&self.used_at);
+            roots.extend(used.filter_map(|(path, used_at)| Some(((*used_at)?, path))));
         }
-        let mut is_kept = vec![false; self.used_at.len()];
-        while let Some(path) = todo.pop() {
-            if std::mem::replace(&mut is_kept[path as usize], true) {
+        self.propagate(roots);
+        let mut unused = Unused::default();
+        for (hash, path) in self.numbers {
+            match self.used_at[path as usize] {
+                None | Some(FOR_EVER) => {}
+                Some(used_at) if used_at < time => unused.paths.push(hash),
+                Some(used_at) => unused.later.push(used_at),
+            }
+        }
+        unused.paths.sort_unstable();
+        unused
+    }
+
+    /// Gives each path the latest time among the roots whose closure has it.
+    fn propagate(&mut self, mut roots: Vec<(u64, u32)>) {
+        // The latest root is on top of the stack, so the first visit to a path decides.
+        roots.sort_unstable();
+        let mut is_visited = vec![false; self.used_at.len()];
+        while let Some((time, path)) = roots.pop() {
+            if std::mem::replace(&mut is_visited[path as usize], true) {
                 continue;
+            }
+            if let Some(used_at) = &mut self.used_at[path as usize] {
+                *used_at = time;
             }
             let from = self.references.partition_point(|(from, _)| *from < path);
             let own = self.references[from..]
                 .iter()
                 .take_while(|(from, _)| *from == path);
-            todo.extend(own.map(|(_, to)| *to));
+            roots.extend(own.map(|(_, to)| (time, *to)));
         }
-        let is_unused = |path: &u32| {
-            let path = *path as usize;
-            self.used_at[path].is_some_and(|used_at| used_at < time) && !is_kept[path]
-        };
-        let mut unused: Vec<StorePathHash> = self
-            .numbers
-            .iter()
-            .filter(|(_, path)| is_unused(path))
-            .map(|(hash, _)| *hash)
-            .collect();
-        unused.sort_unstable();
-        unused
     }
 }
+
+/// The result of [`Uses::unused_since`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unused {
+    /// The unused paths, ascending.
+    pub paths: Vec<StorePathHash>,
+    /// For each other path that no pin keeps, the last use that protects it. In no order.
+    pub later: Vec<u64>,
+}
+
+/// The time of use of a pinned path.
+const FOR_EVER: u64 = u64::MAX;
 
 #[cfg(test)]
 mod tests {
@@ -248,7 +266,19 @@ mod tests {
             uses.insert(hash(*path), *used_at, references.iter().copied().map(hash));
         }
         let unused = uses.unused_since(100, reach, pinned.iter().copied().map(hash));
-        unused.iter().map(|hash| hash.as_bytes()[0]).collect()
+        unused.paths.iter().map(|hash| hash.as_bytes()[0]).collect()
+    }
+
+    #[test]
+    fn a_library_expires_with_its_last_referrer_and_a_pinned_path_never() {
+        let mut uses = Uses::default();
+        uses.insert(hash(1), 300, [hash(3)]);
+        uses.insert(hash(2), 200, [hash(3)]);
+        uses.insert(hash(3), 10, [hash(9)]);
+        uses.insert(hash(4), 150, []);
+        let mut later = uses.unused_since(100, Reach::Closure, [hash(4)]).later;
+        later.sort_unstable();
+        assert_eq!(later, [200, 300, 300]);
     }
 
     #[test]

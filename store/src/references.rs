@@ -51,7 +51,7 @@ impl References {
     }
 }
 
-/// Finds out whether anything refers to a path, without reading every path.
+/// Finds the referrers of a path, without reading every path.
 ///
 /// It holds four bytes for each reference and only grows, so it names candidates, which the caller
 /// looks up. A search through a million paths takes a few milliseconds.
@@ -88,6 +88,14 @@ impl<K> ReferrerIndex<K> {
         self.referrers.len() as u64
     }
 
+    /// The referrers of `paths`, and perhaps a few other paths, in the order in which they were added.
+    pub fn candidates(&self, paths: &BTreeSet<StorePathHash>) -> impl Iterator<Item = &K> {
+        let wanted = Prefixes::of(paths);
+        self.entries()
+            .filter(move |(_, references)| wanted.has_any(references))
+            .map(|(referrer, _)| referrer)
+    }
+
     /// Removes from `paths` those that have a referrer. `look_up` returns a candidate, if it still
     /// exists and counts.
     pub fn retain_unreferenced<E>(
@@ -95,29 +103,62 @@ impl<K> ReferrerIndex<K> {
         paths: &mut BTreeSet<StorePathHash>,
         mut look_up: impl FnMut(&K) -> Result<Option<PathInfo>, E>,
     ) -> Result<(), E> {
-        let mut open: BTreeMap<[u8; 4], u32> = BTreeMap::new();
-        // Spares most references the look-up in `open`.
-        let mut filter = vec![false; 1 << 16];
-        let slot = |prefix: &[u8; 4]| usize::from(u16::from_le_bytes([prefix[0], prefix[1]]));
-        for prefix in paths.iter().map(prefix) {
-            *open.entry(prefix).or_default() += 1;
-            filter[slot(&prefix)] = true;
-        }
-        let mut rest = &self.references[..];
-        for (referrer, count) in &self.referrers {
-            let references = rest.split_off(..*count as usize).unwrap_or_default();
-            let is_open = |prefix: &[u8; 4]| filter[slot(prefix)] && open.get(prefix) > Some(&0);
-            if references.iter().any(is_open)
+        let mut open = Prefixes::of(paths);
+        for (referrer, references) in self.entries() {
+            if open.has_any(references)
                 && let Some(info) = look_up(referrer)?
             {
                 let referenced = info.references.iter().map(|path| path.hash());
                 for hash in referenced.filter(|hash| paths.remove(hash)) {
-                    open.entry(prefix(hash)).and_modify(|count| *count -= 1);
+                    open.remove(hash);
                 }
             }
         }
         Ok(())
     }
+
+    fn entries(&self) -> impl Iterator<Item = (&K, &[[u8; 4]])> {
+        let mut rest = &self.references[..];
+        self.referrers.iter().map(move |(referrer, count)| {
+            let references = rest.split_off(..*count as usize).unwrap_or_default();
+            (referrer, references)
+        })
+    }
+}
+
+/// The prefixes of the paths that are searched for.
+struct Prefixes {
+    counts: BTreeMap<[u8; 4], u32>,
+    /// Spares most references the look-up in `counts`.
+    filter: Vec<bool>,
+}
+
+impl Prefixes {
+    fn of(paths: &BTreeSet<StorePathHash>) -> Prefixes {
+        let mut counts = BTreeMap::new();
+        let mut filter = vec![false; 1 << 16];
+        for prefix in paths.iter().map(prefix) {
+            *counts.entry(prefix).or_default() += 1;
+            filter[slot(prefix)] = true;
+        }
+        Prefixes { counts, filter }
+    }
+
+    fn has_any(&self, prefixes: &[[u8; 4]]) -> bool {
+        prefixes
+            .iter()
+            .any(|prefix| self.filter[slot(*prefix)] && self.counts.get(prefix) > Some(&0))
+    }
+
+    fn remove(&mut self, path: &StorePathHash) {
+        self.counts
+            .entry(prefix(path))
+            .and_modify(|count| *count -= 1);
+    }
+}
+
+fn slot([a, b, ..]: [u8; 4]) -> usize {
+    usize::from(u16::from_le_bytes([a, b]))
 }
 
 fn prefix(hash: &StorePathHash) -> [u8; 4] {

@@ -12,7 +12,7 @@ use attic_node_core::api::bucket::{
 use attic_node_core::api::builds::{BuildAdvice, BuildRequest, HookReport, Offer};
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
 use attic_node_core::api::diagnosis::Diagnosis;
-use attic_node_core::api::insight::{About, Progress};
+use attic_node_core::api::insight::{About, PathFacts, Progress};
 use attic_node_core::api::own_builds::{CopiesQuery, OwnBuilds};
 use attic_node_core::api::pushers::{KnownNode, MemberPushes, Namesake};
 use attic_node_core::api::sharing::{MissingReference, Reservations, ShareChange, SharingStatus};
@@ -253,7 +253,7 @@ impl Client {
         self.attempt(&call).await.map(drop)
     }
 
-    /// One page of the paths that the node holds, ordered by hash part.
+    /// One page of a cache's paths, ordered by hash part.
     pub(crate) async fn paths(&self, name: &CacheName, query: &str) -> Result<PathPage> {
         let path = format!("caches/{name}/paths{query}");
         self.get(&path).await?.json()
@@ -265,7 +265,8 @@ impl Client {
         Ok(matches["paths"].as_array().is_some_and(Vec::is_empty))
     }
 
-    /// Asks for the page that begins at the path, which nodes of every version can answer.
+    /// Asks for the page that begins at the path, which nodes of every version can answer. Older
+    /// ones find only the paths that they store.
     pub(crate) async fn path(
         &self,
         name: &CacheName,
@@ -274,9 +275,25 @@ impl Client {
         let after = hash
             .predecessor()
             .map(|previous| format!("&after={previous}"));
-        let query = format!("?limit=1{}", after.unwrap_or_default());
+        let query = format!("?limit=1&elsewhere=list{}", after.unwrap_or_default());
         let first = self.paths(name, &query).await?.paths.pop();
         Ok(first.filter(|view| *view.info.path.hash() == hash))
+    }
+
+    /// `None` if the cache lacks the path, or the node is too old to tell.
+    pub(crate) async fn path_facts(
+        &self,
+        name: &CacheName,
+        hash: &StorePathHash,
+    ) -> Result<Option<PathFacts>> {
+        let report: Value = match self.get(&format!("caches/{name}/paths/{hash}")).await {
+            Err(error) if error.status() == Some(404) => return Ok(None),
+            reply => reply?.json()?,
+        };
+        if report["from_nix_store"] == true {
+            return Ok(None);
+        }
+        Ok(serde_json::from_value(report).ok())
     }
 
     pub(crate) async fn remove(

@@ -1,7 +1,7 @@
 //! `gc`, `gc status`
 
 use attic_node_core::api::insight::Progress;
-use attic_node_core::api::{GcFailure, GcProgress, GcReply, GcRequest, GcStatus};
+use attic_node_core::api::{ExpiringPaths, GcFailure, GcProgress, GcReply, GcRequest, GcStatus};
 
 use crate::args::{GcArgs, GcVerb};
 use crate::context::Context;
@@ -35,6 +35,11 @@ async fn collect(context: &Context, args: &GcArgs) -> Result<()> {
     let ask = async || progress(&client.gc_status().await.ok()?.progress);
     let reply = waiting.follow(client.gc(&request), ask).await?;
     context.ui.report(args.json, &reply, print)?;
+    if !args.json
+        && let Ok(status) = client.gc_status().await
+    {
+        context.ui.field("Next collection", date(status.next_at))?;
+    }
     let stops = reply.bucket.into_iter().flat_map(|bucket| bucket.stops);
     fail_with(stops.chain(reply.bucket_failed))
 }
@@ -75,6 +80,7 @@ fn print(ui: &Ui, reply: &GcReply) -> Result<()> {
         let why = &held.why;
         ui.data(format_args!("Nothing expires in cache {cache} now: {why}"))?;
     }
+    ui.lines(reply.expiring.iter().map(expiring_line))?;
     ui.field(free, bytes(reply.freed_bytes))?;
     let evicted = count(reply.evicted_paths, "path");
     let dropped = count(reply.dropped_nars, "NAR");
@@ -91,6 +97,21 @@ fn print(ui: &Ui, reply: &GcReply) -> Result<()> {
         }
         None => Ok(()),
     }
+}
+
+fn expiring_line(expiring: &ExpiringPaths) -> String {
+    let paths = count(expiring.paths, "path");
+    let first = date(expiring.first_at);
+    let last = date(expiring.last_at);
+    let when = if first == last {
+        format!("after {first}")
+    } else {
+        format!("the first after {first}, the last after {last}")
+    };
+    format!(
+        "Will expire unless used: {paths} of cache {}, {when}",
+        expiring.cache
+    )
 }
 
 fn print_status(ui: &Ui, status: &GcStatus) -> Result<()> {

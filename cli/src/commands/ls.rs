@@ -7,12 +7,13 @@ use attic_store::store_path::{StoreDir, StorePathHash};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::args::LsArgs;
+use crate::args::{LsArgs, PathName};
 use crate::client::Client;
 use crate::context::Context;
-use crate::exit::Result;
-use crate::format::{bytes, date};
+use crate::exit::{CliError, Result, fail_with};
+use crate::format::{bytes, count, date, suffix};
 use crate::input::cache_paths::all_found;
+use crate::show::path_facts::places;
 use crate::show::pushers;
 use crate::ui::Ui;
 
@@ -21,27 +22,121 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     let store_dir = client.cache(&args.cache).await?.store_dir;
     let store_dir: StoreDir = store_dir.parse().unwrap_or_default();
     let print = |view: &PathView| print(&context.ui, args, &store_dir, view);
+    if args.cluster {
+        require_cluster_listing(&client, args).await?;
+    }
     if args.long && !args.json && context.ui.data_screen().is_some() {
+        let path = if args.cluster {
+            "PATH (STORED BY)"
+        } else {
+            "PATH"
+        };
         context
             .ui
-            .data(row(["PLAIN", "COMPRESSED", "PUSHED", "BY", "PATH"]))?;
+            .data(row(["PLAIN", "COMPRESSED", "PUSHED", "BY", path]))?;
     }
     if args.paths.is_empty() {
+        let mode = if args.cluster { "list" } else { "count" };
+        let mut elsewhere = 0;
         let mut next = Some(String::new());
-        while let Some(query) = next {
+        while let Some(after) = next {
+            let query = format!("?elsewhere={mode}{after}");
             let page = client.paths(&args.cache, &query).await?;
             page.paths.iter().try_for_each(print)?;
-            next = page.next.map(|after| format!("?after={after}"));
+            elsewhere += page.elsewhere.unwrap_or(0);
+            next = page.next.map(|after| format!("&after={after}"));
         }
+        note_elsewhere(&context.ui, args, elsewhere);
         return Ok(());
     }
-    let found = look_up(&client, args).await?;
+    let mut found = look_up(&client, args).await?;
+    let mut elsewhere = BTreeMap::new();
+    if !args.cluster {
+        (found, elsewhere) = found.into_iter().partition(|(_, view)| is_here(view));
+        for view in found.values_mut() {
+            view.copies = None;
+        }
+    }
     found.values().try_for_each(print)?;
-    all_found(&args.cache, &args.paths, |hash| found.contains_key(hash))
+    note_elsewhere(&context.ui, args, elsewhere.len() as u64);
+    check_named(&client, args, &found, &elsewhere).await
+}
+
+type Paths = BTreeMap<StorePathHash, PathView>;
+
+/// An older node would pass its own paths off as the cluster's.
+async fn require_cluster_listing(client: &Client, args: &LsArgs) -> Result<()> {
+    let page = client
+        .paths(&args.cache, "?elsewhere=count&limit=1")
+        .await?;
+    if page.elsewhere.is_none() {
+        let message = "the node is too old for --cluster: upgrade and restart it";
+        return Err(CliError::Incomplete(message.to_owned()));
+    }
+    Ok(())
+}
+
+fn is_here(view: &PathView) -> bool {
+    view.copies.as_ref().is_none_or(|copies| copies.here)
+}
+
+fn note_elsewhere(ui: &Ui, args: &LsArgs, paths: u64) {
+    if paths > 0 && !args.cluster {
+        ui.note(format_args!(
+            "Not listed: {} that only other members or the bucket store. Add --cluster to see all",
+            count(paths, "path")
+        ));
+    }
+}
+
+/// Fails if a named path was not listed, and says where it is instead.
+async fn check_named(
+    client: &Client,
+    args: &LsArgs,
+    listed: &Paths,
+    elsewhere: &Paths,
+) -> Result<()> {
+    let missing = || {
+        args.paths
+            .iter()
+            .filter(|path| !listed.contains_key(&path.hash))
+    };
+    if missing().count() > EXPLAINED_MAX {
+        let names: Vec<&str> = missing().map(|path| path.text.as_str()).collect();
+        let place = if args.cluster {
+            "in the cluster"
+        } else {
+            "on this node"
+        };
+        return fail_with([format!("not stored {place}: {}", names.join(", "))]);
+    }
+    let mut absent = BTreeSet::new();
+    let mut errors = Vec::new();
+    for PathName { hash, text, .. } in missing() {
+        if let Some(copies) = elsewhere.get(hash).and_then(|view| view.copies.as_ref()) {
+            errors.push(format!(
+                "{text} is not stored on this node, but by {}",
+                places(copies)
+            ));
+        } else if let Ok(diagnosis) = client.diagnosis(&args.cache, hash).await
+            && let Some(served) = diagnosis.served
+        {
+            errors.push(format!(
+                "{text} is not stored on this node, but served from {}",
+                served.from
+            ));
+        } else {
+            absent.insert(hash);
+        }
+    }
+    if let Err(error) = all_found(&args.cache, &args.paths, |hash| !absent.contains(hash)) {
+        errors.push(error.to_string());
+    }
+    fail_with(errors)
 }
 
 /// The named paths that the cache has, with their closure if that is asked for.
-async fn look_up(client: &Client, args: &LsArgs) -> Result<BTreeMap<StorePathHash, PathView>> {
+async fn look_up(client: &Client, args: &LsArgs) -> Result<Paths> {
     let mut seen: BTreeSet<_> = args.paths.iter().map(|path| path.hash).collect();
     let mut found = BTreeMap::new();
     let mut todo: Vec<_> = seen.iter().copied().collect();
@@ -58,8 +153,10 @@ async fn look_up(client: &Client, args: &LsArgs) -> Result<BTreeMap<StorePathHas
             return Ok(found);
         };
         let Some(view) = answer?? else { continue };
-        let references = view.info.references.iter().map(|path| *path.hash());
-        todo.extend(references.filter(|hash| args.closure && seen.insert(*hash)));
+        if args.closure && (args.cluster || is_here(&view)) {
+            let references = view.info.references.iter().map(|path| *path.hash());
+            todo.extend(references.filter(|hash| seen.insert(*hash)));
+        }
         found.insert(*view.info.path.hash(), view);
     }
 }
@@ -84,6 +181,12 @@ fn print(ui: &Ui, args: &LsArgs, store_dir: &StoreDir, view: &PathView) -> Resul
     if !args.long {
         return ui.data(path);
     }
+    let path = path
+        + &suffix(
+            view.copies
+                .as_ref()
+                .map(|copies| format!(" ({})", places(copies))),
+        );
     let nar_size = bytes(view.info.nar_size);
     let file_size = view.file_size.map_or_else(|| "damaged".to_owned(), bytes);
     if ui.data_screen().is_some() {
@@ -105,3 +208,5 @@ fn row([nar_size, file_size, pushed, pusher, path]: [&str; 5]) -> String {
 }
 
 const REQUESTS_MAX: usize = 8;
+/// The node may ask members and upstreams about each.
+const EXPLAINED_MAX: usize = 8;

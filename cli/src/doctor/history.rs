@@ -7,6 +7,8 @@ use attic_node_core::api::insight::Severity::{Error, Notice};
 use attic_store::StorePath;
 
 use crate::client::Client;
+use crate::format::count;
+use crate::show::path_facts::{expiry, places, reference_count};
 use crate::show::pushers::by_whom_and_when;
 
 pub(super) fn pushes(served: &Served) -> Vec<String> {
@@ -19,6 +21,38 @@ pub(super) fn pushes(served: &Served) -> Vec<String> {
     let mut lines = vec![format!("It was pushed {}", by_whom_and_when(first))];
     for pusher in later {
         lines.push(format!("It was pushed again {}", by_whom_and_when(pusher)));
+    }
+    lines
+}
+
+/// The holders, reference count and expiry of a path, in each cache that the user may list.
+pub(super) async fn keeping(
+    viewer: &Client,
+    caches: &[&CacheView],
+    path: &StorePath,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for CacheView { name, .. } in caches {
+        let Ok(Some(mut facts)) = viewer.path_facts(name, path.hash()).await else {
+            continue;
+        };
+        // The names of somebody else's machines would mean nothing to a tenant.
+        let holders = &mut facts.copies.holders;
+        if viewer.is_of_login() && !holders.is_empty() {
+            *holders = vec![count(holders.len() as u64, "other member")];
+        }
+        let mut places = places(&facts.copies);
+        if facts.has_bucket && !facts.copies.durable {
+            places += "; it is not in the bucket";
+        }
+        lines.extend([
+            format!("In \"{name}\", {} is stored by {places}", path.name()),
+            format!(
+                "Its reference count is {}",
+                reference_count(&facts.lifetime)
+            ),
+            expiry(&facts.lifetime),
+        ]);
     }
     lines
 }

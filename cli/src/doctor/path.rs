@@ -73,6 +73,11 @@ impl<'a> Search<'a> {
         let mut needs = Needs::default();
         let mut facts = Vec::new();
         let mut problems = Vec::new();
+        // First, since the checks read the paths, which renews them and may copy them here.
+        let mut keeping = Vec::new();
+        for path in &paths {
+            keeping.extend(history::keeping(self.viewer, self.caches, path).await);
+        }
         for path in &paths {
             let (more_facts, more_problems) = self.explain(&wanted.path, path, &mut needs).await?;
             problems.extend(more_problems);
@@ -105,6 +110,7 @@ impl<'a> Search<'a> {
         if !facts.is_empty() && is_derivation(&wanted.path) {
             problems.extend(self.other_outputs(&wanted.path, &paths).await?);
         }
+        facts.extend(keeping);
         Ok((facts, problems))
     }
 

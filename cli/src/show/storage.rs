@@ -4,7 +4,7 @@ use attic_node_core::api::StoreUsage;
 use attic_node_core::api::bucket::{BucketView, CollectReply, Packs};
 
 use crate::exit::Result;
-use crate::format::{bytes, count, suffix};
+use crate::format::{bytes, count, date, suffix};
 use crate::ui::Ui;
 
 pub(crate) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<()> {
@@ -33,11 +33,17 @@ pub(crate) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<()> {
     ui.field("Unreferenced", packs(reply.going))?;
     if reply.in_grace.count > 0 {
         let waiting = packs(reply.in_grace);
-        ui.field("Of these, within s3.grace", waiting)?;
+        let when = reply
+            .grace_ends_at
+            .map(|at| format!("; the first collection after {} deletes them", date(at)));
+        ui.field("Of these, within s3.grace", waiting + &suffix(when))?;
     }
     for (number, state) in [
         (reply.unknown, "whose use is unknown"),
-        (reply.young, "not yet referenced"),
+        (
+            reply.young,
+            "not yet referenced, and garbage if that lasts two days",
+        ),
         (
             reply.saved,
             "about to be deleted, and kept because a new path uses them",

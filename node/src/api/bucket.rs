@@ -134,6 +134,9 @@ pub struct CollectReply {
     pub going: Packs,
     /// Packs seen unreferenced for less than `s3.grace`.
     pub in_grace: Packs,
+    /// When `s3.grace` is over for all of those.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grace_ends_at: Option<u64>,
     /// Deleted packs.
     pub deleted: Packs,
     /// Packs due for deletion that are referenced again.

@@ -25,6 +25,9 @@ pub struct GcReply {
     /// Expired paths, by cache. In a shared cache they are removed on all nodes.
     #[serde(default)]
     pub expired: Vec<ExpiredPaths>,
+    /// The paths that later collections expire, by cache.
+    #[serde(default)]
+    pub expiring: Vec<ExpiringPaths>,
     /// Caches in which expiry is suspended.
     #[serde(default)]
     pub held_back: Vec<HeldBack>,
@@ -130,6 +133,19 @@ pub struct ExpiredPaths {
     pub named: Vec<StorePath>,
     /// The retention period applied.
     pub retention_seconds: u64,
+}
+
+/// The paths of a cache that expire unless they are used again or pinned.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpiringPaths {
+    /// The cache.
+    pub cache: CacheName,
+    /// Their number.
+    pub paths: u64,
+    /// When the first of them is due.
+    pub first_at: u64,
+    /// When the last of them is due.
+    pub last_at: u64,
 }
 
 /// A cache in which expiry is suspended.

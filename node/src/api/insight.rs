@@ -11,12 +11,15 @@
 //! GET  progress                       -> Progress      of `verify`, `cluster/join` or `cluster/rebuild`
 //! ```
 
+use std::collections::BTreeSet;
+
 use attic_store::{CacheName, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
 use crate::api::caches::CacheView;
 use crate::api::defaults::is_default;
 pub use crate::api::health::{Problem, Severity};
+use crate::api::paths::Copies;
 use crate::api::pushers::PusherView;
 use crate::api::rights::Rights;
 
@@ -144,12 +147,57 @@ pub(crate) struct PathReport {
     pub(crate) closure_bytes: u64,
     /// References that the cache does not have.
     pub(crate) closure_missing: usize,
-    pub(crate) here: bool,
-    pub(crate) durable: bool,
-    /// Names of the other members that store it.
-    pub(crate) holders: Vec<String>,
-    pub(crate) pins: Vec<String>,
     pub(crate) pushed_by: Option<PusherView>,
+    #[serde(flatten)]
+    pub(crate) facts: PathFacts,
+}
+
+/// The part of a path's report that says who has it, why it is kept, and when it goes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PathFacts {
+    /// Who has it.
+    #[serde(flatten)]
+    pub copies: Copies,
+    /// Whether a bucket takes the paths of its cache.
+    pub has_bucket: bool,
+    /// Why it is kept, and until when.
+    #[serde(flatten)]
+    pub lifetime: Lifetime,
+}
+
+/// The paths and pins that keep a path in its cache. Only the admin sees unpublished pins.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Lifetime {
+    /// The number of its pins, and of the cache's other paths that refer to it, on any member.
+    pub reference_count: u64,
+    /// The first few of those paths, by name.
+    pub referrers: Vec<StorePath>,
+    /// The names of its pins.
+    pub pins: BTreeSet<String>,
+    /// The names of the pins of other paths whose closure has it.
+    pub referrer_pins: BTreeSet<String>,
+    /// When it expires.
+    pub expiry: Expiry,
+}
+
+/// When a path expires if nobody uses it, or a path that keeps it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "when", rename_all = "snake_case")]
+pub enum Expiry {
+    /// Its cache has no retention period.
+    Never,
+    /// It is in the closure of a pin.
+    Pinned,
+    /// With the first collection after a time.
+    After {
+        /// In seconds since 1970.
+        at: u64,
+    },
+    /// So many paths need it that only some were looked at.
+    NotBefore {
+        /// In seconds since 1970.
+        at: u64,
+    },
 }
 
 #[derive(Serialize)]

@@ -27,6 +27,20 @@ pub struct PathPage {
     /// The `after=` value for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<StorePathHash>,
+    /// The number of paths in the page's range that only other members or the bucket store. Absent
+    /// unless the request has [`Elsewhere`], which older nodes ignore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub elsewhere: Option<u64>,
+}
+
+/// How a [`PathPage`] treats the paths that this node does not store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Elsewhere {
+    /// It counts them.
+    Count,
+    /// It lists them too, and gives every path its [`Copies`].
+    List,
 }
 
 /// One published path.
@@ -42,6 +56,20 @@ pub struct PathView {
     /// The member or CI job that pushed it first; `None` if that is unknown.
     #[serde(default)]
     pub pushed_by: Option<pushers::PusherView>,
+    /// Only with [`Elsewhere::List`].
+    #[serde(flatten)]
+    pub copies: Option<Copies>,
+}
+
+/// The places that store a path.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Copies {
+    /// Whether this node does.
+    pub here: bool,
+    /// The names of the other members that do, connected or not.
+    pub holders: Vec<String>,
+    /// Whether the bucket does.
+    pub durable: bool,
 }
 
 /// Removes paths from a cache. The next collection reclaims the space.

@@ -20,8 +20,8 @@ use crate::api::pushers::{KnownNode, MemberPushes};
 use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
-    CacheCreate, CachePatch, CacheView, GcReply, GcStatus, KeyImport, KeyRotate, ONLY_ADMIN,
-    PATHS_PAGE_MAX, PathPage, PathView, PinView, PushedByReply, PushedByRequest, REMOVE_MAX,
+    CacheCreate, CachePatch, CacheView, Elsewhere, GcReply, GcStatus, KeyImport, KeyRotate,
+    ONLY_ADMIN, PATHS_PAGE_MAX, PathPage, PinView, PushedByReply, PushedByRequest, REMOVE_MAX,
     RemoveReply, RemoveRequest, Status, UsageReply, VerifyReply, VerifyRequest,
 };
 use crate::auth::Caller;
@@ -30,6 +30,7 @@ use crate::http::ingest::has_body;
 use crate::http::request::{Created, Guest, Reply, Shared, caller, parse_name};
 use crate::http::state::Server;
 use crate::http::{attic_nar, bucket, builds, cluster, insight, members, push, sharing, tokens};
+use crate::service::caches::listing::Listing;
 use crate::service::caches::manage::{
     create_cache, destroy_cache, may_not_mark, older_writers, patch_cache, replace_key,
     shared_to_write,
@@ -110,7 +111,10 @@ fn is_open_to_guests(server: &Server, method: &Method, path: &str) -> bool {
 }
 
 fn is_for_doctor(route: &str) -> bool {
-    route.starts_with("diagnosis/") || route.starts_with("namesakes/")
+    matches!(
+        route.split_once('/'),
+        Some(("diagnosis" | "namesakes" | "paths", _))
+    )
 }
 
 /// Refuses a caller whose rights do not allow this request.
@@ -146,7 +150,7 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> Opt
         // Anyone who may read a cache may see its settings.
         ("GET", "") | ("POST", "sample") => rights.pull || server.is_public(name),
         ("GET", "paths" | "search") => rights.pull,
-        ("GET", _) if what.starts_with("paths/") || is_for_doctor(what) => rights.pull,
+        ("GET", _) if is_for_doctor(what) => rights.pull,
         ("POST", "remove") => rights.delete,
         ("GET", "pins") => rights.pin,
         ("PUT" | "DELETE" | "POST", _) if what.starts_with("pins/") => rights.pin,
@@ -312,6 +316,7 @@ async fn retire_key(server: Shared, name: Path<String>, request: Request) -> Rep
 struct PageQuery {
     after: Option<StorePathHash>,
     limit: Option<usize>,
+    elsewhere: Option<Elsewhere>,
 }
 
 async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Reply<PathPage> {
@@ -319,21 +324,8 @@ async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Re
     server.services.store_downloads().await;
     let limit = page.limit.unwrap_or(usize::MAX).clamp(1, PATHS_PAGE_MAX);
     let page = try_blocking(move || {
-        let store = &server.local.store;
-        let mut paths = Vec::new();
-        let mut last = None;
-        for row in store.paths(&cache.name, page.after, limit)? {
-            last = Some(*row.info.path.hash());
-            let pushers = server.services.pushers_of_row(&cache, &row);
-            paths.push(PathView {
-                pushed_by: server.services.first_pusher(&pushers),
-                file_size: store.nar(&row.info.nar_hash)?.map(|nar| nar.file_size),
-                info: row.info,
-                published_at: row.published_at,
-            });
-        }
-        let next = if paths.len() == limit { last } else { None };
-        Ok(PathPage { paths, next })
+        let listing = Listing::new(&server.services, &cache);
+        Ok(listing.page(page.after, limit, page.elsewhere)?)
     });
     Ok(Json(page.await?))
 }

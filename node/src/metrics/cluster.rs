@@ -99,7 +99,7 @@ cluster_metrics! {
     hedged_bytes: Total, "Bytes asked of a second peer";
     log_damaged: Current, "Corrupt log segments awaiting repair";
     log_mended: Total, "Corrupt log segments repaired";
-    state_healed: Total, "Times the folded state was wrong and was rebuilt";
+    state_healed: Total, "Times the directory was wrong and was rebuilt";
     dials_failed: Total, "Failed connection attempts";
     addresses_confirmed: Total, "Times a peer found that it can reach an address of ours";
     circuits_carried: Total, "Connections of others carried as a relay";

@@ -45,6 +45,12 @@ impl Parts {
         }
     }
 
+    /// The heads of a cache's long paths, whose references the index of referrers lacks.
+    pub(super) fn heads(&self, cache: CacheId) -> impl Iterator<Item = Position> {
+        let of_cache = self.by_head.iter().filter(move |(_, (of, _))| *of == cache);
+        of_cache.map(|(head, _)| *head)
+    }
+
     /// Whether a checkpoint must restate a part. It may be written between a part and its head.
     pub(super) fn is_live(
         &self,

@@ -6,11 +6,36 @@ use attic_store::StorePathHash;
 
 use crate::directory::Directory;
 use crate::directory::position::Position;
-use crate::ids::{CacheId, NodeId};
+use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::record::Record;
 
 impl Directory {
+    /// The published records that may refer to one of `paths`, in the order of the logs. Some are
+    /// superseded, or do not.
+    pub fn referrer_candidates(&self, cache: CacheId, paths: &BTreeSet<StorePathHash>) -> Vec<Dot> {
+        let Some((number, config)) = self.live_cache(cache) else {
+            return Vec::new();
+        };
+        let name = &config.genesis.name;
+        let mut dots = Vec::new();
+        for (&by, author) in &self.authors {
+            if author.derived.path_records == 0 || !self.records_count(self.nodes.name(by), name) {
+                continue;
+            }
+            let candidates = author
+                .derived
+                .referrers
+                .candidates(paths)
+                .filter(|(of, _)| *of == number)
+                .map(|(_, position)| *position)
+                .chain(author.derived.parts.heads(cache))
+                .filter(|position| !self.is_removed(by, *position, name));
+            dots.extend(candidates.map(|position| self.dot(by, position)));
+        }
+        dots
+    }
+
     /// Removes from `paths` those that a published path outside of `ignored` refers to.
     ///
     /// **Errors**: the log cannot be read.
@@ -43,10 +68,8 @@ impl Directory {
             };
             let derived = &author.derived;
             derived.referrers.retain_unreferenced(paths, look_up)?;
-            // A path that is too long for one record is split, and the index of referrers lacks its references.
-            let long_paths = &derived.parts.by_head;
-            for (head, _) in long_paths.iter().filter(|(_, parts)| parts.0 == cache) {
-                let info = look_up(&(number, *head))?;
+            for head in derived.parts.heads(cache) {
+                let info = look_up(&(number, head))?;
                 for reference in info.iter().flat_map(|info| &info.references) {
                     paths.remove(reference.hash());
                 }

@@ -11,7 +11,7 @@ use crate::cache_name::CacheName;
 use crate::error::{ImportError, Result, StoreError};
 use crate::hash::NarHash;
 use crate::index::{CacheTotals, Index, NarRow};
-use crate::liveness::{Reach, Uses};
+use crate::liveness::{Reach, Unused, Uses};
 use crate::record::{BlobRow, Change, PathRow, Pin, UploadName};
 use crate::store::Store;
 use crate::store::append::Cap;
@@ -131,6 +131,15 @@ impl Store {
     /// The `nar_bytes` of [`Store::totals`].
     pub fn nar_bytes(&self, cache: &CacheName) -> Result<u64> {
         Ok(self.inner.index()?.totals(cache)?.nar_bytes)
+    }
+
+    /// The paths of a cache that may refer to one of `paths`. Some are gone, or do not.
+    pub fn referrer_candidates(
+        &self,
+        cache: &CacheName,
+        paths: &BTreeSet<StorePathHash>,
+    ) -> Result<BTreeSet<StorePathHash>> {
+        self.inner.index()?.referrer_candidates(cache, paths)
     }
 
     /// Removes from `paths` those that a path of the cache outside of `ignored` refers to.
@@ -361,12 +370,7 @@ impl Store {
 
     /// A cache's paths last published or served before `time`, in seconds since 1970. Excludes
     /// paths needed by a pin, a lease or, depending on `reach`, a path used since.
-    pub fn unused_since(
-        &self,
-        cache: &CacheName,
-        time: u64,
-        reach: Reach,
-    ) -> Result<Vec<StorePathHash>> {
+    pub fn unused_since(&self, cache: &CacheName, time: u64, reach: Reach) -> Result<Unused> {
         let mut uses = Uses::default();
         let index = self.inner.index()?;
         // Access times before the rebuild are lost, so any path may have been used until then.
@@ -388,14 +392,15 @@ impl Store {
     /// Removes the paths that [`Store::unused_since`] returns, sparing any that are published,
     /// served or pinned meanwhile.
     /// After an error, some paths may already be removed.
-    pub fn expire(&self, cache: &CacheName, time: u64, reach: Reach) -> Result<Vec<StorePathHash>> {
+    pub fn expire(&self, cache: &CacheName, time: u64, reach: Reach) -> Result<Unused> {
         // Most runs find nothing, and need not block pushes for a scan.
-        if self.unused_since(cache, time, reach)?.is_empty() {
-            return Ok(Vec::new());
+        let unused = self.unused_since(cache, time, reach)?;
+        if unused.paths.is_empty() {
+            return Ok(unused);
         }
         let _alone = self.inner.publishing.write();
         let unused = self.unused_since(cache, time, reach)?;
-        for hashes in unused.chunks(EXPIRED_AT_ONCE) {
+        for hashes in unused.paths.chunks(EXPIRED_AT_ONCE) {
             let removed = self.remove(cache, hashes);
             self.inner.count_loss();
             removed?;

@@ -91,6 +91,7 @@ pub(super) fn plan() -> Vec<Row> {
     // Each path refers to the five before it, so every old path is reachable from a recent path.
     let expired = uses
         .unused_since(PATHS as u64 / 2, Reach::Closure, [])
+        .paths
         .len();
     let expiry = finish();
     progress(&format!("{expired} expired"));

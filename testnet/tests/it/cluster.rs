@@ -11,6 +11,7 @@ mod damage;
 mod debug_links;
 mod declared;
 mod join;
+mod keeping;
 mod keyless;
 mod keys;
 mod names;

@@ -323,6 +323,8 @@ impl Run<'_> {
                 past_grace.insert(listed.pack);
             } else {
                 add(&mut reply.in_grace, listed.len);
+                let ends_at = dead.since.saturating_add(grace);
+                reply.grace_ends_at = reply.grace_ends_at.max(Some(ends_at));
             }
         }
         if !self.request.dry_run && all != before {

@@ -1,4 +1,4 @@
-// Searching a cache, and one path with its closure, holders and pins.
+// Searching a cache, and one path with its closure, holders, referrers and pins.
 
 import { call } from "./api.js";
 import { announce, button, card, dangerous, field, figures, form, h, live, note, select, snippet, table, title } from "./dom.js";
@@ -86,6 +86,32 @@ function pushed(pusher) {
   return `Pushed by: ${pusherName(pusher)}, ${date(pusher.at)}${took}.`;
 }
 
+/** @param {PathReport} report */
+function stored({ here, holders, durable, has_bucket }) {
+  const places = [here && "this node", ...holders, durable && "the bucket"];
+  const lack = has_bucket && !durable ? " It is not in the bucket." : "";
+  return `Stored by: ${places.filter(Boolean).join(", ") || "no known machine"}.${lack}`;
+}
+
+/** @param {PathReport} report */
+function expires({ expiry, pins, referrer_pins }) {
+  if (expiry.when === "never") return "It does not expire: the cache has no retention period.";
+  if (expiry.when === "pinned") {
+    const names = [...new Set([...pins, ...referrer_pins])].join(", ");
+    return `It does not expire while a pin keeps it${names && `: ${names}`}.`;
+  }
+  return expiry.when === "after" ? `Unless it is used, it expires after ${date(expiry.at)}.` : `It does not expire before ${date(expiry.at)}.`;
+}
+
+/** @param {string} cache @param {PathReport} report */
+function lifetime(cache, report) {
+  const rows = [...report.pins.map((pin) => `the pin ${pin}`), ...report.referrers.map((path) => pathLink(cache, path))];
+  return card(`Reference count: ${report.reference_count.toLocaleString("en")}`,
+    h("p", {}, expires(report)),
+    table(rows.map((row) => ({ "Needed by": row })), "No path of this cache refers to it."),
+    report.reference_count > rows.length && note(`And ${count(report.reference_count - rows.length, "other path")}.`));
+}
+
 /** @param {About} about @param {CacheView} cache @param {string} path */
 function details(about, cache, path) {
   const [hash, name] = [path.slice(0, HASH_LENGTH), path.slice(HASH_LENGTH + 1)];
@@ -98,7 +124,6 @@ function details(about, cache, path) {
   /** @type {ReturnType<typeof live>} */
   const region = live(0, async () => {
     const report = await call("GET caches/*/paths/*", [cache.name, hash]);
-    const holders = [report.here && "this node", ...report.holders, report.durable && "the bucket"].filter(Boolean);
     const isCached = !report.from_nix_store;
     return [
       card(`${isCached ? "In" : "Shared with the readers of"} “${cache.name}”`,
@@ -106,9 +131,10 @@ function details(about, cache, path) {
         figures({ Size: bytes(report.nar_size), Closure: count(report.closure_paths, "path"), "Size of the closure": bytes(report.closure_bytes) }),
         isCached && h("p", {}, pushed(report.pushed_by)),
         h("p", {}, isCached
-          ? `Stored by: ${holders.join(", ") || "no known machine"}.`
+          ? stored(report)
           : "Members fetch it from this machine's Nix store. The cache has no copy until it is pushed."),
         isCached && Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push restores it.", remove)),
+      isCached && lifetime(cache.name, report),
       isCached && about.admin && pins(cache.name, report, () => region.reload()),
       card("Closure, largest first",
         table(report.closure.map(({ path, nar_size }) => ({ Path: pathLink(cache.name, path), Size: bytes(nar_size) })), ""),

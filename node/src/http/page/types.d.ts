@@ -66,8 +66,13 @@ interface PathReport extends SizedPath {
   closure_missing: number;
   here: boolean;
   durable: boolean;
+  has_bucket: boolean;
   holders: string[];
+  reference_count: number;
+  referrers: string[];
   pins: string[];
+  referrer_pins: string[];
+  expiry: { when: "never" } | { when: "pinned" } | { when: "after" | "not_before"; at: number };
   pushed_by: Pusher | null;
 }
 

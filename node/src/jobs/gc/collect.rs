@@ -48,6 +48,7 @@ pub(crate) async fn run(
         }
         let reply = GcReply {
             expired: expired.paths,
+            expiring: expired.later,
             held_back: expired.held_back,
             ..gc_reply(&report, options.dry_run, started.elapsed())
         };

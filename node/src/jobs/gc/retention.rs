@@ -24,9 +24,10 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::placement::rank;
+use attic_store::liveness::Unused;
 use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
-use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, HeldBack};
+use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, HeldBack};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::deletion::{self, may_delete};
 use crate::cluster::network::context::ClusterContext;
@@ -57,37 +58,57 @@ pub(crate) fn expire(
             (None, _) => {
                 let before = store.time_before(period);
                 let reach = cache.settings.reach();
-                Outcome::Expired(if options.dry_run {
+                Outcome::expired(if options.dry_run {
                     store.unused_since(&cache.name, before, reach)?
                 } else {
                     store.expire(&cache.name, before, reach)?
                 })
             }
         };
-        match outcome {
-            Outcome::Expired(paths) if paths.is_empty() => {}
-            Outcome::Expired(paths) => {
-                let named = if options.dry_run {
-                    names(jobs, cache, &paths)?
-                } else {
-                    Vec::new()
-                };
-                expired.paths.push(ExpiredPaths {
-                    cache: cache.name.clone(),
-                    paths: paths.len() as u64,
-                    named,
-                    retention_seconds: period.as_secs(),
-                });
-                let paths = paths.into_iter().map(|path| (cache.name.clone(), path));
-                expired.gone.extend(paths);
-            }
-            Outcome::HeldBack(why) => expired.held_back.push(HeldBack {
+        let Unused { paths, later } = outcome.unused;
+        expired.later.extend(expiring(cache, period, &later));
+        expired
+            .held_back
+            .extend(outcome.held_back.map(|why| HeldBack {
                 cache: cache.name.clone(),
                 why,
-            }),
+            }));
+        if paths.is_empty() {
+            continue;
         }
+        let named = if options.dry_run {
+            names(jobs, cache, &paths)?
+        } else {
+            Vec::new()
+        };
+        expired.paths.push(ExpiredPaths {
+            cache: cache.name.clone(),
+            paths: paths.len() as u64,
+            named,
+            retention_seconds: period.as_secs(),
+        });
+        let paths = paths.into_iter().map(|path| (cache.name.clone(), path));
+        expired.gone.extend(paths);
     }
     Ok(expired)
+}
+
+/// The time after which a collection may expire a path with this last use.
+pub(crate) fn expires_at(cache: &Cache, period: Duration, used_at: u64) -> u64 {
+    let end = used_at.saturating_add(period.as_secs());
+    if cache.settings.shared_as.is_none() {
+        return end;
+    }
+    end.saturating_add(announce_lag(period).as_secs())
+}
+
+fn expiring(cache: &Cache, period: Duration, last_uses: &[u64]) -> Option<ExpiringPaths> {
+    Some(ExpiringPaths {
+        cache: cache.name.clone(),
+        paths: last_uses.len() as u64,
+        first_at: expires_at(cache, period, *last_uses.iter().min()?),
+        last_at: expires_at(cache, period, *last_uses.iter().max()?),
+    })
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -102,6 +123,7 @@ pub(crate) struct ExpireOptions {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Expired {
     pub(crate) paths: Vec<ExpiredPaths>,
+    pub(crate) later: Vec<ExpiringPaths>,
     pub(crate) held_back: Vec<HeldBack>,
     /// All expired paths.
     pub(crate) gone: Paths,
@@ -150,14 +172,25 @@ pub(crate) fn needs_clock_check(local: &Local) -> bool {
     shared.any(|cache| period(local, cache).is_some())
 }
 
-enum Outcome {
-    Expired(Vec<StorePathHash>),
-    HeldBack(String),
+#[derive(Default)]
+struct Outcome {
+    unused: Unused,
+    held_back: Option<String>,
 }
 
 impl Outcome {
+    fn expired(unused: Unused) -> Outcome {
+        Outcome {
+            unused,
+            held_back: None,
+        }
+    }
+
     fn held_back(why: impl ToString) -> Outcome {
-        Outcome::HeldBack(why.to_string())
+        Outcome {
+            unused: Unused::default(),
+            held_back: Some(why.to_string()),
+        }
     }
 }
 
@@ -207,14 +240,38 @@ fn expire_shared(
     }
     let now = unix_now();
     if options.by_turn && !is_turn(context, cache.id, now) {
-        return Ok(Outcome::Expired(Vec::new()));
+        return Ok(Outcome::default());
     }
+    let (unused, held_back) = match cutoff(context, cache, period, now, ahead) {
+        Ok(before) => (
+            owners.retention.expire(cache, before, options.dry_run),
+            None,
+        ),
+        // A dry run still tells when the paths are due.
+        Err(why) => (owners.retention.expire(cache, 0, true), Some(why)),
+    };
+    match unused {
+        Ok(unused) => Ok(Outcome { unused, held_back }),
+        Err(ExpireError::Log(error)) => {
+            tracing::warn!(%error, "nothing expires while a log cannot be read");
+            Ok(Outcome::held_back(LOG))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// The time since which a path must have been used, or why this node may expire none now.
+fn cutoff(
+    context: &ClusterContext,
+    cache: &SharedCache,
+    period: Duration,
+    now: u64,
+    ahead: Option<Duration>,
+) -> Result<u64, String> {
     if !context.view.may_write(context.me, cache.id) {
-        return Ok(Outcome::held_back(READ_ONLY));
+        return Err(READ_ONLY.to_owned());
     }
-    if let Err(why) = may_delete(context, ahead) {
-        return Ok(Outcome::held_back(why));
-    }
+    may_delete(context, ahead).map_err(|why| why.to_string())?;
     let mut before = expires_before(now, period);
     if context.view.is_only_member() {
         // No peer can confirm this machine's clock.
@@ -227,16 +284,10 @@ fn expire_shared(
             .filter(|seen| seen.seconds == period.as_secs());
         let known_for = seen.map_or(0, |seen| now.saturating_sub(seen.at));
         if known_for < announce_lag(period).as_secs() {
-            return Ok(Outcome::held_back(NEW_PERIOD));
+            return Err(NEW_PERIOD.to_owned());
         }
     }
-    match owners.retention.expire(cache, before, options.dry_run) {
-        Err(ExpireError::Log(error)) => {
-            tracing::warn!(%error, "nothing expires while a log cannot be read");
-            Ok(Outcome::held_back(LOG))
-        }
-        paths => paths.map(Outcome::Expired),
-    }
+    Ok(before)
 }
 
 /// Whether it is this node's turn, among connected writers, to expire a cache's paths. The turn

@@ -11,12 +11,14 @@ use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::insight::{Matches, PathReport, RecentPush, SizedPath};
+use crate::api::insight::{Matches, PathFacts, PathReport, RecentPush, SizedPath};
 use crate::api::pushers::Namesake;
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::requests::nix_store_request::is_removed;
 use crate::service::Services;
+use crate::service::caches::lifetime;
+use crate::service::caches::listing::Listing;
 use crate::service::state::recent_pushes::LISTED_MAX;
 
 /// `query` is a store path, its hash, or words that the name must contain.
@@ -171,28 +173,21 @@ pub(crate) fn report(
         }
     }
     closure.sort_by_key(|path| Reverse(path.nar_size));
-    let store = &services.local.store;
-    let shared = services.shared(cache);
-    let holders = shared.iter().flat_map(|(_, cluster)| {
-        cluster
-            .view
-            .holders(&root.nar_hash)
-            .into_iter()
-            .map(|node| cluster.name_of(node))
-    });
-    let pins = services.pins(cache, None)?.into_iter();
-    let pins =
-        pins.filter(|pin| pin.path == root.path && (pin.published || *caller == Caller::Admin));
+    let here = services.local.store.path(&cache.name, &hash)?.is_some();
+    let facts = PathFacts {
+        copies: Listing::new(services, cache).copies(&root, here),
+        has_bucket: services
+            .shared(cache)
+            .is_some_and(|(_, cluster)| cluster.view.has_bucket()),
+        lifetime: lifetime::of_path(services, caller, cache, &root.path)?,
+    };
     let sizes = closure.iter().map(|path| path.nar_size);
     Ok(PathReport {
         closure_paths: closure.len(),
         closure_bytes: sizes.fold(0, u64::saturating_add),
         closure_missing: seen.len() - closure.len(),
         closure: closure.into_iter().take(LISTED_MAX).collect(),
-        here: store.path(&cache.name, &hash)?.is_some(),
-        holders: holders.collect(),
-        durable: shared.is_some_and(|(shared, cluster)| cluster.view.is_durable(shared.id, hash)),
-        pins: pins.map(|pin| pin.name).collect(),
+        facts,
         pushed_by: services.first_pusher(&services.pushers_of(cache, &root)?),
         path: SizedPath {
             from_nix_store,

@@ -200,6 +200,21 @@ fn a_server_that_hangs_or_dies_is_unreachable_and_comes_back_with_garage() {
 }
 
 #[test]
+fn the_commands_show_a_path_in_the_bucket_and_when_its_pack_goes_with_garage() {
+    let garage = Garage::start();
+    let node = TestNode::founding(&garage.access().config());
+    let path = NixClient::host().add_file("within-the-grace", b"x");
+    node.push_durably("main", &path);
+    node.run_ok(&["ls", "main", "--cluster", "-l"])
+        .prints("(this node, the bucket)");
+    node.run(&["doctor", &path])
+        .prints("stored by this node, the bucket");
+    node.run_ok(&["rm", "main", &path]);
+    node.run_ok(&["s3", "gc", "--force"])
+        .prints("the first collection after 2");
+}
+
+#[test]
 fn a_bucket_at_its_quota_is_freed_as_the_collection_advises_with_garage() {
     let garage = Garage::start();
     let bucket = &garage.access().bucket;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::log::LogError;
 use attic_p2p::record::{DelReason, PathTag, Record, Touch};
-use attic_store::liveness::Uses;
+use attic_store::liveness::{Unused, Uses};
 use attic_store::{CacheName, StoreError, StorePathHash};
 use thiserror::Error;
 
@@ -25,7 +25,7 @@ impl Retention {
         cache: &SharedCache,
         before: u64,
         dry_run: bool,
-    ) -> Result<Vec<StorePathHash>, ExpireError> {
+    ) -> Result<Unused, ExpireError> {
         // Blocks local pinning. A node that pins concurrently re-announces the removed paths.
         let _alone = self.lifetimes.lock();
         let mut uses = Uses::default();
@@ -48,7 +48,7 @@ impl Retention {
         }
         let mut expired = Vec::new();
         let mut commit = Commit::default();
-        for hashes in unused.chunks(EXPIRED_AT_ONCE) {
+        for hashes in unused.paths.chunks(EXPIRED_AT_ONCE) {
             let mut dots = Vec::new();
             for hash in hashes {
                 // Spare paths pushed since the scan.
@@ -64,7 +64,10 @@ impl Retention {
             commit.add(self.announcer.remove_records(&dots, DelReason::Expired));
         }
         commit.wait().map_err(ShareError::from)?;
-        Ok(expired)
+        Ok(Unused {
+            paths: expired,
+            ..unused
+        })
     }
 
     /// For shared caches that are due, publishes local reads that extend a path's known lifetime.
@@ -219,7 +222,7 @@ impl Retention {
         };
         let reach = cache.settings.reach();
         let unused = self.local.store.unused_since(&cache.name, before, reach)?;
-        let mut paths: HashSet<StorePathHash> = unused.into_iter().collect();
+        let mut paths: HashSet<StorePathHash> = unused.paths.into_iter().collect();
         if needed == Needed::ByPins {
             let unpinned = std::mem::take(&mut paths);
             each_row(&self.local, cache, |row| {

@@ -1,0 +1,58 @@
+//! Says who has a path, why it is kept, and when it goes.
+
+use attic_node_core::api::Copies;
+use attic_node_core::api::insight::{Expiry, Lifetime};
+
+use crate::format::{count, date};
+
+/// `this node, server, the bucket`
+pub(crate) fn places(copies: &Copies) -> String {
+    let mut places = Vec::new();
+    if copies.here {
+        places.push("this node".to_owned());
+    }
+    places.extend_from_slice(&copies.holders);
+    if copies.durable {
+        places.push("the bucket".to_owned());
+    }
+    if places.is_empty() {
+        return "no known machine".to_owned();
+    }
+    places.join(", ")
+}
+
+/// `3 (the pin release, app-1.0, app-1.1)`
+pub(crate) fn reference_count(lifetime: &Lifetime) -> String {
+    let pins = lifetime.pins.iter().map(|pin| format!("the pin {pin}"));
+    let paths = lifetime.referrers.iter().map(|path| path.name().to_owned());
+    let mut named: Vec<String> = pins.chain(paths).collect();
+    let total = lifetime.reference_count;
+    if let others @ 1.. = total.saturating_sub(named.len() as u64) {
+        named.push(count(others, "other path"));
+    }
+    if named.is_empty() {
+        return total.to_string();
+    }
+    format!("{total} ({})", named.join(", "))
+}
+
+pub(crate) fn expiry(lifetime: &Lifetime) -> String {
+    let pins = lifetime.pins.union(&lifetime.referrer_pins);
+    let pins: Vec<&str> = pins.map(String::as_str).collect();
+    match lifetime.expiry {
+        Expiry::Never => "It does not expire: the cache has no retention period".to_owned(),
+        Expiry::Pinned if pins.is_empty() => {
+            "It does not expire while a pin keeps it, which only the node's admin can see"
+                .to_owned()
+        }
+        Expiry::Pinned => format!(
+            "It does not expire while a pin keeps it: {}",
+            pins.join(", ")
+        ),
+        Expiry::After { at } => format!(
+            "It expires after {}, by its uses so far. Each read renews it, also one by `doctor`",
+            date(at)
+        ),
+        Expiry::NotBefore { at } => format!("It does not expire before {}", date(at)),
+    }
+}

@@ -1,0 +1,184 @@
+//! Derives a path's reference count and its expiry, from the gossiped records and the store. Blocking.
+//!
+//! It follows the references backwards from the path, so it reads only the paths that need it.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::Dot;
+use attic_store::liveness::Reach;
+use attic_store::record::Pin;
+use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
+
+use crate::api::failure::Failure;
+use crate::api::insight::{Expiry, Lifetime};
+use crate::auth::Caller;
+use crate::caches::{Cache, SharedCache};
+use crate::jobs::gc::retention::expires_at;
+use crate::local::period;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+
+pub(super) fn of_path(
+    services: &Services,
+    caller: &Caller,
+    cache: &Cache,
+    path: &StorePath,
+) -> Result<Lifetime, Failure> {
+    let period = period(&services.local, cache);
+    let inherits_uses = period.is_some() && cache.settings.reach() == Reach::Closure;
+    let mut pins = services.pins(cache, None)?;
+    let mut walk = Walk::new(services, cache, path);
+    let mut referrers = walk.step()?;
+
+    // Only the count is exact at any size, since nearly all paths of a cache may need this one.
+    walk.deadline = Some(Instant::now() + WALK_MAX);
+    let mut used_at = walk.last_use(path.hash())?;
+    let mut level = referrers.clone();
+    while (inherits_uses || !pins.is_empty()) && !level.is_empty() {
+        if inherits_uses {
+            for referrer in level.iter().take_while(|_| !walk.is_late()) {
+                used_at = used_at.max(walk.last_use(referrer.hash())?);
+            }
+        }
+        level = walk.step()?;
+    }
+    pins.retain(|pin| walk.found.contains(pin.path.hash()));
+    let expiry = match period {
+        _ if !pins.is_empty() => Expiry::Pinned,
+        None => Expiry::Never,
+        Some(period) if walk.is_late() => Expiry::NotBefore {
+            at: expires_at(cache, period, used_at),
+        },
+        Some(period) => Expiry::After {
+            at: expires_at(cache, period, used_at),
+        },
+    };
+
+    pins.retain(|pin| pin.published || *caller == Caller::Admin);
+    let (own_pins, referrer_pins) = pins.into_iter().partition(|pin| pin.path == *path);
+    let pins = names(own_pins);
+    let reference_count = (referrers.len() + pins.len()) as u64;
+    referrers.sort_unstable_by(|a, b| (a.name(), a).cmp(&(b.name(), b)));
+    referrers.truncate(REFERRERS_LISTED_MAX);
+    Ok(Lifetime {
+        reference_count,
+        referrers,
+        pins,
+        referrer_pins: names(referrer_pins),
+        expiry,
+    })
+}
+
+/// Several revisions of one pin count once.
+fn names(pins: Vec<Pin>) -> BTreeSet<String> {
+    pins.into_iter().map(|pin| pin.name).collect()
+}
+
+/// A breadth-first search from a path to all paths of its cache that need it.
+struct Walk<'a> {
+    services: &'a Services,
+    cache: &'a Cache,
+    shared: Option<(SharedCache, Arc<Cluster>)>,
+    deadline: Option<Instant>,
+    /// The paths that the last step has found.
+    frontier: BTreeSet<StorePathHash>,
+    found: HashSet<StorePathHash>,
+    /// The records of found paths, which need not be read again.
+    read: HashSet<Dot>,
+}
+
+impl<'a> Walk<'a> {
+    fn new(services: &'a Services, cache: &'a Cache, start: &StorePath) -> Walk<'a> {
+        Walk {
+            services,
+            cache,
+            shared: services.shared(cache),
+            deadline: None,
+            frontier: BTreeSet::from([*start.hash()]),
+            found: HashSet::from([*start.hash()]),
+            read: HashSet::new(),
+        }
+    }
+
+    /// Returns the new referrers of the frontier, which take its place.
+    fn step(&mut self) -> Result<Vec<StorePath>, StoreError> {
+        let mut referrers = self.announced_referrers();
+        let store = &self.services.local.store;
+        for hash in store.referrer_candidates(&self.cache.name, &self.frontier)? {
+            if self.is_late() {
+                break;
+            }
+            if !self.found.contains(&hash)
+                && let Some(row) = store.path(&self.cache.name, &hash)?
+                && self.refers_to_frontier(&row.info)
+            {
+                self.found.insert(hash);
+                referrers.push(row.info.path);
+            }
+        }
+        self.frontier = referrers.iter().map(|path| *path.hash()).collect();
+        Ok(referrers)
+    }
+
+    fn announced_referrers(&mut self) -> Vec<StorePath> {
+        let Some((shared, cluster)) = &self.shared else {
+            return Vec::new();
+        };
+        let view = &cluster.view;
+        let candidates = view
+            .directory()
+            .referrer_candidates(shared.id, &self.frontier);
+        let mut referrers = Vec::new();
+        for dot in candidates {
+            if self.is_late() {
+                break;
+            }
+            if !self.read.contains(&dot)
+                && let Some(record) = view.path_of(dot)
+                && self.refers_to_frontier(&record.info)
+            {
+                self.read.insert(dot);
+                let path = record.info.path;
+                if view.dots(shared.id, path.hash()).contains(&dot)
+                    && self.found.insert(*path.hash())
+                {
+                    referrers.push(path);
+                }
+            }
+        }
+        referrers
+    }
+
+    fn refers_to_frontier(&self, info: &PathInfo) -> bool {
+        info.references
+            .iter()
+            .any(|path| self.frontier.contains(path.hash()))
+    }
+
+    /// The last push or read that any member has announced, or this node has seen.
+    fn last_use(&self, hash: &StorePathHash) -> Result<u64, Failure> {
+        let store = &self.services.local.store;
+        let here = match store.path(&self.cache.name, hash)? {
+            Some(row) => store.accessed_at(&row)?,
+            None => 0,
+        };
+        let Some((shared, cluster)) = &self.shared else {
+            return Ok(here);
+        };
+        let announced = cluster
+            .view
+            .path_use(shared.id, hash)
+            .map_err(Failure::internal)?;
+        Ok(announced.map_or(here, |path| here.max(path.used_at.0)))
+    }
+
+    fn is_late(&self) -> bool {
+        self.deadline
+            .is_some_and(|deadline| Instant::now() >= deadline)
+    }
+}
+
+const WALK_MAX: Duration = Duration::from_secs(1);
+const REFERRERS_LISTED_MAX: usize = 10;
