@@ -370,6 +370,7 @@ impl<L: Log> Replica<L> {
     }
 
     /// The log again, for a restart.
+    #[cfg(feature = "testing")]
     pub fn into_log(self) -> L {
         self.log
     }

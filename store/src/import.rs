@@ -5,7 +5,7 @@
 //!
 //! - [`Store::import`] takes a NAR stream in one pass: parse, SHA-256, cut, and on the pool's
 //!   threads BLAKE3, look-up and zstd;
-//! - [`Store::put_frame`] takes single chunks, already framed, and [`Store::assemble`] makes a NAR
+//! - [`Store::put_frames`] takes chunks, already framed, and [`Store::assemble`] makes a NAR
 //!   of stored chunks, hashing and parsing the whole;
 //! - [`Store::import_verified`] takes a download that was hashed and parsed as it arrived.
 //!
@@ -77,21 +77,10 @@ impl Store {
         import.state.finish(&self.inner, lease)
     }
 
-    /// Verifies a frame against `id` and stores its chunk. Idempotent.
+    /// Verifies each frame against its id and length, and stores the chunks in parallel. Idempotent.
     ///
-    /// Any zstd frame of the chunk is accepted, but the store re-encodes it: the served bytes and
+    /// Any zstd frame of a chunk is accepted, but the store re-encodes it: the served bytes and
     /// the memory needed to decode them must not depend on the sender.
-    pub fn put_frame(
-        &self,
-        lease: &Lease,
-        id: ChunkId,
-        raw_len: u32,
-        frame: &[u8],
-    ) -> Result<(), ImportError> {
-        self.put_frames(lease, &[(id, raw_len, frame)])
-    }
-
-    /// Like [`Store::put_frame`], for several chunks in parallel.
     /// After an error, the chunks before the faulty one are stored.
     pub fn put_frames(
         &self,

@@ -64,6 +64,7 @@ pub struct DamagedNar {
     pub paths: Vec<String>,
 }
 
+#[cfg(feature = "testing")]
 impl VerifyReport {
     /// Whether all needed data is intact.
     pub fn is_clean(&self) -> bool {

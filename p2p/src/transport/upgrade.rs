@@ -63,6 +63,7 @@ pub(crate) const STREAMS_MAX: usize = 64 + CIRCUITS_PER_PEER_MAX;
 const ACCEPTED: u8 = 1;
 
 /// A transport over TCP alone, for a peer that is no [`Network`](crate::network::Network).
+#[cfg(feature = "testing")]
 pub fn with_streams(
     identity: &Identity,
     gate: Arc<dyn Gate>,

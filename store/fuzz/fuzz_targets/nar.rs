@@ -25,15 +25,11 @@ fn parse(piece_len: usize, nar: &[u8]) -> Result<Listing, NarError> {
     // serde_json reads 128 levels, and a directory takes two.
     let limits = NarLimits {
         depth_max: 50,
-        boundary_len_min: 1,
         ..NarLimits::default()
     };
     let mut parser = NarParser::new(limits);
-    let mut end = 0;
     for piece in nar.chunks(piece_len.max(1)) {
         parser.push(piece)?;
-        end += piece.len() as u64;
-        assert!(parser.take_boundaries().into_iter().all(|at| at <= end));
     }
     parser.finish()
 }

@@ -44,7 +44,6 @@ pub struct NarParser {
     names: Vec<u8>,
     entries: u64,
     listing: ListingBuilder,
-    boundaries: Vec<u64>,
     failed: Option<NarError>,
 }
 
@@ -57,18 +56,15 @@ pub struct NarLimits {
     pub depth_max: usize,
     /// Maximum listing size in bytes of JSON. A longer listing is dropped, and parsing continues.
     pub listing_len_max: usize,
-    /// Minimum size in bytes of a file that [`NarParser::take_boundaries`] reports.
-    pub boundary_len_min: u64,
 }
 
 impl Default for NarLimits {
-    /// 16 Mi entries, 2048 levels (a path of 4096 bytes has no more), 64 MiB, no boundaries.
+    /// 16 Mi entries, 2048 levels (a path of 4096 bytes has no more), 64 MiB.
     fn default() -> Self {
         Self {
             entries_max: 16 << 20,
             depth_max: 2048,
             listing_len_max: LISTING_LEN_MAX,
-            boundary_len_min: u64::MAX,
         }
     }
 }
@@ -85,7 +81,6 @@ impl NarParser {
             names: Vec::new(),
             entries: 0,
             listing: ListingBuilder::new(limits.listing_len_max),
-            boundaries: Vec::new(),
             failed: None,
         }
     }
@@ -97,13 +92,6 @@ impl NarParser {
         }
         self.advance(bytes)
             .inspect_err(|error| self.failed = Some(error.clone()))
-    }
-
-    /// Drains the ascending NAR offsets at which file contents of at least
-    /// [`NarLimits::boundary_len_min`] bytes start. Offsets never exceed the bytes pushed. Call
-    /// after each push, or they accumulate.
-    pub fn take_boundaries(&mut self) -> Vec<u64> {
-        mem::take(&mut self.boundaries)
     }
 
     /// Ends the NAR.
@@ -215,9 +203,6 @@ impl NarParser {
             return Err(self.unexpected());
         }
         self.listing.regular(len, executable, start);
-        if len >= self.limits.boundary_len_min {
-            self.boundaries.push(start);
-        }
         self.expect = match len {
             0 => Expect::NodeClose,
             left => Expect::Contents { left },

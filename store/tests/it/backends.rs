@@ -175,7 +175,9 @@ fn put_chunk(store: &Store, lease: &Lease, chunk: &[u8]) -> ChunkId {
     let id = ChunkId::of(chunk);
     let raw_len = chunk.len() as u32;
     let frame = FrameEncoder::new().encode(chunk).expect("encodes");
-    store.put_frame(lease, id, raw_len, &frame).expect("stores");
+    store
+        .put_frames(lease, &[(id, raw_len, &frame)])
+        .expect("stores");
     id
 }
 

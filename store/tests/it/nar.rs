@@ -329,30 +329,6 @@ fn listings_are_made_up_to_64_mib() {
 }
 
 #[test]
-fn boundaries_are_where_long_contents_begin() {
-    let nar = golden::bytes("nar/tree.nar");
-    let mut parser = NarParser::new(NarLimits {
-        boundary_len_min: 5,
-        ..NarLimits::default()
-    });
-    let mut found = Vec::new();
-    for (index, byte) in nar.iter().enumerate() {
-        parser.push(&[*byte]).unwrap();
-        let boundaries = parser.take_boundaries();
-        assert!(
-            boundaries.iter().all(|at| *at == index as u64 + 1),
-            "reported at once"
-        );
-        found.extend(boundaries);
-    }
-    assert_eq!(
-        found,
-        [1360, 2128, 2552],
-        "eight, file and run; the others are shorter"
-    );
-}
-
-#[test]
 fn contents_larger_than_memory_are_skipped() {
     let head = root("( type regular contents");
     let mut parser = NarParser::new(NarLimits::default());

@@ -150,7 +150,7 @@ fn foreign_frames_are_reencoded() {
         let frame = foreign_frame(chunk, window_log);
         let lease = store.lease();
         store
-            .put_frame(&lease, ChunkId::of(chunk), chunk.len() as u32, &frame)
+            .put_frames(&lease, &[(ChunkId::of(chunk), chunk.len() as u32, &frame)])
             .expect("stores");
     };
     // One frame has an absurd window and precedes the import; another races with it.
@@ -202,7 +202,7 @@ fn a_slow_reader_does_not_hide_a_healed_nar() {
     let lease = store.lease();
     let frame = foreign_frame(late, 20);
     store
-        .put_frame(&lease, ChunkId::of(late), late.len() as u32, &frame)
+        .put_frames(&lease, &[(ChunkId::of(late), late.len() as u32, &frame)])
         .expect("stores");
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
     let imported = assemble(store, &lease, &ids);

@@ -157,7 +157,7 @@ fn bad_uploads_are_refused_and_invisible() {
     assert!(matches!(large, Err(ImportError::TooLarge(1_000_000))));
     let id = ChunkId::of(b"right");
     let frame = FrameEncoder::new().encode(b"wrong").expect("encodes");
-    let put = |raw_len| store.put_frame(&lease, id, raw_len, &frame);
+    let put = |raw_len| store.put_frames(&lease, &[(id, raw_len, &frame)]);
     assert!(matches!(put(5), Err(ImportError::WrongChunk(_))));
     assert!(matches!(put(6), Err(ImportError::Frame { .. })));
     assert_eq!(store.missing(&lease, &[id]).expect("looks"), [true]);
