@@ -170,7 +170,10 @@ fn refused_settings(options: &[&str]) -> Result<String, RunError> {
     command.args(["--debug", "store", "ping"]).args(options);
     let output = output_within(&mut command, QUERY_TIMEOUT)?;
     let text = String::from_utf8_lossy(&output.stderr);
-    let refused = text.lines().filter(|line| line.contains("ignoring"));
+    // Lix writes the word with a capital.
+    let refused = text
+        .lines()
+        .filter(|line| line.to_lowercase().contains("ignoring"));
     Ok(refused.collect::<Vec<_>>().join("\n"))
 }
 

@@ -111,7 +111,10 @@ pub(super) fn error_message(output: &Output) -> String {
         return output.status.to_string();
     }
     lines.truncate(ERROR_LINES_MAX);
-    let message = lines.join(" ");
+    // Callers know an invalid path by Nix's words, and Lix has others.
+    let message = lines
+        .join(" ")
+        .replace("does not exist in the store", "is not valid");
     redact(message.strip_prefix("error: ").unwrap_or(&message))
 }
 
@@ -155,6 +158,10 @@ mod tests {
             (
                 "warning: dirty\nerror:\n  … while calling 'f'\n\n  error: undefined variable 'x'\n  at a.nix:1:2:\n",
                 "undefined variable 'x' at a.nix:1:2:",
+            ),
+            (
+                "error: path 'a' does not exist in the store\n",
+                "path 'a' is not valid",
             ),
             ("starting\nKilled\n", "Killed"),
             ("", "exit status: 1"),

@@ -17,6 +17,13 @@ fn root_and_a_trusted_user_can_each_give_the_daemon_a_token() {
     alice("attic-node use team")
         .exits_with(1)
         .prints("use team --system");
+    // Lix begins the daemon's warning with a capital.
+    alice(
+        r#"mkdir lix; printf '#!/bin/sh\n{ /usr/bin/nix "$@" 2>&1 >&3 | sed "s/ignoring the/Ignoring the/" >&2; } 3>&1' > lix/nix
+        chmod +x lix/nix; PATH=$PWD/lix:$PATH attic-node use team"#,
+    )
+    .exits_with(1)
+    .prints("takes none");
     alice("test ! -e .config/nix/nix.conf").succeeds();
 
     machine.root_ok(
