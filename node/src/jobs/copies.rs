@@ -25,7 +25,7 @@ mod handover;
 pub(crate) mod leave;
 pub(crate) mod lost;
 pub(crate) mod promiser;
-mod pulled;
+pub(crate) mod pulled;
 pub(crate) mod repair;
 mod scans;
 mod schedule;

@@ -1,19 +1,18 @@
 //! The node of a CI job takes no disk for the paths that the cluster has.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use attic_p2p::copies::Answer;
-use attic_p2p::ids::CacheId;
 use attic_store::{NarHash, StorePathHash};
 use http_body_util::BodyExt;
+use hyper::Method;
 use serde_json::json;
 
 use crate::api::PushSession;
-use crate::cluster::network::path_build::Build;
-use crate::cluster::network::query::KeepRequest;
+use crate::cluster::replica::writer::Writes;
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
+use crate::jobs::copies::pulled::evict_pulled;
 use crate::metrics::Origin;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
@@ -148,14 +147,38 @@ async fn a_job_frees_a_path_of_another_cache_once_a_member_keeps_it() {
     let (own, _) = job.publish("pr", 3, noise("app", 1000)).await;
     let (pulled, _) = job.publish("pr", 2, contents).await;
     for hash in [own, pulled] {
-        assert_eq!(
-            final_answer(&office, &job, pr, hash).await,
-            Answer::Promised
-        );
+        assert_eq!(office.final_answer(&job, pr, hash).await, Answer::Promised);
     }
     let store = &job.services.local.store;
     until("the disk is free", || store.usage().pack_bytes < 1 << 20).await;
     assert!(job.row("pr", &own).is_some());
+}
+
+/// Regression test: the job collected once a second until its end.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pinned_path_of_another_cache_is_no_garbage_of_a_job() {
+    let Site { office, job, .. } = Site::new().await;
+    let pr = office.cache_id("pr");
+    job.until_signer(pr).await;
+    let (hash, _) = job.publish("pr", 2, noise("library", 1000)).await;
+    assert_eq!(office.final_answer(&job, pr, hash).await, Answer::Promised);
+    let pin = json!({ "path": job.row("pr", &hash).unwrap().info.path });
+    office
+        .node
+        .call(Method::PUT, "caches/pr/pins/library", &pin)
+        .await
+        .expect(200);
+    office.publish("main", 2, noise("library", 1000)).await;
+    job.until_known(office.cache_id("main"), &hash).await;
+    let cluster = job.cluster();
+    until("the pin has arrived", || {
+        !cluster.view.directory().pins(pr).is_empty()
+    })
+    .await;
+
+    let evicted_bytes = cluster.owners.planner.blocking(evict_pulled).await;
+    assert_eq!(evicted_bytes.unwrap(), 0);
+    assert!(job.row("pr", &hash).is_some());
 }
 
 /// Regression test: a laptop closed during the server's copy. A job built the path too, and was refused.
@@ -170,7 +193,7 @@ async fn a_member_takes_a_path_from_a_job_just_after_another_holder_has_failed()
     office.until_known(main, &hash).await;
     laptop.stop().await;
     assert_eq!(
-        final_answer(&office, &job, main, hash).await,
+        office.final_answer(&job, main, hash).await,
         Answer::Declined
     );
 
@@ -181,32 +204,7 @@ async fn a_member_takes_a_path_from_a_job_just_after_another_holder_has_failed()
     })
     .await;
     assert_eq!(
-        final_answer(&office, &job, main, hash).await,
+        office.final_answer(&job, main, hash).await,
         Answer::Promised
     );
-}
-
-/// Asks `member` to keep a path, until it has decided.
-async fn final_answer(
-    member: &Member,
-    asker: &Member,
-    cache: CacheId,
-    hash: StorePathHash,
-) -> Answer {
-    member.until_known(cache, &hash).await;
-    let cluster = member.cluster();
-    let request = KeepRequest {
-        cache,
-        builds: vec![Build::of(&cluster.view.path(cache, &hash).unwrap().info)],
-        is_handover: false,
-        frontiers: Vec::new(),
-    };
-    let mut poll = tokio::time::interval(Duration::from_millis(20));
-    loop {
-        poll.tick().await;
-        let answer = cluster.promiser.answer(asker.id(), request.clone()).await[0];
-        if answer != Answer::Working {
-            return answer;
-        }
-    }
 }

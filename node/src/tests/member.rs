@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::copies::Answer;
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::Record;
@@ -13,14 +14,15 @@ use bytes::Bytes;
 use hyper::{Method, Request, Response};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::Caller;
 use crate::caches::nar_file::NarFile;
 use crate::caches::publish::{Arrival, Times};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::events::{ClusterEvent, Events, Subscription};
-use crate::cluster::network::query::Query;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::{KeepRequest, Query};
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
@@ -158,6 +160,33 @@ impl Member {
     /// Whether `status` says that this worker fails.
     pub(super) fn is_failing(&self, worker: &str) -> bool {
         self.cluster().tasks.failures.list().contains_key(worker)
+    }
+
+    /// Asks this member to keep a path, until it has decided.
+    pub(super) async fn final_answer(
+        &self,
+        asker: &Member,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Answer {
+        self.until_known(cache, &hash).await;
+        let cluster = self.cluster();
+        let request = KeepRequest {
+            cache,
+            builds: vec![Build::of(&cluster.view.path(cache, &hash).unwrap().info)],
+            is_handover: false,
+            frontiers: Vec::new(),
+        };
+        let asking = async {
+            loop {
+                match cluster.promiser.answer(asker.id(), request.clone()).await[0] {
+                    Answer::Working => sleep(Duration::from_millis(20)).await,
+                    answer => return answer,
+                }
+            }
+        };
+        let answer = timeout(Duration::from_secs(60), asking).await;
+        answer.expect("the member decides")
     }
 
     pub(super) async fn append(&self, records: Vec<Record>) {

@@ -11,8 +11,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::cluster::directory::provenance::{Access, Permission};
-use crate::cluster::network::path_build::Build;
-use crate::cluster::network::query::{KeepRequest, Query, Reply};
+use crate::cluster::network::query::{Query, Reply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::tests::member::{Member, parted_from};
@@ -89,18 +88,9 @@ impl Member {
             cluster.view.member(cluster.context.me).is_some()
         })
         .await;
-        let record = cluster.finder.path(cache, hash).await.unwrap();
-        let builds = vec![Build::of(&record.info)];
-        let request = KeepRequest {
-            cache,
-            builds,
-            is_handover: false,
-            frontiers: Vec::new(),
-        };
-        let answers = cluster.promiser.answer(pusher.node(), request).await;
-        assert!(
-            matches!(answers[..], [Answer::Working | Answer::Promised]),
-            "{answers:?}"
+        assert_eq!(
+            self.final_answer(pusher, cache, hash).await,
+            Answer::Promised
         );
         until("the path is kept", || self.has_path(cache, &hash)).await;
     }

@@ -16,15 +16,14 @@ use crate::sys::worker::{CpuShare, Worker};
 
 pub(super) struct PulledPaths {
     planner: Arc<Planner>,
-    /// Whether evicted paths may still take disk. A running push or download holds their packs.
-    has_garbage: bool,
+    garbage: Garbage,
 }
 
 impl PulledPaths {
     pub(super) fn new(planner: &Arc<Planner>) -> PulledPaths {
         PulledPaths {
             planner: Arc::clone(planner),
-            has_garbage: false,
+            garbage: Garbage::default(),
         }
     }
 }
@@ -42,31 +41,50 @@ impl Worker for PulledPaths {
         if store.usage().pack_bytes < SLACK_LEN {
             return Ok(PAUSE_MIN);
         }
-        let scan = self.planner.blocking(evict_pulled).await?;
-        self.has_garbage |= scan.has_evicted;
-        if self.has_garbage {
+        let evicted_bytes = self.planner.blocking(evict_pulled).await?;
+        if self.garbage.step(evicted_bytes) {
             let options = CollectOptions {
                 dry_run: false,
                 full: true,
             };
             let collection = self.planner.blocking(move |_| store.collect(&options));
-            self.has_garbage = collection.await?.bytes_after > scan.kept_bytes + SLACK_LEN;
+            let freed_bytes = collection.await?.freed_bytes;
+            self.garbage.bytes = self.garbage.bytes.saturating_sub(freed_bytes);
         }
         Ok(PAUSE_MIN.max(CpuShare::Awaited.rest(begun.elapsed())))
     }
 }
 
+/// Evicted NARs that no collection has freed yet.
 #[derive(Default)]
-struct Scan {
-    has_evicted: bool,
-    kept_bytes: u64,
+struct Garbage {
+    bytes: u64,
+    steps_since_eviction: u64,
+}
+
+impl Garbage {
+    /// Whether to collect now. The pauses double, since a push or download holds packs for a while,
+    /// but chunks that other paths share are never freed.
+    fn step(&mut self, evicted_bytes: u64) -> bool {
+        if evicted_bytes > 0 {
+            self.bytes += evicted_bytes;
+            self.steps_since_eviction = 0;
+        }
+        self.steps_since_eviction += 1;
+        self.bytes >= SLACK_LEN && self.steps_since_eviction.is_power_of_two()
+    }
 }
 
 /// Evicts the paths that another cache has too, once a server or enough members keep them in theirs.
-fn evict_pulled(planner: &Planner) -> Result<Scan, ShareError> {
+/// Returns their compressed size.
+pub(crate) fn evict_pulled(planner: &Planner) -> Result<u64, ShareError> {
     let context = &planner.promises.context;
+    let store = &context.local.store;
     let caches = context.local.caches.shared();
-    let mut scan = Scan::default();
+    if caches.len() < 2 {
+        return Ok(0);
+    }
+    let mut evicted_bytes = 0;
     for cache in &caches {
         let counter = planner.promises.copy_counter(cache.id);
         let mut spare = Vec::new();
@@ -81,21 +99,41 @@ fn evict_pulled(planner: &Planner) -> Result<Scan, ShareError> {
                     && (counter.members.is_kept_by_server(directory, build.hash)
                         || !counter.members.lacks(&counter.copies(directory, build)))
             });
-            if is_spare {
-                spare.push(build.hash);
-            } else if let Some(nar) = context.local.store.nar(&row.info.nar_hash)? {
-                scan.kept_bytes += nar.file_size;
+            if is_spare && let Some(nar) = store.nar(&row.info.nar_hash)? {
+                spare.push((build.hash, nar.file_size));
             }
             Ok(())
         })?;
-        if !spare.is_empty() {
-            planner.evict(cache.id, &spare)?;
-            scan.has_evicted = true;
+        if spare.is_empty() {
+            continue;
+        }
+        let hashes: Vec<_> = spare.iter().map(|(hash, _)| *hash).collect();
+        planner.evict(cache.id, &hashes)?;
+        for (hash, file_size) in spare {
+            // A pinned path stays.
+            if store.path(&cache.name, &hash)?.is_none() {
+                evicted_bytes += file_size;
+            }
         }
     }
-    Ok(scan)
+    Ok(evicted_bytes)
 }
 
 /// Fewer bytes are not worth a collection.
 const SLACK_LEN: u64 = 4 << 20;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn collections_that_free_nothing_become_rare_until_the_next_eviction() {
+        let mut garbage = Garbage::default();
+        assert!(!garbage.step(0));
+        assert!(garbage.step(SLACK_LEN));
+        let in_an_hour = (0..3600).filter(|_| garbage.step(0)).count();
+        assert_eq!(in_an_hour, 11);
+        assert!(garbage.step(1));
+    }
+}
