@@ -58,8 +58,9 @@ async fn an_upstream_serving_html_is_unhealthy() {
     assert!(seen().await.healthy, "it answers as it should again");
 }
 
+/// A server that encodes on the fly would take a range for one of the plain file.
 #[tokio::test]
-async fn nars_with_a_content_encoding_are_read_and_resumed() {
+async fn nars_with_a_content_encoding_are_read_from_the_start_after_a_break() {
     let upstream = Server::start("up-1").await;
     let node = TestNode::with_file(&upstream.config(""), &[]).await;
     for (coding, outer, inner) in [
@@ -73,6 +74,12 @@ async fn nars_with_a_content_encoding_are_read_and_resumed() {
         upstream.put_encoded(&format!("nar/{}.file", sample.hash()), file, coding);
         upstream.behaviour("nar/", &[Behaviour::CutAfter(300_000), Behaviour::Serve]);
         assert!(node.download(&sample).await == sample.nar, "{coding}");
+        let requests = upstream.requests(&format!("nar/{}", sample.hash()));
+        let ranges: Vec<_> = requests
+            .iter()
+            .map(|asked| asked.range.as_deref())
+            .collect();
+        assert_eq!(ranges, [None, None], "{coding}");
     }
 }
 

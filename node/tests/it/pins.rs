@@ -97,6 +97,7 @@ async fn a_pin_does_not_resolve_while_its_path_is_removed() {
                 .expect(201);
         }
         pin(&node, "main", "app", &sample, true).await;
+        assert_eq!(node.get("/main/pins/app").await.text(), line(&sample));
         let removal = json!({"paths": [sample.path.hash()], "force": true, "quarantine": true});
         node.call(Method::POST, "caches/main/remove", &removal)
             .await

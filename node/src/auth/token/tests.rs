@@ -134,7 +134,13 @@ fn algorithm_confusion_and_unsigned_tokens_are_refused() {
         part(json!({"alg": "none"})),
         part(claims(json!({})))
     );
-    assert!(keys(&[]).verify(&unsigned).is_err());
+    let (text, key) = secret(SECRET);
+    let keys = keys(&[&text, PUBLIC_KEY]);
+    let genuine = signed(Algorithm::HS256, &key, &claims(json!({})));
+    assert!(keys.verify(&genuine).is_ok());
+    assert!(keys.verify(&unsigned).is_err());
+    let (message, _) = genuine.rsplit_once('.').unwrap();
+    assert!(keys.verify(&format!("{message}.")).is_err());
 }
 
 #[test]

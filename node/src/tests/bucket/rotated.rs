@@ -71,6 +71,30 @@ async fn merged_packs_are_deleted_after_a_renewal() {
 /// Regression: all packs looked unreferenced until a keeper had processed the new records.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_deleted_while_paths_are_signed_again() {
+    let (author, paths) = with_small_packs().await;
+    let other = author.admit_keeper().await;
+    // The author cannot process its records, and the other keeper lets it go first.
+    author.bucket.down(true);
+    renew(&author, &paths).await;
+    until("the new records have arrived", || {
+        paths
+            .iter()
+            .all(|path| other.dots(path) == author.dots(path))
+    })
+    .await;
+    let planned = other.collect_as(json!({ "dry_run": true })).await;
+    assert_eq!(planned["stops"], json!([]), "{planned}");
+    assert_eq!(planned["going"]["count"], 0, "{planned}");
+    let waiting = other
+        .member
+        .cluster()
+        .view
+        .not_durable(author.cache(), None, paths.len());
+    assert_eq!(waiting.len(), paths.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_merge_beside_a_renewal_loses_and_leaks_nothing() {
     let (keeper, paths) = with_small_packs().await;
     let before = renew(&keeper, &paths).await;
     let collected = collect(&keeper).await;

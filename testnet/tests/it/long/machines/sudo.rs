@@ -70,4 +70,9 @@ fn beside_a_service_root_takes_no_defaults_from_a_users_home() {
         .succeeds();
     sudo("cache info service:other").succeeds();
     assert_eq!(printed(machine.root("find /home/alice -user root")), "");
+
+    machine.root_ok("rm -r /home/alice/.config/attic-node");
+    sudo("login second http://127.0.0.1:7745").succeeds();
+    sudo("cache info second:other").succeeds();
+    assert_eq!(printed(machine.root("find /home/alice -user root")), "");
 }
