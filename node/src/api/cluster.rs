@@ -721,7 +721,7 @@ impl Display for Role {
 pub const PATTERNS_MAX: usize = 16;
 
 /// Restores a cluster onto this node from the bucket.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RebuildRequest {
     /// The cluster's key, in its text form.

@@ -23,7 +23,7 @@ pub struct TokenCreate {
 }
 
 /// A newly issued token. No other response includes its text.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenCreated {
     /// The bearer token. Anyone holding it has its rights.
     pub token: String,
@@ -69,7 +69,7 @@ pub enum TokenRevoke {
 
 /// Exchanges an identity provider's token for a node token with the same issue time. Needs no other
 /// token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenExchange {
     /// The provider's token.
@@ -77,7 +77,7 @@ pub struct TokenExchange {
 }
 
 /// Checks a token's validity and rights on this node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenInspect {
     /// Its text.
