@@ -42,7 +42,8 @@ pub(crate) fn plan(
     let local = &services.local;
     let check = QuarantineCheck::of(services, cache)?;
     let quarantines = check.among(&plan.paths)?;
-    let mut paths = split(services, cache, plan, &quarantines, plan.recheck)?;
+    let job = JobCluster::of(services, cache);
+    let mut paths = split(&local.store, job.as_ref(), plan, &quarantines, plan.recheck)?;
     if !plan.dry_run {
         let sizes = paths.absent.iter().filter_map(|path| path.nar_size);
         services.make_room(sizes.fold(0, u64::saturating_add))?;
@@ -65,7 +66,13 @@ pub(crate) fn plan(
             };
             local.publisher.reannounce(cache, present, &push)?;
         }
-        Ok(split(services, cache, plan, &quarantines, false)?)
+        Ok(split(
+            &local.store,
+            job.as_ref(),
+            plan,
+            &quarantines,
+            false,
+        )?)
     };
     if paths.absent.is_empty() {
         paths = reannounce(&hashes(&paths.present))?;
@@ -153,23 +160,18 @@ pub(crate) fn plan(
 #[derive(Default)]
 struct Split<'a> {
     present: Vec<&'a PlanPath>,
-    /// Not stored here, and not wanted either: see [`is_with_members`].
+    /// Not stored here, and not wanted either: see [`JobCluster::has`].
     with_members: Vec<&'a PlanPath>,
     absent: Vec<&'a PlanPath>,
 }
 
 fn split<'a>(
-    services: &Services,
-    cache: &Cache,
+    store: &Store,
+    job: Option<&JobCluster>,
     plan: &'a PushPlan,
     quarantines: &Quarantines,
     recheck: bool,
 ) -> Result<Split<'a>, StoreError> {
-    let store = &services.local.store;
-    let of_job = services
-        .shared(cache)
-        .filter(|(_, cluster)| cluster.members.files.is_temporary())
-        .map(|(shared, cluster)| (shared.id, servers_on(&cluster, shared.id), cluster));
     let mut paths = Split::default();
     for path in &plan.paths {
         let row = store.path(&plan.cache, &path.hash)?;
@@ -178,9 +180,9 @@ fn split<'a>(
             paths.absent.push(path);
         } else if is_stored && (!recheck || store.recheck(&path.nar_hash)?) {
             paths.present.push(path);
-        } else if let Some((id, servers, cluster)) = &of_job
+        } else if let Some(job) = job
             && !plan.recheck
-            && is_with_members(cluster, *id, servers, path)
+            && job.has(path)
         {
             paths.with_members.push(path);
         } else {
@@ -190,30 +192,50 @@ fn split<'a>(
     Ok(paths)
 }
 
-fn servers_on(cluster: &Cluster, cache: CacheId) -> Vec<NodeId> {
-    let members = cluster.owners.promises.copy_counter(cache).members;
-    let servers = members.servers().iter().copied();
-    servers.filter(|node| members.is_on(*node)).collect()
+/// A cache's cluster, as the node of a CI job sees it.
+struct JobCluster {
+    cluster: Arc<Cluster>,
+    cache: CacheId,
+    /// The cache's servers that are on.
+    servers: Vec<NodeId>,
 }
 
-/// Whether a CI job's node could fetch this build now, from the bucket or a member that outlasts it.
-/// A job that had to build a path because its holders are off still pushes it. Beside `servers`, no
-/// other member counts: a laptop may close before they have their copy.
-fn is_with_members(cluster: &Cluster, cache: CacheId, servers: &[NodeId], path: &PlanPath) -> bool {
-    let view = &cluster.view;
-    let Some(record) = view.path(cache, &path.hash) else {
-        return false;
-    };
-    if record.info.nar_hash != path.nar_hash {
-        return false;
+impl JobCluster {
+    fn of(services: &Services, cache: &Cache) -> Option<JobCluster> {
+        let (shared, cluster) = services.shared(cache)?;
+        if !cluster.members.files.is_temporary() {
+            return None;
+        }
+        let members = cluster.owners.promises.copy_counter(shared.id).members;
+        let mut servers = members.servers().to_vec();
+        servers.retain(|node| members.is_on(*node));
+        Some(JobCluster {
+            cluster,
+            cache: shared.id,
+            servers,
+        })
     }
-    let mut holders = cluster.finder.holders(&path.nar_hash);
-    if !servers.is_empty() {
-        holders.retain(|node| servers.contains(node));
+
+    /// Whether a CI job's node could fetch this build now, from the bucket or a member that outlasts it.
+    /// A job that had to build a path because its holders are off still pushes it. Beside `servers`, no
+    /// other member counts: a laptop may close before they have their copy.
+    fn has(&self, path: &PlanPath) -> bool {
+        let cluster = &self.cluster;
+        let view = &cluster.view;
+        let Some(record) = view.path(self.cache, &path.hash) else {
+            return false;
+        };
+        if record.info.nar_hash != path.nar_hash {
+            return false;
+        }
+        let mut holders = cluster.finder.holders(&path.nar_hash);
+        if !self.servers.is_empty() {
+            holders.retain(|node| self.servers.contains(node));
+        }
+        let has_bucket = cluster.bucket().is_some_and(|bucket| bucket.is_reachable());
+        holders.into_iter().any(|node| !view.is_temporary(node))
+            || (has_bucket && view.is_durable(self.cache, path.hash))
     }
-    let has_bucket = cluster.bucket().is_some_and(|bucket| bucket.is_reachable());
-    holders.into_iter().any(|node| !view.is_temporary(node))
-        || (has_bucket && view.is_durable(cache, path.hash))
 }
 
 fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
