@@ -56,7 +56,8 @@ impl Journal {
         configs: &Arc<CacheConfigs>,
         shared: &Arc<SharedBucket>,
     ) -> Result<Journal, WriteError> {
-        let saved = configs.members.files.list(JOURNALED);
+        let files = configs.members.files.clone();
+        let saved = blocking(move || files.list(JOURNALED)).await;
         let mut lines = saved.lines();
         let last_saved = lines.next();
         let end = last_entry(&*shared.remote, &configs.view.me, last_saved).await?;

@@ -32,10 +32,13 @@ pub(crate) async fn fetch_all(
 }
 
 async fn fetch(paths: &Arc<ClusterPaths>, cache: &SharedCache, hash: StorePathHash) -> Option<()> {
-    let is_missing = matches!(paths.context.local.store.path(&cache.name, &hash), Ok(None));
-    let record = is_missing
-        .then(|| paths.finder.announced_or_found(cache.id, hash))?
-        .await?;
+    let store = paths.context.local.store.clone();
+    let name = cache.name.clone();
+    let stored = blocking(move || store.path(&name, &hash)).await.ok()?;
+    if stored.is_some() {
+        return Some(());
+    }
+    let record = paths.finder.announced_or_found(cache.id, hash).await?;
     let nar = paths.nar(cache, record);
     if !paths.downloads.can_keep(&nar.spec()).await {
         return None;
