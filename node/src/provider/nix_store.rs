@@ -56,7 +56,7 @@ impl Worker for StoreWatcher {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
-        "Nix store watcher"
+        "watcher of the local Nix store"
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {

@@ -340,7 +340,7 @@ impl Worker for MemberStoreWatcher {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
-        "watcher of Nix stores"
+        "watcher of members' Nix stores"
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
