@@ -49,10 +49,10 @@ impl Logins {
 
     /// A file that this user cannot reach, as in the home of another, counts as missing.
     pub(crate) fn read(dir: &Path) -> Result<Logins> {
-        let file = dir.join(FILE);
-        if !file.exists() {
+        if !Logins::exist_in(dir) {
             return Ok(Logins::default());
         }
+        let file = dir.join(FILE);
         let text = read_secret(&file)?;
         // The error's own text would quote the line, and so the token.
         toml::from_str(&text).map_err(|error| {
