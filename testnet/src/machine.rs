@@ -1,8 +1,8 @@
 //! A Debian machine with systemd and a multi-user Nix, in a container on a test network. Needs root.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::{env, fs};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -23,8 +23,20 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Boots a new machine. It sees the host's directory `shared` as `/mnt`, and has no name server.
+    /// Boots a new machine with the Nix under test. It sees the host's directory `shared` as `/mnt`,
+    /// and has no name server.
     pub fn boot(network: &mut Network, shared: &Path) -> Machine {
+        let machine = Machine::boot_with_debians_nix(network, shared);
+        if let Ok(version) = env::var("ATTIC_NODE_TEST_NIX")
+            && version != "system"
+        {
+            machine.use_nix(&version);
+        }
+        machine
+    }
+
+    /// Like [`Machine::boot`], with the Nix of the image.
+    pub fn boot_with_debians_nix(network: &mut Network, shared: &Path) -> Machine {
         let hint = "hint: `testnet/scripts/prepare.sh long` makes it";
         assert!(image().is_dir(), "{:?} is missing\n{hint}", image());
         let host = network.add_host();
@@ -57,12 +69,10 @@ impl Machine {
         self.start();
     }
 
-    /// Replaces its Nix by one of [`newer_nix`](crate::tools::newer_nix).
+    /// Replaces its Nix, client and daemon, by the one in this folder of `~/.cache/attic-node-nix`.
     pub fn use_nix(&self, version: &str) {
         self.root_ok(&format!(
-            "cp -sf /opt/{version}/bin/* /usr/local/bin; \
-             sed -i 's|^ExecStart=.*|ExecStart=/opt/{version}/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
-             systemctl daemon-reload; systemctl restart nix-daemon"
+            "ln -sf /opt/{version}/bin/nix /usr/bin/nix; systemctl try-restart nix-daemon"
         ));
     }
 

@@ -1,9 +1,10 @@
-//! Debian's Nix, with nothing of the machine's or the user's configuration.
+//! The Nix under test, with nothing of the machine's or the user's configuration.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
+use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::netns::Netns;
@@ -338,6 +339,29 @@ pub fn quick_compression(method: &str) -> String {
     match method {
         "xz" => "compression=xz&compression-level=0".to_owned(),
         _ => format!("compression={method}"),
+    }
+}
+
+/// `nix` or `nix-store` of Debian's Nix 2.8, whichever Nix is under test.
+pub fn debians(program: &str) -> String {
+    match env::var("ATTIC_NODE_TEST_NIX_ROOT") {
+        Ok(root) => format!("{root}/debian/{program}"),
+        Err(_) => format!("/usr/bin/{program}"),
+    }
+}
+
+/// The entries that `nix path-info --json` has printed, each with its `path`. Since 2.19, Nix prints
+/// an object instead of a list.
+#[track_caller]
+pub fn path_infos(printed: &Outcome) -> Vec<Value> {
+    let with_path = |(path, mut info): (String, Value)| {
+        info["path"] = path.into();
+        info
+    };
+    match printed.json() {
+        Value::Array(infos) => infos,
+        Value::Object(infos) => infos.into_iter().map(with_path).collect(),
+        _ => panic!("neither a list nor an object in {printed}"),
     }
 }
 

@@ -68,8 +68,16 @@ impl Outcome {
     /// Panics with the output unless stdout or stderr contains `text`.
     #[track_caller]
     pub fn prints(self, text: &str) -> Outcome {
-        let found = self.stdout.contains(text) || self.stderr.contains(text);
-        assert!(found, "expected to read {text:?} in\n{self}");
+        self.prints_any(&[text])
+    }
+
+    /// Like [`Outcome::prints`], for a message that versions of Nix word differently.
+    #[track_caller]
+    pub fn prints_any(self, texts: &[&str]) -> Outcome {
+        let found = texts
+            .iter()
+            .any(|text| self.stdout.contains(text) || self.stderr.contains(text));
+        assert!(found, "expected to read {texts:?} in\n{self}");
         self
     }
 

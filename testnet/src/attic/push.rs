@@ -9,7 +9,7 @@ use attic_store::{NarHash, StorePathHash};
 use serde::Deserialize;
 
 use super::api::{Api, AtticError, NarInfo, Result, Uploaded};
-use crate::nix::NixClient;
+use crate::nix::{NixClient, path_infos};
 use crate::sys::{base_name, hash_part, in_parallel};
 
 /// Options of `attic push`.
@@ -94,9 +94,9 @@ fn query(paths: &[&str], closure: bool) -> Result<BTreeMap<StorePathHash, ValidP
         args.push("--recursive");
     }
     args.extend(paths);
-    let output = NixClient::host().run_ok("nix", &args).stdout;
-    let known: Vec<ValidPath> =
-        serde_json::from_str(&output).map_err(|error| AtticError::Unreadable(output, error))?;
+    let output = NixClient::host().run_ok("nix", &args);
+    let known: Vec<ValidPath> = serde_json::from_value(path_infos(&output).into())
+        .map_err(|error| AtticError::Unreadable(output.stdout, error))?;
     let by_hash = |path: ValidPath| {
         let hash = hash_part(&path.path)
             .parse()

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::moto::Moto;
-use testnet::nix::{KeyPair, NixClient, dump, random_path};
+use testnet::nix::{KeyPair, NixClient, debians, dump, random_path};
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, Outcome};
 use testnet::static_cache::StaticCache;
@@ -493,7 +493,7 @@ fn a_directory_is_found_by_its_url_and_must_be_a_cache() {
     let import = |from: &str| node.run(&["import", "nix-cache", from]);
     // Nix 2.8 takes the URL as it is.
     let written = format!("file://{home}/a%20b?compression=none");
-    nix.copy_to(&written, &[&path]).succeeds();
+    nix.run_ok(&debians("nix"), &["copy", "--to", &written, &path]);
     import(&written).succeeds().prints("1 imported");
 
     let cache = format!("{home}/jürgen's cache");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use testnet::corpus::Closure;
 use testnet::http::Request;
-use testnet::nix::{KeyPair, NixClient, built_path, quick_compression};
+use testnet::nix::{KeyPair, NixClient, built_path, debians, quick_compression};
 use testnet::node::TestNode;
 use testnet::odd_paths;
 use testnet::program::Outcome;
@@ -119,7 +119,9 @@ pub(crate) fn inspect(node: &TestNode, closure: &Closure, nix: impl Fn(&[&str]) 
     let listed = ask(&["path-info", "--recursive"], root).succeeds();
     assert_eq!(listed.lines().count(), closure.all().count());
     let absent = "/nix/store/00000000000000000000000000000000-absent";
-    ask(&["path-info"], absent).fails().prints("is not valid");
+    ask(&["path-info"], absent)
+        .fails()
+        .prints_any(&["is not valid", "does not exist in the store"]);
     ask(&["store", "verify", "--recursive"], root).succeeds();
 
     let listing = ask(&["store", "ls", "--json", "--recursive"], root).succeeds();
@@ -169,7 +171,8 @@ fn logs_listings_and_debug_info_come_back() {
     assert_eq!(listing["root"]["entries"]["lib"]["type"], "directory");
 }
 
-/// The listing that the node makes is the one that Nix would have made, byte for byte.
+/// The listing that the node makes is the one that Nix 2.8 would have made, byte for byte.
+/// Later versions sort the keys.
 #[test]
 fn a_listing_is_what_nix_writes() {
     let node = TestNode::start();
@@ -181,7 +184,7 @@ fn a_listing_is_what_nix_writes() {
         "file://{}?compression=none&write-nar-listing=1",
         dir.path().display()
     );
-    host.copy_to(&to, &[&closure.root]).succeeds();
+    host.run_ok(&debians("nix"), &["copy", "--to", &to, &closure.root]);
     for path in closure.all() {
         let name = format!("{}.ls", hash_part(path));
         let by_nix = std::fs::read_to_string(dir.path().join(&name)).expect("Nix wrote a listing");
@@ -220,7 +223,10 @@ fn a_client_that_trusts_another_key_takes_nothing() {
     ] {
         nix.copy_from(&node.url("main"), &[&path])
             .fails()
-            .prints("lacks a valid signature");
+            .prints_any(&[
+                "lacks a valid signature",
+                "lacks a signature by a trusted key",
+            ]);
         nix.realise(&[&path]).fails();
         assert!(!nix.has(&path));
     }

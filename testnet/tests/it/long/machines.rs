@@ -9,7 +9,6 @@ use testnet::cluster::Network;
 use testnet::machine::Machine;
 use testnet::program::{self, Outcome, until};
 use testnet::sys::temp_dir;
-use testnet::tools;
 
 use crate::docs::repository;
 use crate::workstation::derivation;
@@ -72,9 +71,10 @@ impl Lab {
         machine
     }
 
-    /// A machine whose Nix is replaced by the newest that is installed.
-    fn machine_with_newer_nix(&mut self) -> Machine {
-        self.machine_with(&tools::newer_nix().pop().expect("at least one").version)
+    fn machine_with_debians_nix(&mut self) -> Machine {
+        let machine = Machine::boot_with_debians_nix(&mut self.network, self.files.path());
+        machine.root_ok("dpkg -i /mnt/attic-node.deb");
+        machine
     }
 
     fn machine_with(&mut self, version: &str) -> Machine {
@@ -102,12 +102,11 @@ fn shows(outcome: Outcome, text: &str) -> Outcome {
     outcome
 }
 
-/// Waits until a machine's node knows a path, without involving its Nix daemon. Nix 2.34 crashes on
-/// this query, so Debian's asks.
+/// Waits until a machine's node knows a path, without involving its Nix daemon.
 #[track_caller]
 fn await_path(machine: &Machine, path: &str) {
     let ask = format!(
-        "/usr/bin/nix-store --store http://127.0.0.1:7745/main --option narinfo-cache-negative-ttl 0 --check-validity {path}"
+        "nix --extra-experimental-features nix-command path-info --store http://127.0.0.1:7745/main --option narinfo-cache-negative-ttl 0 {path}"
     );
     until("the path to spread", || machine.user(&ask).status.success());
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use attic_store::hash::NarHash;
 use serde_json::Value;
 use testnet::corpus::Closure;
-use testnet::nix::{KeyPair, NixClient};
+use testnet::nix::{KeyPair, NixClient, path_infos};
 use testnet::node::TestNode;
 use testnet::odd_paths;
 use testnet::sys::base_name;
@@ -113,11 +113,11 @@ fn every_field_of_every_path_is_the_one_that_nix_knows() {
     roots.extend([closure.root.as_str(), &signed]);
     let with = |words: &[&'static str]| [words, &roots].concat();
     let known = host.run("nix", &with(&["path-info", "--json", "--recursive"]));
-    let known: Vec<Value> = serde_json::from_str(&known.succeeds().stdout).expect("a list");
+    let known = path_infos(&known.succeeds());
     let count = |field: &str| {
         known
             .iter()
-            .filter(|info| info.get(field).is_some())
+            .filter(|info| info[field].is_string() || info[field][0].is_string())
             .count()
     };
     assert!(count("deriver") > 200, "{}", count("deriver"));

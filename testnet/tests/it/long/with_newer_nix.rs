@@ -1,4 +1,4 @@
-//! Compatibility with Nix versions newer than the host's.
+//! Compatibility with each Nix that is newer than Debian 12's, whichever the other tests use.
 //!
 //! `testnet/scripts/newer-nix.sh` installs them in a cache directory. A newer Nix adds tables to
 //! every store database it opens, so it gets a copy or its own store, never the host's.

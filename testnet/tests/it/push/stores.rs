@@ -9,9 +9,9 @@ use std::process::Command;
 use attic_store::NarHash;
 use data_encoding::HEXLOWER;
 use testnet::cluster::Cluster;
-use testnet::nix::{NixClient, dump, random_path};
+use testnet::nix::{NixClient, debians, dump, random_path};
 use testnet::node::TestNode;
-use testnet::program::{self, user_cache};
+use testnet::program;
 use testnet::sys::{base_name, temp_dir};
 
 /// A Nix that never saw the output finds it by its realisation: another build of it would give another path.
@@ -98,35 +98,31 @@ fn a_store_directory_in_the_settings_of_nix_is_found() {
 
 #[test]
 fn the_store_in_the_settings_of_nix_is_pushed_from_and_watched() {
-    let newest = user_cache().join("attic-node-nix/sid/bin");
-    let usual = env::var("PATH").expect("a PATH");
-    for search_path in [format!("{}:{usual}", newest.display()), usual] {
-        let node = TestNode::start();
-        let dir = temp_dir();
-        let command = |mut command: Command| {
-            command.current_dir(dir.path()).env("PATH", &search_path);
-            command
-                .env("NIX_CONFIG", "store = ./my store")
-                .env_remove("NIX_REMOTE");
-            command
-        };
-        let add = |name: &str| {
-            fs::write(dir.path().join(name), name).expect("write a file");
-            let add = NixClient::host();
-            let added = program::run(&mut command(add.command("nix-store", &["--add", name])));
-            added.succeeds().stdout.trim().to_owned()
-        };
-        let pushed = add("pushed");
-        assert!(dir.path().join(format!("my store{pushed}")).exists());
-        program::run(&mut command(node.cli().push_command(&[&pushed]))).succeeds();
-        node.read_whole(&pushed);
+    let node = TestNode::start();
+    let dir = temp_dir();
+    let command = |mut command: Command| {
+        command
+            .current_dir(dir.path())
+            .env("NIX_CONFIG", "store = ./my store")
+            .env_remove("NIX_REMOTE");
+        command
+    };
+    let add = |name: &str| {
+        fs::write(dir.path().join(name), name).expect("write a file");
+        let add = NixClient::host();
+        let added = program::run(&mut command(add.command("nix-store", &["--add", name])));
+        added.succeeds().stdout.trim().to_owned()
+    };
+    let pushed = add("pushed");
+    assert!(dir.path().join(format!("my store{pushed}")).exists());
+    program::run(&mut command(node.cli().push_command(&[&pushed]))).succeeds();
+    node.read_whole(&pushed);
 
-        let watch = program::start(&mut command(node.cli().command(&["watch-store", "main"])));
-        watch.wait_for_stderr("Pushing new store paths");
-        let watched = add("watched");
-        watch.terminate().succeeds();
-        node.read_whole(&watched);
-    }
+    let watch = program::start(&mut command(node.cli().command(&["watch-store", "main"])));
+    watch.wait_for_stderr("Pushing new store paths");
+    let watched = add("watched");
+    watch.terminate().succeeds();
+    node.read_whole(&watched);
 }
 
 /// Two builds of one derivation have the same path.
@@ -209,7 +205,11 @@ fn a_push_warns_of_a_path_that_newer_versions_of_nix_cannot_fetch() {
     let [deep, flat] = [70, 5].map(|levels| {
         let root = dir.path().join(format!("{levels}-levels"));
         fs::create_dir_all(root.join(vec!["d"; levels].join("/"))).expect("make a tree");
-        NixClient::host().add(&[root]).remove(0)
+        let args = ["--add", root.to_str().expect("UTF-8")];
+        NixClient::host()
+            .run_ok(&debians("nix-store"), &args)
+            .into_lines()
+            .remove(0)
     });
     let warning = format!("cannot fetch {}", base_name(&deep));
     let pushed = node.push(&[&deep, &flat]).succeeds().prints(&warning);

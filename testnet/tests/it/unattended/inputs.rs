@@ -1,5 +1,6 @@
 //! An unattended push judges a build by its inputs too.
 
+use testnet::nix::path_infos;
 use testnet::sys::base_name;
 
 use super::builder::{Builder, library, linked};
@@ -135,7 +136,7 @@ fn the_queue_is_pushed_without_running_nix_for_each_batch() {
     assert!(!calls.is_empty() && !calls.contains("path-info"), "{calls}");
     let info = |store: &str| {
         let printed = builder.run(&format!("nix path-info --json --store {store} {app}"));
-        let info = printed.succeeds().json()[0].take();
+        let info = path_infos(&printed.succeeds()).remove(0);
         ["narHash", "narSize", "references", "deriver"].map(|field| info[field].clone())
     };
     assert_eq!(info(&builder.node.url("main")), info("auto"));

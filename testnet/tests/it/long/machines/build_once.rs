@@ -12,7 +12,7 @@ mod setup;
 mod splitting;
 mod withheld;
 
-/// Declares a test for Debian's Nix, for one that ignores `build-hook` in nix.conf, and for the newest.
+/// Declares a test for Debian's Nix, for one that ignores `build-hook` in nix.conf, and for the one under test.
 macro_rules! with_each_nix {
     ($test:ident) => {
         mod $test {
@@ -21,7 +21,7 @@ macro_rules! with_each_nix {
 
             #[test]
             fn with_debians_nix() {
-                super::$test(Lab::machine);
+                super::$test(Lab::machine_with_debians_nix);
             }
 
             #[test]
@@ -30,8 +30,8 @@ macro_rules! with_each_nix {
             }
 
             #[test]
-            fn newest_with_newer_nix() {
-                super::$test(Lab::machine_with_newer_nix);
+            fn with_the_nix_under_test() {
+                super::$test(Lab::machine);
             }
         }
     };

@@ -208,8 +208,8 @@ fn a_job_that_fails_has_pushed_its_builds_and_leaves_no_trace() {
 }
 
 #[test]
-fn a_job_that_fails_has_pushed_its_builds_with_newer_nix() {
-    jobs_push_what_they_build(Lab::machine_with_newer_nix);
+fn a_job_that_fails_has_pushed_its_builds_with_debians_nix() {
+    jobs_push_what_they_build(Lab::machine_with_debians_nix);
 }
 
 #[test]

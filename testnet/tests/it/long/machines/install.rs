@@ -320,8 +320,8 @@ fn a_stopped_crashed_or_removed_node_fails_no_build() {
 }
 
 #[test]
-fn a_stopped_crashed_or_removed_node_fails_no_build_with_newer_nix() {
-    assert_no_fault_fails_a_build(&Lab::new().machine_with_newer_nix());
+fn a_stopped_crashed_or_removed_node_fails_no_build_with_debians_nix() {
+    assert_no_fault_fails_a_build(&Lab::new().machine_with_debians_nix());
 }
 
 fn assert_no_fault_fails_a_build(machine: &Machine) {

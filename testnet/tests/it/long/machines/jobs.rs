@@ -149,25 +149,21 @@ fn recipe(is_action: bool) -> Vec<String> {
     steps
 }
 
-/// Runs `cell` with Debian's Nix 2.8, and its opposite with the newest. The five calls cover all pairs.
+/// Runs a cell and its opposite. The five calls cover all pairs.
 fn recipes_push(nix: Nix, [has_ticket, ends_processes, is_action]: [bool; 3]) {
     let site = Site::new();
-    for is_newest in [false, true] {
-        if is_newest {
-            site.runner
-                .use_nix(&tools::newer_nix().pop().unwrap().version);
-        }
+    for is_opposite in [false, true] {
         nix.set_up(&site.runner);
         let cell = Cell {
-            has_ticket: has_ticket != is_newest,
-            ends_processes: ends_processes != is_newest,
-            is_action: is_action != is_newest,
+            has_ticket: has_ticket != is_opposite,
+            ends_processes: ends_processes != is_opposite,
+            is_action: is_action != is_opposite,
         };
         let files = || {
             printed(site.runner.root("find /etc/nix -printf '%p %l\\n' | sort; cat /etc/nix/nix.conf; find /var/lib /home -name 'attic-node-ci*' -o -name job.json"))
         };
         let before = files();
-        let path = run_job(&site, nix, cell, &format!("app-{is_newest}"));
+        let path = run_job(&site, nix, cell, &format!("app-{is_opposite}"));
         site.assert_substituted(&path);
         assert_eq!(files(), before, "{cell:?}");
     }

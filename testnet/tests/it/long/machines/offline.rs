@@ -15,9 +15,9 @@ fn a_machine_that_reaches_cache_nixos_org_keeps_it() {
 }
 
 #[test]
-fn a_machine_that_reaches_cache_nixos_org_keeps_it_with_newer_nix() {
+fn a_machine_that_reaches_cache_nixos_org_keeps_it_with_debians_nix() {
     let mut lab = Lab::new();
-    let machine = lab.machine_with_newer_nix();
+    let machine = lab.machine_with_debians_nix();
     assert_kept_if_reachable(&mut lab, &machine);
 }
 

@@ -133,8 +133,8 @@ fn colleagues_get_builds_that_are_shared_or_pushed() {
 }
 
 #[test]
-fn colleagues_get_builds_that_are_shared_or_pushed_with_newer_nix() {
-    a_team_works(Lab::machine_with_newer_nix);
+fn colleagues_get_builds_that_are_shared_or_pushed_with_debians_nix() {
+    a_team_works(Lab::machine_with_debians_nix);
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn the_service_reaches_a_private_upstream_through_a_proxy_while_its_token_change
             "echo machine 127.0.0.1 login me password {token} > /etc/upstream-netrc"
         ));
         let ask = format!(
-            "nix-store --store http://127.0.0.1:7745/team --option narinfo-cache-negative-ttl 0 --check-validity {path}"
+            "nix --extra-experimental-features nix-command path-info --store http://127.0.0.1:7745/team --option narinfo-cache-negative-ttl 0 {path}"
         );
         until("the token to count", || machine.root(&ask).status.success());
         machine

@@ -8,7 +8,7 @@ use std::thread;
 use tempfile::TempDir;
 use testnet::nix::{NixClient, dump};
 use testnet::node::TestNode;
-use testnet::program::{self, Running, until, user_cache};
+use testnet::program::{self, Running, until};
 use testnet::sharing::SharingCluster;
 use testnet::sys::temp_dir;
 use testnet::tools::newer_nix;
@@ -64,8 +64,8 @@ struct BehindDaemon {
 }
 
 impl BehindDaemon {
-    /// `bin` is the directory of Nix's programs. Also returns a path that is offered.
-    fn start(bin: &str) -> (BehindDaemon, String) {
+    /// Also returns a path that is offered.
+    fn start() -> (BehindDaemon, String) {
         let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
         let path = sharing.install(&[0], "tool", b"x");
         let root = temp_dir();
@@ -75,7 +75,7 @@ impl BehindDaemon {
         symlink(store.physical("/nix/store"), root.path().join("nix/store")).unwrap();
         let daemon = program::start(
             store
-                .command(&format!("{bin}nix-daemon"), &[])
+                .command("nix-daemon", &[])
                 .env("NIX_DAEMON_SOCKET_PATH", &socket),
         );
         until("the daemon to listen", || socket.exists());
@@ -128,48 +128,35 @@ fn lock_alone(store: &NixClient) {
     program::run(flock.args(["--timeout", "60"]).arg(lock).arg("true")).succeeds();
 }
 
-/// The directories of the oldest and the newest Nix.
-fn versions() -> Vec<String> {
-    let newest = user_cache().join("attic-node-nix/sid/bin/");
-    let newest = newest.exists().then(|| newest.display().to_string());
-    [String::new()].into_iter().chain(newest).collect()
-}
-
 #[test]
 fn the_daemon_lists_paths_when_the_database_is_closed_and_protects_them() {
-    for bin in versions() {
-        let (shared, path) = BehindDaemon::start(&bin);
-        let store = &shared.sharing.stores[0];
-        let delete = || store.run(&format!("{bin}nix-store"), &["--delete", &path]);
-        shared.sharing.nodes[1].read_whole(&path);
-        delete().fails();
-        until("the idle path to be released", || delete().status.success());
-    }
+    let (shared, path) = BehindDaemon::start();
+    let store = &shared.sharing.stores[0];
+    let delete = || store.run("nix-store", &["--delete", &path]);
+    shared.sharing.nodes[1].read_whole(&path);
+    delete().fails();
+    until("the idle path to be released", || delete().status.success());
 }
 
 #[test]
 fn nix_gets_its_store_alone_whether_the_node_is_idle_busy_or_not_sharing() {
-    for bin in versions() {
-        let (shared, path) = BehindDaemon::start(&bin);
-        let store = &shared.sharing.stores[0];
-        lock_alone(store);
-        shared.while_sending(&path, || lock_alone(store));
-        shared.sharing.nodes[0].run_ok(&["share", "off"]);
-        lock_alone(store);
-    }
+    let (shared, path) = BehindDaemon::start();
+    let store = &shared.sharing.stores[0];
+    lock_alone(store);
+    shared.while_sending(&path, || lock_alone(store));
+    shared.sharing.nodes[0].run_ok(&["share", "off"]);
+    lock_alone(store);
 }
 
 #[test]
 fn a_path_that_is_signed_later_is_offered_through_the_daemon() {
-    for bin in versions() {
-        let (shared, _) = BehindDaemon::start(&bin);
-        let sharing = &shared.sharing;
-        let late = sharing.stores[0].add_file("late", b"y");
-        sharing.install(&[0], "after", b"z");
-        sharing.await_status(0, |status| status.offer.paths == 2);
-        sharing.stores[0].sign(&late, &sharing.key);
-        sharing.await_offer(1, 1, &late);
-    }
+    let (shared, _) = BehindDaemon::start();
+    let sharing = &shared.sharing;
+    let late = sharing.stores[0].add_file("late", b"y");
+    sharing.install(&[0], "after", b"z");
+    sharing.await_status(0, |status| status.offer.paths == 2);
+    sharing.stores[0].sign(&late, &sharing.key);
+    sharing.await_offer(1, 1, &late);
 }
 
 #[test]
