@@ -144,7 +144,12 @@ jobs:
       contents: write
     steps:
       - uses: actions/checkout@v4
-      - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu && cli/packaging/dist.sh
+      - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu qemu-user-static && cli/packaging/dist.sh
+      # `demo` starts its own program again, so the kernel has to call QEMU. The package registers it.
+      - name: Run each program
+        run: for program in target/dist/attic-node-*-linux*; do "$program" demo; done
+        env:
+          QEMU_LD_PREFIX: /usr/aarch64-linux-gnu
       - run: gh release create "$GITHUB_REF_NAME" --generate-notes target/dist/*
         env:
           GH_TOKEN: ${{ github.token }}
