@@ -1,4 +1,4 @@
-//! `demo`: three nodes on loopback, a push, a crash and a fetch.
+//! `demo`: three nodes on loopback, a push, a crash, a fetch and a removal.
 //!
 //! Every process and file belongs to a value that removes it when dropped. So the demo cleans up
 //! in the same way after its end, an error and a signal.
@@ -22,6 +22,7 @@ use crate::args::DemoArgs;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count};
 use crate::nix::Closure;
+use crate::show::path_facts::reference_count;
 use crate::signals::{Signals, hangups};
 use crate::ui::Ui;
 
@@ -60,6 +61,7 @@ async fn play(ui: &Ui, dir: &Path) -> Result<[Member; 2]> {
     let [alice, bob, ci] = start_cluster(ui, dir).await?;
     let packages = Packages::write(dir).map_err(CliError::file("make packages in", dir))?;
     push_both_versions(ui, &alice, &packages).await?;
+    wait_for_gossip(ui, &alice, &ci).await?;
     wait_for_copies(ui, &alice, &bob, &packages).await?;
 
     drop(alice);
@@ -67,6 +69,8 @@ async fn play(ui: &Ui, dir: &Path) -> Result<[Member; 2]> {
     say(ui, "Killed", "alice, with SIGKILL");
 
     fetch_update(ui, dir, &ci, &packages.new).await?;
+    remove_both_versions(ui, &bob, &ci, &packages).await?;
+    collect(ui, &bob, &ci).await?;
     let seconds = started.elapsed().as_secs_f64();
     say(ui, "Done", format!("in {seconds:.1} s"));
     Ok([bob, ci])
@@ -77,12 +81,11 @@ async fn start_cluster(ui: &Ui, dir: &Path) -> Result<[Member; 3]> {
     let (alice, bob, ci) = tokio::try_join!(start("alice"), start("bob"), start("ci"))?;
     say(ui, "Started", "three nodes on 127.0.0.1: alice, bob and ci");
 
-    // ci joins as a CI job's node does. Such a member takes no copies, so they all go to bob.
-    for (member, temporary) in [(&bob, false), (&ci, true)] {
+    for member in [&bob, &ci] {
         let ticket = alice.invite().await?;
         let request = JoinRequest {
             ticket,
-            temporary,
+            temporary: false,
             cache: None,
             pull: Vec::new(),
         };
@@ -103,6 +106,19 @@ async fn push_both_versions(ui: &Ui, alice: &Member, packages: &Packages) -> Res
         let size = bytes(pushed.nar_bytes);
         say(ui, "Pushed", format!("{what}: sent {sent} of {size}"));
     }
+    Ok(())
+}
+
+async fn wait_for_gossip(ui: &Ui, alice: &Member, ci: &Member) -> Result<()> {
+    let pushed = alice.stored_paths().await?;
+    until("the gossip", async || Ok(ci.known_paths().await? == pushed)).await?;
+    let known = count(pushed, "path");
+    let stored = ci.stored_paths().await?;
+    say(
+        ui,
+        "Heard",
+        format!("of {known} on ci, by gossip; it stores {stored} of them"),
+    );
     Ok(())
 }
 
@@ -135,10 +151,53 @@ async fn fetch_update(ui: &Ui, dir: &Path, ci: &Member, closure: &Closure) -> Re
             format!("without Nix ({error})")
         }
     };
+    until("ci to store the paths", async || {
+        Ok(ci.stored_paths().await? == closure.paths.len() as u64)
+    })
+    .await?;
     let size = bytes(closure.paths.iter().map(|path| path.info.nar_size).sum());
     let fetched = format!("app-1.1 and its library ({size}) through ci, which stored {stored}");
     say(ui, "Fetched", fetched);
     say(ui, "Checked", format!("signatures and NarHashes {checker}"));
+    Ok(())
+}
+
+/// Removes on bob, and watches the library's reference count on ci.
+async fn remove_both_versions(
+    ui: &Ui,
+    bob: &Member,
+    ci: &Member,
+    packages: &Packages,
+) -> Result<()> {
+    let library = &packages.library;
+    let counted = reference_count(&ci.lifetime(library).await?);
+    say(
+        ui,
+        "Counted",
+        format!("the library's references on ci: {counted}"),
+    );
+    for app in packages.apps() {
+        let before = ci.lifetime(library).await?.reference_count;
+        bob.remove(app).await?;
+        until("ci to hear of the removal", async || {
+            Ok(ci.lifetime(library).await?.reference_count < before)
+        })
+        .await?;
+        let counted = reference_count(&ci.lifetime(library).await?);
+        let name = app.name();
+        say(
+            ui,
+            "Removed",
+            format!("{name} on bob; the reference count on ci fell to {counted}"),
+        );
+    }
+    Ok(())
+}
+
+async fn collect(ui: &Ui, bob: &Member, ci: &Member) -> Result<()> {
+    let (on_bob, on_ci) = tokio::try_join!(bob.collect(), ci.collect())?;
+    let freed = format!("{} on bob and {} on ci", bytes(on_bob), bytes(on_ci));
+    say(ui, "Freed", format!("{freed}, by garbage collection"));
     Ok(())
 }
 

@@ -6,9 +6,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use attic_node_core::api::{CopiesLack, InviteRequest, Role};
+use attic_node_core::api::insight::Lifetime;
+use attic_node_core::api::{CopiesLack, GcRequest, InviteRequest, RemoveRequest, Role};
 use attic_node_core::data_dir::DataDir;
-use attic_store::CacheName;
+use attic_store::{CacheName, StorePath};
 
 use super::process::{Process, own_program, until};
 use crate::client::{Client, serving_address};
@@ -98,6 +99,49 @@ impl Member {
 
     pub(super) async fn stored_paths(&self) -> Result<u64> {
         Ok(self.client.paths(&self.cache, "").await?.paths.len() as u64)
+    }
+
+    /// Includes those on other members. The node asks nobody.
+    pub(super) async fn known_paths(&self) -> Result<u64> {
+        let page = self.client.paths(&self.cache, "?elsewhere=list").await?;
+        Ok(page.paths.len() as u64)
+    }
+
+    pub(super) async fn lifetime(&self, path: &StorePath) -> Result<Lifetime> {
+        match self.client.path_facts(&self.cache, path.hash()).await? {
+            Some(facts) => Ok(facts.lifetime),
+            None => Err(CliError::Incomplete(format!("the cache has lost {path}"))),
+        }
+    }
+
+    pub(super) async fn remove(&self, path: &StorePath) -> Result<()> {
+        let request = RemoveRequest {
+            paths: vec![*path.hash()],
+            closure: false,
+            dry_run: false,
+            force: false,
+            quarantine: false,
+        };
+        self.client.remove(&self.cache, &request).await?;
+        Ok(())
+    }
+
+    /// Collects until a NAR is gone, since a transfer may still hold it. Returns the freed bytes.
+    pub(super) async fn collect(&self) -> Result<u64> {
+        let request = GcRequest {
+            full: true,
+            ..GcRequest::default()
+        };
+        let mut freed_bytes = 0;
+        let mut dropped_nars = 0;
+        until("the space to be freed", async || {
+            let reply = self.client.gc(&request).await?;
+            freed_bytes += reply.freed_bytes;
+            dropped_nars += reply.dropped_nars;
+            Ok(dropped_nars > 0 && reply.leased_packs == 0)
+        })
+        .await?;
+        Ok(freed_bytes)
     }
 
     /// Whether the node knows a source for each path. Downloads none.

@@ -22,6 +22,8 @@ pub(super) async fn serve(name: String) -> Result<()> {
         ("mesh.name", &name),
         ("mesh.listen", "127.0.0.1:0"),
         ("mesh.mdns", "false"),
+        // ci stores only what it fetches, so all copies go to bob.
+        ("mesh.copies", if name == "ci" { "own" } else { "some" }),
         // No Nix store is there.
         ("nix-store.root", &name),
         ("nix-store.share", "false"),

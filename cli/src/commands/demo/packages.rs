@@ -19,6 +19,7 @@ use crate::nix::{Closure, LocalPath};
 pub(super) struct Packages {
     pub(super) old: Closure,
     pub(super) new: Closure,
+    pub(super) library: StorePath,
 }
 
 impl Packages {
@@ -40,7 +41,16 @@ impl Packages {
         Ok(Packages {
             old: closure("app-1.0", app)?,
             new: closure("app-1.1", &[head, b"one more line\n", tail].concat())?,
+            library: library.info.path,
         })
+    }
+
+    /// The old version, and then the new one.
+    pub(super) fn apps(&self) -> impl Iterator<Item = &StorePath> {
+        let paths = self.old.paths.iter().chain(&self.new.paths);
+        paths
+            .map(|path| &path.info.path)
+            .filter(|path| **path != self.library)
     }
 }
 
