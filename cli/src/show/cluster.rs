@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::net::IpAddr;
 
 use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, LeaveReply, NodeId};
@@ -52,7 +53,12 @@ pub(crate) async fn show_port(ui: &Ui, client: &Client) {
         let (_, rest) = address.split_once("/tcp/")?;
         rest.split('/').next().map(str::to_owned)
     };
-    let ports: BTreeSet<String> = cluster.addresses.iter().filter_map(port).collect();
+    let ports: BTreeSet<String> = cluster
+        .addresses
+        .iter()
+        .filter(|address| !is_loopback(address))
+        .filter_map(port)
+        .collect();
     if let Some(taken) = cluster.taken_port {
         ui.note(format_args!(
             "TCP port {taken} was taken, so this node has chosen a free one, and keeps it"
@@ -64,6 +70,11 @@ pub(crate) async fn show_port(ui: &Ui, client: &Client) {
             Vec::from_iter(ports).join(", ")
         ));
     }
+}
+
+fn is_loopback(multiaddr: &str) -> bool {
+    let ip = multiaddr.split('/').nth(2).map(str::parse::<IpAddr>);
+    matches!(ip, Some(Ok(ip)) if ip.is_loopback())
 }
 
 /// A member in a message: its name for a person, and also its id in a log.

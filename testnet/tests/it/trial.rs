@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use testnet::netns::{Namespace, Netns};
 use testnet::node::TestNode;
-use testnet::program;
+use testnet::program::{self, Outcome};
 use testnet::sys::{NOBODY, dir_of_nobody, temp_dir};
 
-use crate::docs::{Page, example, repository};
+use crate::docs::example;
 
 /// A machine on which the default ports are free.
 fn machine() -> Netns {
@@ -28,49 +28,61 @@ fn port_for_members(node: &TestNode) -> u16 {
     })
 }
 
-#[test]
-fn the_readmes_trial_works_on_a_terminal_for_a_user_whom_nix_does_not_trust() {
+/// Pastes the trial on a terminal, as a user whom Nix does not trust. `folder` has the program.
+fn run_trial(machine: &Netns, folder: &str) -> Outcome {
     let dir = temp_dir();
     let home = dir_of_nobody(dir.path(), "home");
     let clone = dir.path().join("clone");
-    fs::create_dir_all(clone.join("target/debug")).unwrap();
-    fs::copy(program::attic_node(), clone.join("target/debug/attic-node")).unwrap();
+    fs::create_dir_all(clone.join(folder)).unwrap();
+    fs::copy(program::attic_node(), clone.join(folder).join("attic-node")).unwrap();
     let temp = home.join("tmp");
     fs::create_dir(&temp).unwrap();
     chown(&temp, Some(NOBODY), None).unwrap();
-
     let trial = example("../README.md", "Try it on one machine");
-    let prose = Page::read(&repository("README.md")).prose;
-    let clean_up = prose.split('`').find(|code| code.starts_with("kill "));
     let script = dir.path().join("trial");
-    let check = "cmp hello \"there$hello\"; echo the file has arrived";
-    let text = format!("cd {clone:?}\n{trial}{check}\n{}\n", clean_up.unwrap());
-    fs::write(&script, text).unwrap();
+    fs::write(&script, format!("cd {clone:?}\n{trial}")).unwrap();
 
-    // With job control, as in a person's shell, the nodes keep the terminal as their input.
-    for options in ["-em", "-e"] {
-        let machine = machine();
-        let mut shell = machine.command("setpriv");
-        shell.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]);
-        shell.args([
-            "--clear-groups",
-            "env",
-            "-i",
-            "PATH=/usr/bin:/bin",
-            "TERM=xterm",
-        ]);
-        shell.arg(format!("HOME={}", home.display()));
-        shell.arg(format!("TMPDIR={}", temp.display()));
-        shell.args(["bash", options]).arg(&script);
-        let outcome = program::run_on_terminal(&shell).succeeds();
-        assert!(!outcome.stdout.contains("[y/N]"), "{outcome}");
-        assert!(!outcome.stdout.contains("error"), "{outcome}");
+    let mut shell = machine.command("setpriv");
+    shell.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]);
+    shell.args([
+        "--clear-groups",
+        "env",
+        "-i",
+        "PATH=/usr/bin:/bin",
+        "TERM=xterm",
+    ]);
+    shell.arg(format!("HOME={}", home.display()));
+    shell.arg(format!("TMPDIR={}", temp.display()));
+    shell.args(["bash", "-m"]).arg(&script);
+    let outcome = program::run_on_terminal(&shell).succeeds();
+    assert_eq!(fs::read_dir(&temp).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(&home).unwrap().count(), 1);
+    outcome
+}
+
+#[test]
+fn the_readmes_trial_prints_the_file_without_a_warning_and_can_be_pasted_again() {
+    let machine = machine();
+    for folder in ["target/debug", "target/release"] {
+        let outcome = run_trial(&machine, folder);
+        for noise in ["[y/N]", "error", "warning", "WARN", "⚠", "firewall"] {
+            assert!(!outcome.stdout.contains(noise), "{outcome}");
+        }
         outcome
-            .prints("7746 was taken")
             .prints("from 'http://127.0.0.1:7752/main'")
-            .prints("the file has arrived");
-        assert_eq!(fs::read_dir(&temp).unwrap().count(), 0);
-        assert_eq!(fs::read_dir(&home).unwrap().count(), 1);
+            .prints("Hello from node a");
+    }
+}
+
+#[test]
+fn the_readmes_trial_ends_with_a_message_if_a_node_does_not_start() {
+    run_trial(&machine(), "elsewhere")
+        .prints("not found")
+        .prints("The trial has failed");
+    for port in [7751, 7752] {
+        let machine = machine();
+        let _taken = take_port(&machine, port);
+        run_trial(&machine, "target/debug").prints("The trial has failed");
     }
 }
 
