@@ -43,6 +43,10 @@ fn add_wrapped(line: &str, text: &mut String) {
 /// Adds the long help of a command and of its verbs. The global options stand only in the first.
 fn add_help(command: &Command, words: &str, text: &mut String) {
     let help = command.clone().render_long_help().to_string();
+    let help = help
+        .replace(HELP_OPTION, "")
+        .replace("Options:\n\n", "")
+        .replace("\n\n\n", "\n\n");
     let mut is_global = false;
     *text += &format!("\n## {words}\n\n```text\n");
     for line in help.lines() {
@@ -103,8 +107,10 @@ fn the_page_of_metrics_has_those_of_a_node() {
             rows.insert(name, format!("| `{name}` | {kind} | {} |\n", helps[name]));
         }
     }
+    rows.retain(|name, _| !helps.contains_key(format!("{name}_total").as_str()));
     let text = format!(
         "A node serves these at `/metrics`. [Monitoring](../operations/monitoring.md) shows how to scrape them.\n\n\
+         The counters that begin with `attic_node_mesh_` are also served as gauges without `_total`. Those are deprecated.\n\n\
          | name | type | meaning |\n|---|---|---|\n{}",
         rows.into_values().collect::<String>()
     );
@@ -127,4 +133,6 @@ fn the_page_of_errors_has_all_kinds() {
     check("errors.md", "Errors", &text);
 }
 
+/// Every verb has it.
+const HELP_OPTION: &str = "  -h, --help\n          Print help (see a summary with '-h')\n";
 const LINE_LEN_MAX: usize = 110;
