@@ -3,6 +3,7 @@
 #
 #   testnet/scripts/newer-nix.sh [SUITE...]      Debian suites to take nix-bin from. The default is
 #                                                $ATTIC_NODE_TEST_NIX_SUITES, or else trixie sid
+#   testnet/scripts/newer-nix.sh --newest        only the last of the default suites
 #
 # Result, per suite, below ${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-nix:
 #   <version>/bin/{nix,nix-store,…}   run that version with its own loader and libraries
@@ -15,8 +16,12 @@
 set -euo pipefail
 export LC_ALL=C
 
-suites=("$@")
-[ ${#suites[@]} -gt 0 ] || read -ra suites <<<"${ATTIC_NODE_TEST_NIX_SUITES:-trixie sid}"
+read -ra suites <<<"${ATTIC_NODE_TEST_NIX_SUITES:-trixie sid}"
+if [ "$*" = --newest ]; then
+  suites=("${suites[-1]}")
+elif [ $# -gt 0 ]; then
+  suites=("$@")
+fi
 for suite in "${suites[@]}"; do
   # It becomes the name of a link, and a word of a sources.list.
   if ! [[ $suite =~ ^[a-z][a-z-]*$ ]]; then echo "newer-nix: invalid suite: $suite" >&2; exit 2; fi
@@ -98,11 +103,13 @@ unpack() {
   rm -rf "${new:?}"/{usr/share,etc,var}
   loaders=("$new"/usr/lib/*/ld-linux*.so.*)
   [ -x "${loaders[0]}" ] && [ -x "$new/usr/bin/nix" ] || return 1
+  # The process is named after this link, and the hooks know Nix by that name.
+  ln -s "${loaders[0]##*/}" "${loaders[0]%/*}/nix"
   # Nix selects its command by the program name, and calls itself.
   cat >"$new/bin/nix" <<'WRAPPER'
 #!/bin/sh
 here=$(readlink -f -- "$0") && here=${here%/bin/*} || exit
-for loader in "$here"/usr/lib/*/ld-linux*.so.*; do :; done
+for loader in "$here"/usr/lib/*/nix; do :; done
 NIX_BIN_DIR=$here/bin
 export NIX_BIN_DIR
 exec "$loader" --argv0 "${0##*/}" --library-path "${loader%/*}" "$here/usr/bin/nix" "$@"
@@ -121,6 +128,7 @@ WRAPPER
 # --version` would, and a newer Nix adds a table to the machine's database when it opens it.
 version_of() {
   local output
+  compgen -G "$1/usr/lib/*/nix" >/dev/null || return
   output=$("$1/bin/nix" --version) && [[ $output =~ ^nix\ \(Nix\)\ ([0-9][0-9A-Za-z.+~-]*)$ ]] &&
     echo "${BASH_REMATCH[1]}"
 }

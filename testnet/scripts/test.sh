@@ -6,7 +6,7 @@
 # Run as root, or as a user who may use sudo: then the end-to-end tests (real Nix writing to
 # /nix/store, a small tmpfs) run as root, and nothing else does. Tests that lack root or another
 # tool are skipped, and the last line names what is missing. With ATTIC_NODE_TEST_STRICT set, that
-# fails the run.
+# fails the run. with-nix.sh chooses the Nix.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -35,15 +35,17 @@ end_phase() {
   SECONDS=0
 }
 
+with_nix=()
 if [ "$(id -u)" = 0 ] || sudo true; then
   testnet/scripts/prepare.sh "$scope"
-  [ "$scope" = everyday ] || testnet/scripts/newer-nix.sh
+  if [ "$scope" = long ]; then
+    testnet/scripts/newer-nix.sh
+  elif [ -z "${ATTIC_NODE_TEST_NIX:-}" ]; then
+    testnet/scripts/newer-nix.sh --newest
+  fi
+  with_nix=(testnet/scripts/with-nix.sh)
   # A server that cannot be installed is named at the end.
   testnet/scripts/garage.sh --no-build || true
-  if [ "$(id -u)" != 0 ]; then
-    host=$(rustc -vV | sed -n 's/^host: //p' | tr 'a-z-' 'A-Z_')
-    export "CARGO_TARGET_${host}_RUNNER=$PWD/testnet/scripts/as-root.sh"
-  fi
 fi
 # nextest runs the tests of all crates side by side, each in a process of its own.
 testnet/scripts/nextest.sh
@@ -99,8 +101,8 @@ while IFS=$'\t' read -r tests tool && [ -n "$tool" ]; do
 done <<<"$missing"
 
 status=0
-testnet/scripts/with-temp-dir.sh cargo nextest run "${crates[@]}" --profile "$profile" --filterset "$filter" \
-  --run-ignored all "${args[@]}" || status=$?
+testnet/scripts/with-temp-dir.sh "${with_nix[@]}" cargo nextest run "${crates[@]}" --profile "$profile" \
+  --filterset "$filter" --run-ignored all "${args[@]}" || status=$?
 echo "Times: $times, testing $SECONDS s."
 if [ -n "$left_out" ]; then
   echo "SKIPPED: the tests that need $left_out"
