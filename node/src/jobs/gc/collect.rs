@@ -196,7 +196,7 @@ impl Worker for UsePublisher {
     type Error = ExpireError;
 
     fn name(&self) -> &'static str {
-        "toucher"
+        "announcer of uses"
     }
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
