@@ -145,11 +145,12 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu qemu-user-static && cli/packaging/dist.sh
-      # `demo` starts its own program again, so the kernel has to call QEMU. The package registers it.
+      # `demo` starts its own program again, with an empty environment. So the kernel has to call QEMU,
+      # which the package arranges, and the libraries for aarch64 have to be where their loader looks.
       - name: Run each program
-        run: for program in target/dist/attic-node-*-linux*; do "$program" demo; done
-        env:
-          QEMU_LD_PREFIX: /usr/aarch64-linux-gnu
+        run: |
+          sudo ln -s /usr/aarch64-linux-gnu/lib/{ld-linux-aarch64,libc,libdl,libm,libpthread,librt,libutil}.so.* /lib
+          for program in target/dist/attic-node-*-linux*; do "$program" demo; done
       - run: gh release create "$GITHUB_REF_NAME" --generate-notes target/dist/*
         env:
           GH_TOKEN: ${{ github.token }}
