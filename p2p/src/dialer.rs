@@ -118,6 +118,8 @@ pub struct Dial {
     pub target: Target,
     /// Its addresses, without a trailing `/p2p`. Never empty.
     pub(crate) addresses: Vec<Multiaddr>,
+    /// Whether the user asked for it: in the configuration, or with a ticket that has yet to lead there.
+    pub(crate) is_requested: bool,
 }
 
 /// Keeps addresses and decides about attempts.
@@ -513,6 +515,8 @@ impl DialEntry {
         Dial {
             target: target.clone(),
             addresses: self.addresses.clone(),
+            is_requested: self.origin == Origin::Configured
+                || (self.origin == Origin::Ticket && self.lost.is_none()),
         }
     }
 

@@ -4,7 +4,7 @@
 //! port, which all machines behind a router have in common and only one of them can keep.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpStream;
 
-use crate::multiaddr::bare;
+use crate::multiaddr::{bare, is_public};
 use crate::transport::send_queue::SocketLimit;
 use crate::transport::tap::{Hook, Tap};
 
@@ -127,6 +127,21 @@ impl<T: AsyncWrite + Unpin> Hook<T> for AddressLoss {
     fn poll_failure(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         self.poll_unpin(cx)
     }
+}
+
+/// Whether a private address would be dialed from a public one. Such packets go to the hosting
+/// provider, which may take them for a scan. Only looks the route up, and sends nothing.
+pub(crate) fn leaks_to_provider(address: &Multiaddr) -> bool {
+    !is_public(address)
+        && socket_address(address)
+            .and_then(|remote| source_of_route(remote).ok())
+            .is_some_and(|source| is_public(&source.into()))
+}
+
+fn source_of_route(remote: SocketAddr) -> io::Result<IpAddr> {
+    let socket = Socket::new(Domain::for_address(remote), Type::DGRAM, None)?;
+    socket.connect(&remote.into())?;
+    Ok(UdpSocket::from(socket).local_addr()?.ip())
 }
 
 async fn connect(

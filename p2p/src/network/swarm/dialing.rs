@@ -17,6 +17,7 @@ use crate::network::error::DialError;
 use crate::network::swarm::peers::Peer;
 use crate::network::swarm::resolve::{is_named, resolve};
 use crate::network::swarm::{Attempt, Task};
+use crate::transport::tcp::leaks_to_provider;
 use crate::transport::upgrade::UpgradeError;
 
 impl Task<'_> {
@@ -24,7 +25,10 @@ impl Task<'_> {
     pub(super) fn dial_due(&mut self) {
         let now = Instant::now();
         let room = self.room_for_dials();
-        for dial in self.state.dialer.due(now, room) {
+        for mut dial in self.state.dialer.due(now, room) {
+            if !dial.is_requested {
+                dial.addresses.retain(|address| !leaks_to_provider(address));
+            }
             let attempt = Attempt {
                 node: dial.target.node(),
                 target: Some(dial.target),

@@ -66,6 +66,43 @@ fn an_open_ticket_names_the_public_member_among_many() {
     });
 }
 
+#[test]
+fn a_public_machine_dials_a_private_address_only_if_that_is_configured() {
+    const NO_MDNS: &str = "[mesh]\nmdns = false";
+    let mut cluster = Cluster::joined_with_config(2, NO_MDNS);
+    let listed = ip(&cluster, 1, "-4 -brief addr show eth0").stdout;
+    let private = listed
+        .split([' ', '/'])
+        .find(|word| word.starts_with("10."))
+        .unwrap();
+    cluster[1].stop();
+    cluster[0].stop();
+    ip(&cluster, 0, "addr add 203.0.113.7/32 dev eth0");
+    ip(
+        &cluster,
+        0,
+        &format!("route add {private} dev eth0 src 203.0.113.7"),
+    );
+    ip(&cluster, 1, "route add 203.0.113.7 dev eth0");
+    let listener = cluster[1]
+        .place()
+        .enter(|| TcpListener::bind("0.0.0.0:7746").unwrap());
+    listener.set_nonblocking(true).unwrap();
+
+    cluster[0].configure(&format!("{NO_MDNS}\n[log]\nlevel = \"debug\""));
+    cluster[0].start_again();
+    until("a dial to be skipped", || {
+        cluster[0].log().contains("no address is known")
+    });
+    assert!(listener.accept().is_err());
+
+    cluster[0].configure(&format!(
+        "{NO_MDNS}\nbootstrap = [\"/ip4/{private}/tcp/7746\"]"
+    ));
+    cluster[0].crash_and_restart();
+    until("a dial", || listener.accept().is_ok());
+}
+
 /// As on a VPN. The members that have stayed know no address at which the third one is.
 #[test]
 fn without_multicast_members_meet_again_after_all_restart_and_one_moves() {
