@@ -3,7 +3,6 @@
 use std::io;
 use std::path::PathBuf;
 
-use attic_node_core::S3Error;
 use attic_node_core::api::ErrorKind;
 use attic_node_core::api::advice::{Place, Shell};
 use attic_node_core::config::ConfigError;
@@ -438,17 +437,12 @@ fn start_hint(error: &StartError, shell: &Shell) -> Option<String> {
         {
             SERVICE_HINT
         }
-        StartError::S3(S3Error::File(FileError::Io { source, .. })) if is_denied(source) => {
-            "make the user that runs the node the owner of that file"
-        }
         StartError::File(FileError::Io { path, source, .. })
             if path.starts_with("/home") && is_denied(source) =>
         {
             "run as the owner of that directory; the service cannot use one below /home"
         }
-        StartError::File(error) | StartError::S3(S3Error::File(error)) => {
-            &data_file_hint(error, shell)?
-        }
+        StartError::File(error) => &data_file_hint(error, shell)?,
         StartError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => PORT_HINT,
         StartError::Cluster(error) if error.is_port_taken() => MESH_PORT_HINT,
         _ => return None,

@@ -27,6 +27,11 @@ pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<()> {
             let config = layers.config()?;
             warn_of_unknown_caches(ui, &config);
             warn_of_patterns(ui, &config);
+            if let Some(fault) = config.key_file_fault() {
+                ui.warn(format_args!(
+                    "the node cannot use the bucket until it can read its access key: {fault}"
+                ));
+            }
             match layers.file() {
                 Some(file) => ui.note(format_args!("✅ {} is valid", file.display())),
                 None => ui.note("✅ no configuration file; the defaults are valid"),

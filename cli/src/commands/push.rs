@@ -179,6 +179,9 @@ impl Push<'_> {
             (Some(PushWait::Copied), _) if awaits_any && is_with_team => {
                 ui.note("The paths are with the team.")
             }
+            (Some(PushWait::Durable), _) if awaits_any && not_durable.is_empty() => {
+                ui.note("The paths are in the bucket.")
+            }
             (None, Some(outlook)) => {
                 ui.note(format_args!("The paths are {outlook}. {HOW_TO_WAIT}"))
             }

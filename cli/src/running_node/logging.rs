@@ -100,9 +100,9 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider> {
 
 /// The log filter. Targets in [`QUIET`] stay quiet unless `level` names them.
 fn filter(level: &str) -> Result<EnvFilter, ParseError> {
-    // These libraries report routine work at the level `info`.
+    // libp2p reports routine work at the level `info`.
     let routine = if level.split(',').any(|part| part.trim() == "info") {
-        "libp2p=warn,aws_=warn,"
+        "libp2p=warn,"
     } else {
         ""
     };
@@ -111,8 +111,8 @@ fn filter(level: &str) -> Result<EnvFilter, ParseError> {
 }
 
 /// Gossipsub logs a warning with the full message for every message a slow peer does not accept.
-/// The span exporter logs every start and stop.
-const QUIET: &str = "libp2p_gossipsub=error,opentelemetry=warn,opentelemetry_sdk=warn";
+/// The span exporter logs every start and stop. AWS's SDK logs an access key's ID, and whole responses.
+const QUIET: &str = "libp2p_gossipsub=error,opentelemetry=warn,opentelemetry_sdk=warn,aws_=warn";
 
 #[cfg(test)]
 mod tests {

@@ -1,5 +1,6 @@
 //! Opens the configured bucket.
 
+use std::io;
 use std::sync::Arc;
 
 use attic_store::bucket::Bucket;
@@ -9,7 +10,7 @@ use thiserror::Error;
 use crate::config::S3Config;
 use crate::config::s3::options;
 use crate::sys::access_key;
-use crate::sys::file::FileError;
+use crate::sys::log::chain;
 
 /// A local error that prevents using the bucket.
 #[derive(Debug, Error)]
@@ -17,29 +18,38 @@ pub enum S3Error {
     /// The configuration is invalid.
     #[error("[s3] in the configuration")]
     Options(#[from] S3OptionsError),
-    /// The credentials are missing or incomplete.
+    /// A variable or a profile of AWS's tools is malformed.
     #[error("access key of the bucket")]
     Credentials(#[from] CredentialsError),
-    /// A credentials file cannot be read.
-    #[error("access key of the bucket")]
-    File(#[from] FileError),
 }
 
 /// Opens the bucket without sending a request. Blocks on the disk.
 pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), S3Error> {
-    let credentials = credentials(config)?;
-    credentials.check().await?;
+    let credentials = credentials(config).await?;
     let bucket = S3Bucket::new(options(config, credentials))?;
     let name = format!("s3://{}/{}", config.bucket, config.prefix);
     Ok((Arc::new(bucket), name))
 }
 
-fn credentials(config: &S3Config) -> Result<Credentials, FileError> {
+/// The bucket is down for as long as a key file cannot be read.
+async fn credentials(config: &S3Config) -> Result<Credentials, CredentialsError> {
     let Some((id, secret)) = config.key_files.clone() else {
-        return Ok(access_key::from_aws_settings(&config.region));
+        let credentials = access_key::from_aws_settings(&config.region);
+        credentials.check().await?;
+        return Ok(credentials);
     };
-    let read = move || access_key::read_files(&id, &secret);
-    // A bad file stops the start, with its own error.
-    read()?;
-    Ok(Credentials::read_with(read))
+    // The bucket's errors show only the root cause, so that has to name the file.
+    let credentials = Credentials::read_with(move || {
+        access_key::read_files(&id, &secret)
+            .map_err(|error| io::Error::other(format!("{}; {REMEDY}", chain(&error))))
+    });
+    if let Err(error) = credentials.check().await {
+        tracing::warn!(
+            cause = chain(&error),
+            "the bucket is not used until its access key can be read"
+        );
+    }
+    Ok(credentials)
 }
+
+const REMEDY: &str = "put the key there, owned by the node's user and with mode 600";

@@ -114,7 +114,8 @@ pub(super) fn uncollected(error: &BucketError) -> Failure {
 }
 
 pub(crate) fn no_bucket() -> Failure {
-    let message = "this node has no bucket configured: set s3.bucket";
+    let message =
+        "this node was started with no bucket configured: restart it once s3.bucket is set";
     Failure::new(ErrorKind::NoBucket, message)
 }
 

@@ -113,7 +113,31 @@ fn read_profiles(path: &Path) -> String {
     });
     // A comment in an older encoding does no harm.
     let text = decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
-    text.lines().map(|line| tidy_line(line) + "\n").collect()
+    tidy_profiles(&text)
+}
+
+/// The SDK takes any indented line for the rest of the setting above. As in AWS's command line, only a line that is
+/// indented further than that setting is one here. A part of a key is never continued.
+fn tidy_profiles(text: &str) -> String {
+    let mut tidied = String::new();
+    let mut setting_indent = None;
+    for line in text.lines() {
+        let indent = line.chars().take_while(|c| c.is_whitespace()).count();
+        let tidy = tidy_line(line.trim_start());
+        let is_key = [ID, SECRET, TOKEN]
+            .iter()
+            .any(|name| tidy.to_ascii_uppercase().starts_with(name));
+        let is_blank = tidy.is_empty() || tidy.starts_with(['#', ';']);
+        if !is_blank && setting_indent.is_some_and(|above| indent > above) {
+            tidied.push(' ');
+            tidied.push_str(line.trim_start());
+        } else if !is_blank {
+            setting_indent = (!is_key && !tidy.starts_with('[')).then_some(indent);
+            tidied.push_str(&tidy);
+        }
+        tidied.push('\n');
+    }
+    tidied
 }
 
 /// Unquotes the parts of keys. In other settings, such as a command, quotes have a meaning.
@@ -189,6 +213,30 @@ mod tests {
                 error.contains(fault) && !error.contains("sesame"),
                 "{error}"
             );
+        }
+    }
+
+    #[test]
+    fn only_a_line_that_is_indented_further_continues_a_setting() {
+        for (saved, wanted) in [
+            (
+                " [a]\n  x = 1\n\n  # c\n  y = 2\n",
+                "[a]\nx = 1\n\n\ny = 2\n",
+            ),
+            (
+                "[a]\nx = tool\n\t'a b'\n[b]\n",
+                "[a]\nx = tool\n 'a b'\n[b]\n",
+            ),
+            (
+                "  s3 =\n    aws_access_key_id = i\n  y = 2\n",
+                "s3 =\n aws_access_key_id = i\ny = 2\n",
+            ),
+            (
+                "aws_access_key_id = i\n  y = 2\n",
+                "aws_access_key_id = i\ny = 2\n",
+            ),
+        ] {
+            assert_eq!(tidy_profiles(saved), wanted);
         }
     }
 

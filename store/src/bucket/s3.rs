@@ -122,7 +122,12 @@ impl S3Bucket {
     where
         E: Error + ProvideErrorMetadata + 'static,
     {
-        failure::read(target, self.clock.ahead_seconds(), error)
+        failure::read(
+            target,
+            self.clock.ahead_seconds(),
+            &self.options.credentials,
+            error,
+        )
     }
 
     /// Sends a request, retrying as the policy allows. A put is repeated only after it was

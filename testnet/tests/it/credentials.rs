@@ -9,7 +9,7 @@ use testnet::http::serve_http;
 use testnet::netns::Netns;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
-use testnet::program::{self, soon};
+use testnet::program::{self, soon, until};
 use testnet::s3::S3Access;
 use testnet::sys::{temp_dir, write_private};
 
@@ -26,7 +26,7 @@ fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
     let url = format!("http://{server}/key");
 
     let config = without_key(access);
-    let mut node = TestNode::on_host(Netns::machine(), &config, &[(ENDPOINT, &url)]);
+    let node = TestNode::on_host(Netns::machine(), &config, &[(ENDPOINT, &url)]);
     node.run_ok(&["cluster", "init"]);
     soon("the first key to be refused", || {
         node.status().bucket?.failing_since
@@ -34,11 +34,71 @@ fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
     *current.lock().unwrap() = key(&access.secret, "2099-01-01T00:00:00Z");
     let path = NixClient::host().add_file("with-a-renewed-key", b"x");
     node.run_ok(&["push", "main", &path, "--wait=durable"]);
+}
 
-    node.stop();
-    program::run(node.up_command().env_remove(ENDPOINT))
-        .fails()
-        .prints("no credentials for S3");
+#[test]
+fn a_node_serves_without_its_key_and_uses_the_bucket_once_that_is_back_with_garage() {
+    let garage = Garage::start();
+    let S3Access { key_id, secret, .. } = garage.access();
+    let dir = temp_dir();
+    let text = format!(
+        "[default]\n  aws_access_key_id = {key_id}\n  aws_secret_access_key = {secret}\n  region = r\n"
+    );
+    let file = dir.path().join("key");
+    write_private(&file, &text);
+    let name = file.to_str().unwrap();
+    let variables = [
+        ("AWS_SHARED_CREDENTIALS_FILE", name),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+    ];
+    let [old, new] =
+        ["before", "after"].map(|name| NixClient::host().add_file(name, b"the key was lost"));
+    for key_files in [
+        format!("access-key-id-file = {name:?}\nsecret-access-key-file = {name:?}"),
+        String::new(),
+    ] {
+        let config = without_key(garage.access()) + &key_files;
+        let mut node = TestNode::on_host(Netns::machine(), &config, &variables);
+        node.run_ok(&["cluster", "init"]);
+        node.push_durably("main", &old);
+        fs::remove_file(&file).unwrap();
+        node.crash_and_restart();
+
+        node.push(&[&new]).succeeds();
+        NixClient::fresh(&node, "main")
+            .realise(&[&old, &new])
+            .succeeds();
+        until("status to name the file", || {
+            node.run_ok(&["status"]).stdout.contains(name)
+        });
+        if !key_files.is_empty() {
+            node.run_ok(&["config", "check"]).prints(name);
+        }
+
+        write_private(&file, &text);
+        node.run_ok(&["push", "main", &new, "--wait=durable"])
+            .prints("The paths are in the bucket");
+    }
+}
+
+#[test]
+fn swapped_key_files_show_the_secret_nowhere_with_garage() {
+    let garage = Garage::start();
+    let S3Access { key_id, secret, .. } = garage.access();
+    let swapped = S3Access {
+        key_id: secret.clone(),
+        secret: key_id.clone(),
+        ..garage.access().clone()
+    };
+    let node = TestNode::founding(&(swapped.config() + "[log]\nlevel = \"trace\""));
+    let check = node.run(&["s3", "check"]).fails().prints("[redacted]");
+    for text in [
+        check.to_string(),
+        node.run(&["status", "--json"]).to_string(),
+        node.log(),
+    ] {
+        assert!(!text.contains(secret), "{text}");
+    }
 }
 
 #[test]

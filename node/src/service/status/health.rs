@@ -349,7 +349,7 @@ fn bucket(status: &Status) -> Option<Problem> {
     let check = "Run `attic-node s3 check`. New paths wait on the nodes meanwhile.";
     if status.cluster.is_none() {
         let title = "The bucket is not used, because this node is in no cluster";
-        Some(Warning.of(title, "", "Run `attic-node cluster init`, or join one."))
+        Some(Warning.of(title, cause, "Run `attic-node cluster init`, or join one."))
     } else if bucket.is_other {
         let remedy = "Correct `[s3]`, and restart the node. To move to this bucket instead, run `sudo attic-node s3 adopt` on an administrator.";
         Some(Warning.of(

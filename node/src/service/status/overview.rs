@@ -389,7 +389,10 @@ fn known(services: &Services) -> Option<BucketView> {
         name: shared.map_or(name, |shared| shared.name.clone()),
         writes: cluster.is_some_and(|cluster| cluster.context.am_keeper()),
         reachable: shared.is_none_or(|shared| shared.is_reachable()),
-        last_error: health.last_error,
+        // Outside a cluster, no request shows a missing key.
+        last_error: health
+            .last_error
+            .or_else(|| services.local.config.key_file_fault()),
         failing_since: health.failing_since.map(seconds),
         objects: shared.map_or(0, |shared| shared.index().len()),
         damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),

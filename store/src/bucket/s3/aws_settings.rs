@@ -70,7 +70,7 @@ impl AwsSettings {
                     .build();
                 match profile.provide_credentials().await {
                     Ok(key) => checked(key, &origin),
-                    Err(SdkError::CredentialsNotLoaded(_)) => key_of_role(provider).await,
+                    Err(SdkError::CredentialsNotLoaded(_)) => key_of_role(provider, &origin).await,
                     Err(error @ SdkError::InvalidConfiguration(_)) => {
                         let cause = error.source().unwrap_or(&error);
                         let message = format!("{origin}: {cause}");
@@ -83,14 +83,19 @@ impl AwsSettings {
     }
 }
 
-async fn key_of_role(provider: &ProviderConfig) -> Result<Key, SdkError> {
+async fn key_of_role(provider: &ProviderConfig, profile: &str) -> Result<Key, SdkError> {
     let web_identity = WebIdentityTokenCredentialsProvider::builder().configure(provider);
     let container = EcsCredentialsProvider::builder().configure(provider);
     let instance = ImdsCredentialsProvider::builder().configure(provider);
     let roles = CredentialsProviderChain::first_try("WebIdentityToken", web_identity.build())
         .or_else("EcsContainer", container.build())
         .or_else("Ec2InstanceMetadata", instance.build());
-    checked(roles.provide_credentials().await?, "the machine's role")
+    match roles.provide_credentials().await {
+        Err(SdkError::CredentialsNotLoaded(_)) => Err(SdkError::not_loaded(format!(
+            "found none in key files, AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY, {profile}, or a role"
+        ))),
+        found => checked(found?, "the machine's role"),
+    }
 }
 
 /// Refuses a key that cannot stand in the headers of a request, where the SDK would panic.

@@ -1,5 +1,6 @@
 //! The access key of a bucket, which is read again when it expires or the server refuses it.
 
+use std::collections::VecDeque;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -17,6 +18,7 @@ use tokio::time::timeout;
 
 use super::aws_settings::{AwsSettings, checked};
 use super::connector;
+use crate::lock;
 
 /// A source of access keys, and the key in use, which clones share. `Debug` omits secrets.
 #[derive(Clone)]
@@ -24,6 +26,8 @@ pub struct Credentials {
     source: Arc<dyn Fn() -> future::ProvideCredentials<'static> + Send + Sync>,
     /// Locked while the source is asked, so that concurrent requests ask it once.
     current: Arc<Mutex<Option<CurrentKey>>>,
+    /// The last keys that have signed a request, newest first. A response may repeat them.
+    used: Arc<lock::Mutex<VecDeque<Key>>>,
 }
 
 struct CurrentKey {
@@ -36,16 +40,10 @@ struct CurrentKey {
     has_failed: bool,
 }
 
-/// No source of access keys is set up, or one is set up wrongly.
+/// A source of access keys cannot be read, or has something other than a key.
 #[derive(Debug, Error)]
-pub enum CredentialsError {
-    /// No source has a key.
-    #[error("{NO_CREDENTIALS}")]
-    Missing,
-    /// A source cannot be read, or has something other than a key.
-    #[error(transparent)]
-    Invalid(SdkError),
-}
+#[error(transparent)]
+pub struct CredentialsError(SdkError);
 
 impl Credentials {
     /// A fixed key. Surrounding white space is ignored.
@@ -92,16 +90,42 @@ impl Credentials {
         Credentials {
             source: Arc::new(source),
             current: Arc::default(),
+            used: Arc::new(lock::Mutex::new(VecDeque::new())),
         }
     }
 
-    /// Checks that a source is set up. One that fails just now passes, since it may recover.
+    /// Checks that no source is set up wrongly. A missing key passes, since it may yet come.
     pub async fn check(&self) -> Result<(), CredentialsError> {
         match self.key().await {
-            Err(SdkError::CredentialsNotLoaded(_)) => Err(CredentialsError::Missing),
-            Err(error @ SdkError::InvalidConfiguration(_)) => Err(CredentialsError::Invalid(error)),
+            Err(error @ SdkError::InvalidConfiguration(_)) => Err(CredentialsError(error)),
             Ok(_) | Err(_) => Ok(()),
         }
+    }
+
+    /// A server's message without the key. The ID goes too: it is the secret if the two are swapped.
+    pub(super) fn redact(&self, message: &str) -> String {
+        let mut message = message.to_owned();
+        for key in self.used.lock().iter() {
+            let token = key.session_token().unwrap_or_default();
+            for part in [key.secret_access_key(), key.access_key_id(), token] {
+                // A server splits the header at these characters, and may repeat one piece.
+                let pieces = [part].into_iter().chain(part.split(['/', ',', '=']));
+                for piece in pieces.filter(|piece| piece.len() >= REDACTED_LEN_MIN) {
+                    message = message.replace(piece, "[redacted]");
+                }
+            }
+        }
+        message
+    }
+
+    async fn key_for_request(&self) -> Result<Key, SdkError> {
+        let key = self.key().await?;
+        let mut used = self.used.lock();
+        if used.front() != Some(&key) {
+            used.push_front(key.clone());
+            used.truncate(USED_MAX);
+        }
+        Ok(key)
     }
 
     pub(super) async fn key(&self) -> Result<Key, SdkError> {
@@ -171,7 +195,7 @@ impl ProvideCredentials for Credentials {
     where
         Self: 'a,
     {
-        future::ProvideCredentials::new(self.key())
+        future::ProvideCredentials::new(self.key_for_request())
     }
 }
 
@@ -193,8 +217,9 @@ fn key(key_id: &str, secret: &str) -> Key {
     Key::new(key_id.trim(), secret.trim(), None, None, "attic-node")
 }
 
-pub(super) const NO_CREDENTIALS: &str = "no credentials for S3 from key files, AWS_ACCESS_KEY_ID \
-    with AWS_SECRET_ACCESS_KEY, an AWS profile or a role";
+const USED_MAX: usize = 4;
+/// A shorter text occurs in ordinary words.
+const REDACTED_LEN_MIN: usize = 5;
 const RENEW_BEFORE: Duration = Duration::from_secs(60);
 const SOURCE_TIME_MAX: Duration = Duration::from_secs(10);
 /// The least time between two looks for another key. Some servers refuse each missing object.

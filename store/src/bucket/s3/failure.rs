@@ -10,7 +10,7 @@ use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 
 use super::super::{BucketError, Operation};
-use super::credentials::NO_CREDENTIALS;
+use super::credentials::Credentials;
 use crate::clock_offset::ClockOffset;
 
 /// Request context for errors.
@@ -133,15 +133,16 @@ impl Failure {
 pub(super) fn read<E>(
     target: Target<'_>,
     ahead: Option<i64>,
+    credentials: &Credentials,
     error: SdkError<E, HttpResponse>,
 ) -> Failure
 where
     E: Error + ProvideErrorMetadata + 'static,
 {
+    if let Some(cause) = causes(&error).find_map(|cause| cause.downcast_ref()) {
+        return without_key(target, cause);
+    }
     match &error {
-        _ if causes(&error).any(|cause| cause.is::<CredentialsError>()) => {
-            Failure::NotSent(format!("{NO_CREDENTIALS}: {}", root_cause(&error)))
-        }
         SdkError::ConstructionFailure(_) => Failure::Permanent(other(target, root_cause(&error))),
         SdkError::TimeoutError(_) => Failure::Timeout("timed out".to_owned()),
         SdkError::DispatchFailure(failure) if failure.is_timeout() => {
@@ -154,10 +155,24 @@ where
             Failure::Broken(root_cause(&error))
         }
         _ => match error.raw_response() {
-            Some(response) => classify(target, ahead, &ErrorResponse::of(response, &error)),
+            Some(response) => classify(
+                target,
+                ahead,
+                &ErrorResponse::of(response, &error, credentials),
+            ),
             None => Failure::Broken(root_cause(&error)),
         },
     }
+}
+
+/// A server that hands out keys may answer the next attempt, but a file stays as it is for longer.
+fn without_key(target: Target<'_>, error: &CredentialsError) -> Failure {
+    let reason = format!("no credentials for S3: {}", root_cause(error));
+    if let CredentialsError::InvalidConfiguration(_) = error {
+        let bucket = target.bucket.to_owned();
+        return BucketError::Unreachable { bucket, reason }.into();
+    }
+    Failure::NotSent(reason)
 }
 
 /// An error response.
@@ -171,13 +186,17 @@ struct ErrorResponse {
 }
 
 impl ErrorResponse {
-    fn of<E: ProvideErrorMetadata>(response: &HttpResponse, error: &E) -> ErrorResponse {
+    fn of<E: ProvideErrorMetadata>(
+        response: &HttpResponse,
+        error: &E,
+        credentials: &Credentials,
+    ) -> ErrorResponse {
         let header = |name| response.headers().get(name).map(str::to_owned);
         let seconds = header("retry-after").and_then(|text| text.trim().parse().ok());
         ErrorResponse {
             status: response.status().as_u16(),
             code: sanitized(error.code().unwrap_or_default()),
-            message: sanitized(error.message().unwrap_or_default()),
+            message: sanitized(&credentials.redact(error.message().unwrap_or_default())),
             retry_after: seconds.map(Duration::from_secs),
             content_range: header("content-range"),
         }
