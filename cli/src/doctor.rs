@@ -31,6 +31,7 @@ mod machine;
 mod nix;
 mod overrides;
 pub(crate) mod path;
+mod priority;
 pub(crate) mod report;
 pub(crate) mod settings;
 mod shell;
@@ -59,6 +60,10 @@ pub(crate) fn examine(
     problems.extend(settings.iter().flat_map(nix::missing_hooks));
     if client.is_of_machine() {
         problems.extend(machine::service_problems());
+        if let Ok(settings) = settings {
+            let urls: Vec<&str> = settings.substituters().collect();
+            problems.extend(priority::asked_first(&urls, client.endpoint(), about));
+        }
     }
     if !caches.is_empty() {
         let with_urls = caches

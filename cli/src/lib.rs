@@ -128,7 +128,7 @@ pub fn main() -> ExitCode {
     }
     let runtime = chosen.and_then(|()| Runtime::new().map_err(CliError::Output));
     let ended = runtime.and_then(|runtime| {
-        let ended = runtime.block_on(commands::run(context, cli.verb));
+        let ended = runtime.block_on(commands::run(context.clone(), cli.verb));
         // Results of threads still reading files are no longer needed.
         runtime.shutdown_timeout(SHUTDOWN_MAX);
         ended
@@ -136,7 +136,7 @@ pub fn main() -> ExitCode {
     match ended {
         Err(error) if error.exit_code() != 0 => {
             let error = error.fit(ui.shell());
-            ui.fail(&error);
+            context.fail(&error);
             error.exit_code().into()
         }
         _ => ExitCode::SUCCESS,

@@ -214,13 +214,17 @@ impl Ui {
 
     /// Prints an error with its causes and its hint, if any.
     pub(crate) fn fail(&self, error: &CliError) {
+        self.fail_with_hint(error, error.hint(&self.shell));
+    }
+
+    pub(crate) fn fail_with_hint(&self, error: &CliError, hint: Option<String>) {
         let escape = if error.quotes_local_lines() {
             multiline
         } else {
             inline
         };
         self.labelled(RED, "error:", &escape(chain(error)));
-        if let Some(hint) = error.hint(&self.shell) {
+        if let Some(hint) = hint {
             self.hint(hint);
         }
         if matches!(error.of_client(), Some(ClientError::NotRunning(_))) {

@@ -28,7 +28,7 @@ pub use self::keys::{
     NixStoreConfig, OidcConfig, PullThroughConfig, PushConfig, S3Config, StoreConfig,
     UpstreamConfig,
 };
-pub use self::value::{UnixSocket, duration, path, size, size_cap};
+pub use self::value::{UnixSocket, duration, path, priority_in, size, size_cap};
 
 mod error;
 pub mod keys;

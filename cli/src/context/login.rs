@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use rustix::process::geteuid;
 
 use crate::args::login::LoginChoice;
-use crate::client::Client;
+use crate::client::{Client, ClientError};
 use crate::context::{Context, TOKEN_VARIABLE, token_in_environment};
 use crate::exit::{CliError, Result};
 use crate::logins::{Login, LoginName, Logins, StoredLogin};
@@ -46,6 +46,30 @@ impl Context {
             ca_file: self.args.ca_file.clone(),
         });
         self.take_login(&Logins::read(&dir)?.remove(&name)?)
+    }
+
+    /// Prints the error of a command. A user who has only a login needs no advice on starting a node.
+    pub(crate) fn fail(&self, error: &CliError) {
+        if matches!(error.of_client(), Some(ClientError::NotRunning(_)))
+            && self.ui.unused_login.is_none()
+            && let Some(name) = self.login_in_place_of_node()
+        {
+            let hint = format!(
+                "this command is for a node on this machine; to check that of your login, run `attic-node doctor {name}:`"
+            );
+            self.ui.fail_with_hint(error, Some(hint));
+        } else {
+            self.ui.fail(error);
+        }
+    }
+
+    fn login_in_place_of_node(&self) -> Option<LoginName> {
+        let names_node = self.args.data_dir.is_some() || self.args.config.is_some();
+        if names_node || self.config().ok()?.data_dir.exists() {
+            return None;
+        }
+        let logins = Logins::read(self.logins_dir.as_ref()?).ok()?;
+        logins.default.or(logins.logins.into_keys().next())
     }
 
     /// Below sudo, the invoking user's logins count where root has none of that name.

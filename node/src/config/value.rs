@@ -424,7 +424,7 @@ const HARMLESS_PARAMETERS: [&str; 19] = [
 ];
 
 /// The parameter `priority` of an upstream's URL.
-pub(crate) fn priority_in(url: &Url) -> Option<i32> {
+pub fn priority_in(url: &Url) -> Option<i32> {
     let (_, value) = url.query_pairs().find(|(name, _)| name == "priority")?;
     value.parse().ok()
 }

@@ -3,6 +3,7 @@
 use std::fs;
 
 use testnet::node::TestNode;
+use testnet::program;
 use testnet::sys::temp_dir;
 
 use crate::workstation::{Workstation, derivation};
@@ -83,6 +84,50 @@ fn the_verdict_is_what_nix_does_without_building() {
             "{output} after {changes:?}\n{verdict}\n{nix}"
         );
     }
+}
+
+#[test]
+fn a_cache_that_nix_asks_before_the_node_is_named_with_its_line() {
+    let node = TestNode::start();
+    let dir = temp_dir();
+    let file = dir.path().join("nix.conf");
+    let own = node.url("main");
+    // A dry run asks no substituter.
+    let other = "http://cache.invalid";
+    for (urls, remedy) in [
+        (format!("{other} {own}"), None),
+        (format!("{own} {other}?priority=30"), None),
+        (format!("file:///none?priority=1 {own}"), None),
+        (format!("{other}?priority=30 {own}"), Some("above 30")),
+        (format!("{own} {other}?priority=10"), Some("above 30")),
+        (format!("{own}?priority=50 {other}"), Some("below 40")),
+    ] {
+        fs::write(&file, format!("substituters = {urls}\n")).unwrap();
+        let mut doctor = node.cli().command(&["doctor", "--dry-run"]);
+        let outcome = program::run(
+            doctor
+                .env("NIX_USER_CONF_FILES", &file)
+                .env_remove("NIX_CONFIG"),
+        );
+        match remedy {
+            Some(remedy) => drop(outcome.prints(&format!("{remedy} in {}:1", file.display()))),
+            None => assert!(
+                !outcome.to_string().contains("before the node"),
+                "{outcome}"
+            ),
+        }
+    }
+}
+
+#[test]
+fn status_sends_a_user_with_only_a_login_to_doctor() {
+    let (_node, _, user) = office();
+    let status = user
+        .run("attic-node status")
+        .fails()
+        .prints("attic-node doctor work:");
+    assert!(!status.stderr.contains("attic-node up"), "{status}");
+    user.run_ok("attic-node doctor work:");
 }
 
 /// A flake with an output of each kind that Nix treats differently.

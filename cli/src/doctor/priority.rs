@@ -1,0 +1,77 @@
+//! Finds the substituters that Nix asks before the node, because of a `?priority=` in its settings.
+
+use attic_node_core::api::insight::Severity::Warning;
+use attic_node_core::api::insight::{About, Problem};
+use attic_node_core::config;
+use attic_node_core::nix_conf::assignments;
+use attic_node_core::sys::redact::redact_url;
+use reqwest::Url;
+
+use crate::client::Endpoint;
+
+/// Nix asks in the order of priority, the lowest first, and then in that of `urls`.
+pub(super) fn asked_first(urls: &[&str], endpoint: &Endpoint, about: &About) -> Vec<Problem> {
+    let own = urls.iter().enumerate().filter_map(|(place, url)| {
+        let mut caches = about.caches.iter().map(|cache| &cache.view);
+        let cache = caches.find(|cache| endpoint.is_url_of(&cache.name, url))?;
+        Some((priority_in(url).unwrap_or(cache.priority), place))
+    });
+    let Some((own_priority, own_place)) = own.min() else {
+        return Vec::new();
+    };
+    let own_url = urls[own_place];
+    let mut problems = Vec::new();
+    for (place, url) in urls.iter().enumerate() {
+        let priority = priority_in(url).unwrap_or(USUAL_PRIORITY);
+        if !is_remote(url) || (priority, place) >= (own_priority, own_place) {
+            continue;
+        }
+        let remedy = if priority_in(url).is_some() {
+            format!(
+                "Give it a priority above {own_priority} in {}",
+                line_of(url)
+            )
+        } else if priority_in(own_url).is_some() {
+            format!(
+                "Give the node a priority below {priority} in {}",
+                line_of(own_url)
+            )
+        } else {
+            // The cache's owner has chosen this order.
+            continue;
+        };
+        problems.push(Warning.of(
+            format!(
+                "Nix asks {} before the node, and takes none of its paths from members",
+                redact_url(url)
+            ),
+            format!("priority {priority}, and the node has {own_priority}"),
+            format!("{remedy}, and restart nix-daemon."),
+        ));
+    }
+    problems
+}
+
+fn priority_in(url: &str) -> Option<i32> {
+    config::priority_in(&Url::parse(url).ok()?)
+}
+
+/// A cache on this machine is nearer than any member.
+fn is_remote(url: &str) -> bool {
+    Url::parse(url).is_ok_and(|url| {
+        !matches!(
+            url.host_str(),
+            None | Some("localhost" | "127.0.0.1" | "[::1]")
+        )
+    })
+}
+
+fn line_of(url: &str) -> String {
+    let line = assignments(&["substituters", "binary-caches"])
+        .into_iter()
+        .rfind(|line| line.value.iter().any(|word| word == url));
+    line.map_or_else(|| "nix.conf".to_owned(), |line| line.place)
+}
+
+/// That of cache.nixos.org, assumed for all.
+const USUAL_PRIORITY: i32 = 40;
