@@ -22,7 +22,13 @@ pub(crate) fn suffix(text: Option<impl Into<String>>) -> String {
 
 /// Formats a duration in the largest unit that divides it: `30 days`.
 pub(crate) fn span(seconds: u64) -> String {
-    let units = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
+    let units = [
+        (31_557_600, "year"),
+        (2_630_016, "month"),
+        (86_400, "day"),
+        (3_600, "hour"),
+        (60, "minute"),
+    ];
     let divides = |(unit, _): &(u64, _)| seconds > 0 && seconds.is_multiple_of(*unit);
     match units.into_iter().find(divides) {
         Some((unit, noun)) => count(seconds / unit, noun),
@@ -62,6 +68,10 @@ mod tests {
         let seconds = ["0 seconds", "1 second", "90 seconds"];
         assert_eq!([0, 1, 90].map(span), seconds);
         assert_eq!([120, 5_400].map(span), ["2 minutes", "90 minutes"]);
+        for text in ["3 months", "25 months", "1 year", "365 days"] {
+            let parsed = attic_node_core::config::duration(text).unwrap();
+            assert_eq!(span(parsed.as_secs()), text);
+        }
         assert_eq!(span(7_200), "2 hours");
         assert_eq!([86_400, 2_592_000].map(span), ["1 day", "30 days"]);
     }
