@@ -40,9 +40,9 @@ pub(crate) enum CiVerb {
     /// Exits with 0 only if all that was built since `ci start` is in the cache or excluded. The rest
     /// stays queued for the next job.
     Finish {
-        /// Time limit for the pushes
-        #[arg(long, value_name = "TIME", default_value = "1h")]
-        timeout: Expiry,
+        /// Time limit for the pushes [default: 1h, or until the node has been down for 5m]
+        #[arg(long, value_name = "TIME")]
+        timeout: Option<Expiry>,
         /// Results to push although the job has not built them: the Action's input `paths`
         #[arg(long = "path", hide = true)]
         paths: Vec<PathBuf>,

@@ -2,7 +2,6 @@
 
 use std::future::pending;
 use std::os::unix::process::ExitStatusExt;
-use std::time::Duration;
 
 use attic_node_core::nix_store::holds::facts::Pusher;
 use tokio::process::Command;
@@ -18,7 +17,7 @@ use crate::nix::built::Mark;
 use crate::sending::{is_cache_private, note_nothing_built, observer};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::BatchPusher;
-use crate::unattended::run::Run;
+use crate::unattended::run::{PushLimits, Run};
 use crate::unattended::worker::push_forever;
 
 mod child;
@@ -95,7 +94,9 @@ async fn run_and_push(
             "this machine's service may push those builds to its own cache, which may be public",
         );
     }
-    let pushed = run.push_rest(ui, pusher, started, PUSH_MAX).await;
+    let pushed = run
+        .push_rest(ui, pusher, started, PushLimits::from_now(None))
+        .await;
     let pushed = pushed.and_then(|paths| {
         queued?;
         if paths == 0 && !has_missed && status.success() && !run.has_seen_any() {
@@ -138,5 +139,4 @@ fn warn_of_unseen(ui: &Ui, run: &Run, store: &LocalStore, mark: Mark) -> bool {
     true
 }
 
-const PUSH_MAX: Duration = Duration::from_secs(60 * 60);
 const NAMED_MAX: usize = 10;

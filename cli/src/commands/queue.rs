@@ -83,6 +83,7 @@ async fn push_last(context: &Context, queue: &Queue, pusher: &mut BatchPusher<'_
     }
     let patience = Patience {
         waits: false,
+        outage_max: Duration::ZERO,
         retries_since: 0,
     };
     push_queued(&context.ui, queue, pusher, patience)
@@ -151,6 +152,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let cache = &args.run.cache;
     let patience = Patience {
         waits: args.wait.is_some(),
+        outage_max: Duration::MAX,
         retries_since: 0,
     };
     let Some(wait) = args.wait else {

@@ -18,7 +18,7 @@ use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_store::StorePath;
 use tokio::time::timeout;
@@ -46,6 +46,23 @@ pub(crate) struct Run {
 /// Shows that a command works on a run.
 pub(crate) struct Owner {
     _lock: File,
+}
+
+/// When the last pushes of a run are given up.
+#[derive(Clone, Copy)]
+pub(crate) struct PushLimits {
+    pub(crate) deadline: Instant,
+    outage_max: Duration,
+}
+
+impl PushLimits {
+    /// A `timeout` that the user has given is also spent on a node that is down.
+    pub(crate) fn from_now(timeout: Option<Duration>) -> PushLimits {
+        PushLimits {
+            deadline: Instant::now() + timeout.unwrap_or(Duration::from_secs(60 * 60)),
+            outage_max: timeout.unwrap_or(Duration::from_secs(5 * 60)),
+        }
+    }
 }
 
 impl Run {
@@ -233,8 +250,9 @@ impl Run {
         ui: &Ui,
         pusher: &mut BatchPusher<'_>,
         started: u64,
-        limit: Duration,
+        limits: PushLimits,
     ) -> Result<u64> {
+        let limit = limits.deadline.saturating_duration_since(Instant::now());
         let seen = self.seen.read()?;
         let reservations = pusher.judge.reservations.clone();
         let is_reserved = |path: &StorePath| {
@@ -253,6 +271,7 @@ impl Run {
         if queued.len() > 0 {
             let patience = Patience {
                 waits: !own.is_empty(),
+                outage_max: limits.outage_max,
                 retries_since: started,
             };
             pushed = interruptible(async {

@@ -1,7 +1,7 @@
 //! Pushes the paths of a queue.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_node_core::push_queue::dropped::DropCause;
 use attic_store::store_path::StorePath;
@@ -90,6 +90,8 @@ fn until_due(backlog: &Backlog) -> Option<Duration> {
 pub(crate) struct Patience {
     /// Whether to wait for a node that is unavailable.
     pub(crate) waits: bool,
+    /// How long it may be down without a break.
+    pub(crate) outage_max: Duration,
     /// Paths that were queued before this time get a single attempt.
     pub(crate) retries_since: u64,
 }
@@ -115,6 +117,7 @@ pub(crate) async fn push_queued(
     let mut wanted: BTreeSet<StorePath> = locked.backlog.entries().keys().cloned().collect();
     let mut gone = 0;
     let mut excluded = 0;
+    let mut down_since = None;
     loop {
         let (open, failed) = remaining(&locked.backlog, &wanted, patience);
         if !open {
@@ -138,8 +141,19 @@ pub(crate) async fn push_queued(
                 // References that failed are now queued too.
                 wanted.extend(unsent.failed.iter().map(|(path, _)| path.clone()));
             }
+            down_since = match &outcome {
+                // A node that postpones a push has answered.
+                Outcome::Unavailable(CliError::Postponed(_))
+                | Outcome::Pushed(_)
+                | Outcome::Retry => None,
+                Outcome::Unavailable(_) => down_since.or(Some(Instant::now())),
+            };
+            // A long upload may break twice, although the node was up in between.
+            let is_dead = down_since
+                .is_some_and(|since: Instant| since.elapsed() >= patience.outage_max)
+                && pusher.check_cache().await.is_err();
             match outcome {
-                Outcome::Unavailable(error) if !patience.waits => {
+                Outcome::Unavailable(error) if !patience.waits || is_dead => {
                     locked.backlog.put_back(batch);
                     save(locked).await?;
                     return Err(error);

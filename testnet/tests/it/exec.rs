@@ -189,3 +189,26 @@ fn a_command_that_builds_nothing_is_told_how_to_push_its_result() {
         .run_ok("attic-node exec work:main -- true")
         .prints("attic-node push work:main ./result");
 }
+
+mod long {
+    use super::{TestNode, build, program};
+
+    #[test]
+    fn a_dead_node_is_given_up_before_the_time_limit() {
+        let node = TestNode::start();
+        let script = format!(
+            "unset LD_PRELOAD; kill -KILL {}; {}",
+            node.pid().as_raw_nonzero(),
+            build("dead")
+        );
+        let mut exec = node
+            .cli()
+            .command(&["exec", "main", "--", "sh", "-c", &script]);
+        // The fast clock starts in the past, or the build would seem to be of an earlier run.
+        exec.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");
+        let ran = program::run(exec.env("FAKETIME", "-1d x15"))
+            .fails()
+            .prints("still queued");
+        assert!(!ran.stderr.contains("not all pushed within"), "{ran}");
+    }
+}

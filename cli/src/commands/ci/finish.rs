@@ -19,10 +19,16 @@ use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::unattended::job::Job;
 use crate::unattended::job::dir::JobDir;
+use crate::unattended::run::PushLimits;
 use crate::unattended::runner::Identity;
 use crate::unattended::unhooked::Unhooked;
 
-pub(super) async fn run(ui: &Ui, dir: &JobDir, limit: Expiry, results: &[PathBuf]) -> Result<()> {
+pub(super) async fn run(
+    ui: &Ui,
+    dir: &JobDir,
+    limit: Option<Expiry>,
+    results: &[PathBuf],
+) -> Result<()> {
     let identity = Identity::find();
     let job = match dir.job()? {
         Some(job) if identity.may_finish(&job.identity) => job,
@@ -33,18 +39,18 @@ pub(super) async fn run(ui: &Ui, dir: &JobDir, limit: Expiry, results: &[PathBuf
             "another `ci` command is at work on this job".to_owned(),
         ));
     };
-    let deadline = Instant::now() + Duration::from_secs(limit.seconds());
+    let limits = PushLimits::from_now(limit.map(|limit| Duration::from_secs(limit.seconds())));
     job.pusher().stop().await;
     let mut pushed = Ok(0);
     if !job.is_read_only {
         let queued = queue_results(&job, results);
-        pushed = push_rest(ui, &job, deadline)
+        pushed = push_rest(ui, &job, limits)
             .await
             .and_then(|paths| queued.map(|()| paths));
     }
     // Nix stops asking the node before the node stops answering.
     let restored = settings::remove(ui, &job);
-    let left = hand_over(ui, &job, deadline).await;
+    let left = hand_over(ui, &job, limits.deadline).await;
     let pushed = pushed.and_then(|paths| left.map(|()| paths));
     let failure = pushed.as_ref().err().map(|error| chain(error));
     dir.set_failure(&job.identity, failure.as_deref())?;
@@ -103,7 +109,7 @@ fn queue_results(job: &Job, results: &[PathBuf]) -> Result<()> {
 }
 
 /// Returns the number of paths that the job has built.
-async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
+async fn push_rest(ui: &Ui, job: &Job, limits: PushLimits) -> Result<u64> {
     if job.url.is_none() {
         return Err(CliError::Incomplete(
             "`ci start` has not run to its end".to_owned(),
@@ -130,8 +136,7 @@ async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
         ui.warn(error);
     }
     let started = job.mark.map_or(0, |mark| mark.time);
-    let limit = deadline.saturating_duration_since(Instant::now());
-    run.push_rest(ui, &mut pusher, started, limit).await
+    run.push_rest(ui, &mut pusher, started, limits).await
 }
 
 /// Has the job's node leave. It is about to be deleted, so its paths count only once a member has them.
