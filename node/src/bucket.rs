@@ -24,6 +24,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::bucket::damage::Damage;
@@ -204,6 +205,15 @@ impl SharedBucket {
     pub(crate) fn note_incomplete(&self, manifest: ManifestId, missing: ChunkId) {
         let now = Instant::now();
         self.incomplete.lock().keep(manifest, missing, 1, now);
+    }
+
+    /// Whether the bucket is reachable and has the NAR. Waits up to `deadline` for the index.
+    pub(crate) async fn can_deliver(
+        self: &Arc<Self>,
+        manifest: ManifestId,
+        deadline: Duration,
+    ) -> bool {
+        self.is_reachable() && timeout(deadline, self.has_after_refresh(manifest)).await == Ok(true)
     }
 
     /// Like `has`, but refreshes the index on a miss.

@@ -52,7 +52,7 @@ pub(crate) struct Resolver {
 pub(crate) struct ClusterSources {
     pub(crate) view: DirectoryView,
     pub(crate) peers: Arc<PeerSource>,
-    pub(crate) bucket: Option<Arc<BucketSource>>,
+    pub(crate) bucket: Arc<BucketSource>,
     pub(crate) nix_stores: Arc<NixStores>,
     pub(crate) far_members: FarMembers,
 }
@@ -133,12 +133,7 @@ impl Resolver {
                 head_start.unwrap_or(NO_DELAY),
                 true,
             ));
-            sources.extend(
-                cluster
-                    .bucket
-                    .clone()
-                    .map(|bucket| ranked(bucket, LAN_DELAY, true)),
-            );
+            sources.push(ranked(cluster.bucket.clone(), LAN_DELAY, true));
             let place = if head_start.is_some() {
                 before_peers
             } else {

@@ -5,7 +5,7 @@
 //! | [`samples`] | in memory | as this node made them |
 //! | [`own_store`] | in Nix's database | after the path is hashed |
 //! | [`peers`] | in the cluster's directory, or by a query | chunk by chunk, by a signed manifest |
-//! | [`bucket`] | in the directory and the bucket's index | like those of peers |
+//! | [`bucket`] | in the directory and the bucket's index, here or at a member | like those of peers |
 //! | [`nix_stores`] | by the filters of the members' Nix stores | not before the NAR is verified |
 //! | [`upstream`] | by a request to each upstream cache | as far as the upstream's signature |
 //!

@@ -3,18 +3,19 @@
 //! Frames are checked against the manifest before they are passed on, so damage causes a read of
 //! another copy rather than a ban. Nearby chunks in a pack are read with one request.
 
-use crate::sys::recent::recent;
-
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::{ChunkRange, Have, Layout, Object, SectionSet};
+use attic_p2p::provider::LocalCopy;
+use attic_p2p::wire::{ChunkRange, Have, Layout, Object, Priority, SectionSet};
 use attic_store::bucket::pack::BucketPlace;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::bucket::runs::{Run, runs};
@@ -24,7 +25,7 @@ use crate::exchange::link::{
     Call, Listener, MEMORY_UNIT, ReceivedFrame, Request, ResponseBody, matches_entry,
 };
 use crate::sys::log::chain;
-use crate::sys::recent::Recent;
+use crate::sys::recent::{Recent, recent};
 use crate::sys::task::{joined, spawn};
 
 /// The bucket's pseudo node id. No node has this key.
@@ -73,6 +74,40 @@ impl BucketChunks {
             }
         });
         Call::of_task(call, task.abort_handle())
+    }
+
+    /// What the bucket has of a NAR. `None` also if it fails.
+    pub(crate) async fn copy_of(&self, object: Object) -> Option<LocalCopy> {
+        let located = self.locate(object).await.ok()??;
+        Some(LocalCopy {
+            layout: Arc::new(Layout::of(&located.manifest).ok()?),
+            have: located.have.clone(),
+            manifest: located.encoded.clone(),
+        })
+    }
+
+    /// The frames of `chunks`, up to the first that cannot be read.
+    pub(crate) async fn frames(self: &Arc<Self>, object: Object, chunks: Range<u32>) -> Vec<Bytes> {
+        let request = Request::Chunks {
+            object,
+            ranges: vec![ChunkRange {
+                first: chunks.start,
+                count: chunks.end - chunks.start,
+            }],
+            priority: Priority::Client,
+            deadline: Duration::MAX,
+            base: None,
+        };
+        let (listener, mut responses) = mpsc::channel(1);
+        let _call = self.send(request, &listener);
+        drop(listener);
+        let mut frames = BTreeMap::new();
+        while let Some(response) = responses.recv().await {
+            if let ResponseBody::Chunk { chunk, bytes } = response.body {
+                frames.insert(chunk, bytes.bytes.clone());
+            }
+        }
+        chunks.map_while(|chunk| frames.remove(&chunk)).collect()
     }
 
     async fn answer(self: &Arc<Self>, request: Request, to: &Caller) -> Result<(), ReadError> {

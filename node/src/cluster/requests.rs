@@ -2,6 +2,7 @@
 
 pub(crate) mod bases;
 pub(crate) mod blobs;
+pub(crate) mod bucket_delegate;
 pub(crate) mod claims;
 pub(crate) mod countersign;
 pub(crate) mod finder;

@@ -1,8 +1,8 @@
 //! Sends the chunks that peers request.
 //!
 //! One task owns the [`Provider`], which schedules the responses. Streams exchange frames with that
-//! task; lookups and reads run on blocking threads. Stored NARs are read ahead in large runs, and
-//! those that are being downloaded chunk by chunk.
+//! task; lookups and reads run on blocking threads. NARs of the store and the bucket are read ahead in
+//! large runs, and those that are being downloaded chunk by chunk.
 //!
 //! Memory per peer is limited to [`QUEUE_MAX`] short frames plus the provider's allowance of unsent
 //! data. A peer that does not read its answers loses its stream. No frames are accepted while
@@ -29,11 +29,12 @@ use crate::cluster::directory::provenance::{Access, Permission};
 use crate::download::Downloads;
 use crate::download::spec::Key;
 use crate::exchange::Exchange;
-use crate::provider::chunks::reads::{Done, OpenNar, ReadAhead, look_up, plain_chunk};
+use crate::provider::bucket::BucketProvider;
+use crate::provider::chunks::reads::{Done, OpenNar, ReadAhead, look_up, on_thread, plain_chunk};
 use crate::provider::chunks::stream::{Incoming, StreamId, StreamParts};
 use crate::provider::deltas::DeltaEncoder;
 use crate::sys::clock::until_next_second;
-use crate::sys::task::{Tasks, blocking, joined, spawn};
+use crate::sys::task::{Tasks, joined, spawn};
 
 mod reads;
 mod stream;
@@ -42,6 +43,7 @@ pub(crate) struct ChunkProviderParts {
     pub(crate) cluster: ClusterId,
     pub(crate) store: Store,
     pub(crate) downloads: Arc<Downloads>,
+    pub(crate) bucket: Option<Arc<BucketProvider>>,
     /// Used to ban peers that violate the protocol.
     pub(crate) exchange: Exchange,
     pub(crate) permission: Arc<dyn Permission>,
@@ -232,12 +234,23 @@ impl Server {
         let store = self.parts.store.clone();
         let downloads = Arc::clone(&self.parts.downloads);
         let permission = Arc::clone(&self.parts.permission);
-        self.work(move || {
-            let found = match permission.access(peer, &object) {
-                Access::Nothing => return Done::Refused(task),
-                Access::Downloading => None,
-                Access::Everything => look_up(&store, &object, known),
+        let bucket = self.parts.bucket.clone();
+        let threads = Arc::clone(&self.threads);
+        self.tasks.spawn(async move {
+            let open = known.clone();
+            let stored = on_thread(&threads, move || match permission.access(peer, &object) {
+                Access::Nothing => None,
+                Access::Downloading => Some(None),
+                Access::Everything => Some(look_up(&store, &object, open)),
+            });
+            let Some(mut found) = stored.await else {
+                return Done::Refused(task);
             };
+            if found.is_none()
+                && let Some(source) = bucket.and_then(|bucket| bucket.source_of(object))
+            {
+                found = OpenNar::in_bucket(source, object, known).await;
+            }
             let download = downloads.find(&Key::of_object(&object));
             if let Some(download) = &download {
                 download.add_requester(peer);
@@ -257,7 +270,9 @@ impl Server {
             self.finish_read(task, bytes);
         } else if let Some(run) = self.ahead.request(task, object, chunk, nar) {
             let nar = nar.clone();
-            self.work(move || Done::Run(nar.read(run)));
+            let threads = Arc::clone(&self.threads);
+            self.tasks
+                .spawn(async move { Done::Run(nar.read(run, &threads).await) });
         }
     }
 
@@ -275,16 +290,6 @@ impl Server {
                 Ok(Some(bytes)) => Done::Encoded(Event::Delta { task, bytes }),
                 Ok(None) | Err(_) => Done::Encoded(Event::Read { task, bytes }),
             }
-        });
-    }
-
-    /// Does something on a blocking thread, when one is free.
-    fn work(&mut self, work: impl FnOnce() -> Done + Send + 'static) {
-        let threads = Arc::clone(&self.threads);
-        self.tasks.spawn(async move {
-            // The semaphore is never closed.
-            let _thread = threads.acquire_owned().await;
-            blocking(work).await
         });
     }
 

@@ -46,6 +46,7 @@ use crate::jobs::copies::repair::Repair;
 use crate::jobs::member;
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::Local;
+use crate::provider::bucket::BucketProvider;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
 use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::{NixStoreProvider, OfferAnnouncer};
@@ -98,6 +99,7 @@ pub(crate) struct Cluster {
 
 pub(crate) struct Providers {
     chunks: ChunkProvider,
+    pub(crate) bucket: Option<Arc<BucketProvider>>,
     pub(crate) nix_store: Arc<NixStoreProvider>,
     pub(crate) upstream: UpstreamProvider,
 }
@@ -143,12 +145,22 @@ impl Cluster {
         let paths = &sources.peers.paths;
         let signings = Arc::<Signings>::default();
         let deltas = DeltaEncoder::new(Arc::new(context.clone()));
+        let bucket_provider = bucket.clone().map(|bucket| {
+            BucketProvider::new(
+                bucket,
+                &exchange,
+                Arc::clone(&paths.finder),
+                Arc::clone(&paths.provenance),
+            )
+        });
         let providers = Providers {
+            bucket: bucket_provider.clone(),
             chunks: ChunkProvider::start(ChunkProviderParts {
                 cluster: id,
                 store: local.store.clone(),
                 downloads: Arc::clone(&resolver.downloads),
                 exchange: exchange.clone(),
+                bucket: bucket_provider,
                 permission: paths.provenance.clone(),
                 deltas: Arc::clone(&deltas),
                 gained: progress,
@@ -417,11 +429,10 @@ fn sources(
         chunks,
         provenance,
     });
-    let bucket = bucket.map(|bucket| BucketSource {
+    let bucket = Arc::new(BucketSource {
         bucket,
         finder: Arc::clone(finder),
         paths: Arc::clone(&paths),
-        deadline: local.config.cluster.deadline,
     });
     let nix_stores = NixStores::start(
         local.clone(),
@@ -435,7 +446,7 @@ fn sources(
     let sources = ClusterSources {
         view: context.view.clone(),
         peers: Arc::new(PeerSource { finder, paths }),
-        bucket: bucket.map(Arc::new),
+        bucket,
         nix_stores,
         far_members: FarMembers {
             context: context.clone(),

@@ -9,26 +9,27 @@
 //!
 //! The bucket has no transfer of its own. It joins that of the peers as one more holder,
 //! [`BUCKET`](crate::bucket::chunks::BUCKET), which answers the same requests from its packs.
+//!
+//! A node that has no bucket, or cannot reach it, asks a [delegate](crate::cluster::requests::bucket_delegate). It
+//! does so only for an announced path, so a plain miss costs no request.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use attic_p2p::record::PathRecord;
 use attic_store::StorePathHash;
-use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
 use crate::caches::Cache;
 use crate::cluster::requests::finder::Finder;
+use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;
 use crate::source::{Lookup, NarQuery, SearchScope, Source};
 
 pub(crate) struct BucketSource {
-    pub(crate) bucket: Arc<SharedBucket>,
+    pub(crate) bucket: Option<Arc<SharedBucket>>,
     pub(crate) finder: Arc<Finder>,
     pub(crate) paths: Arc<ClusterPaths>,
-    pub(crate) deadline: Duration,
 }
 
 impl Source for BucketSource {
@@ -55,12 +56,18 @@ impl Source for BucketSource {
 
 impl BucketSource {
     async fn if_in_bucket(&self, record: Arc<PathRecord>) -> Option<Arc<PathRecord>> {
-        let has = || {
-            timeout(
-                self.deadline,
-                self.bucket.has_after_refresh(record.manifest),
-            )
+        let Finder {
+            context, deadline, ..
+        } = &*self.finder;
+        let is_there = match &self.bucket {
+            Some(bucket) if bucket.is_reachable() => {
+                bucket.can_deliver(record.manifest, *deadline).await
+            }
+            Some(_) | None => context
+                .bucket_delegate(&AnnouncedNar::of(&record))
+                .await
+                .is_some(),
         };
-        (self.bucket.is_reachable() && has().await == Ok(true)).then_some(record)
+        is_there.then_some(record)
     }
 }

@@ -37,6 +37,7 @@ use crate::source::RemotePath;
 use crate::tests::member::Member;
 use crate::tests::world::{Fetcher, available, noise, until};
 
+mod delegated;
 mod emptied;
 mod lost_packs;
 mod news;

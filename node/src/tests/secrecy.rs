@@ -24,7 +24,8 @@ use crate::caches::nar_file::NarFile;
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{
-    AttachmentRequest, KeepRequest, Pull, PushedBy, Query, Reply, SecretText, SignRequest,
+    AttachmentRequest, FromBucket, KeepRequest, Pull, PushedBy, Query, Reply, SecretText,
+    SignRequest,
 };
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::Server;
@@ -420,6 +421,11 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             cache,
             builds: keep(false).builds,
         },
+        Query::FromBucket(FromBucket {
+            cache,
+            nar,
+            manifest: secret.nar.manifest,
+        }),
         Query::Keep(keep(false)),
         Query::Keep(keep(true)),
         Query::KeepAttachments(AttachmentRequest {

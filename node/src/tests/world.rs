@@ -107,6 +107,7 @@ impl Peer {
         };
         let provider = ChunkProvider::start(ChunkProviderParts {
             cluster: CLUSTER,
+            bucket: None,
             store: store.clone(),
             downloads: Arc::clone(&fetcher.downloads),
             exchange: exchange.clone(),

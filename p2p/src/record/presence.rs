@@ -97,11 +97,14 @@ impl Abilities {
     /// It tells members which of their paths are private.
     pub const TELLS_PRIVATE: Abilities = Abilities(1 << 6);
 
-    /// It has no bucket, whatever its role. Unlike the others, this bit follows its configuration.
+    /// It has no bucket, whatever its role. This bit follows its configuration.
     pub const NO_BUCKET: Abilities = Abilities(1 << 7);
 
     /// It grants no signing key to a member that is to have none.
     pub const WITHHOLDS_KEYS: Abilities = Abilities(1 << 8);
+
+    /// It reads its bucket for other members. This bit follows its configuration too.
+    pub const SHARES_BUCKET: Abilities = Abilities(1 << 9);
 
     /// The abilities of this program.
     pub const CURRENT: Abilities = Abilities(

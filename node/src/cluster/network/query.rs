@@ -8,7 +8,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::builds::claims::Report;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::copies::Answer;
-use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::network::is_node_address;
 use attic_p2p::record::{Frontier, PathRecord};
@@ -91,6 +91,15 @@ pub(crate) enum Query {
     /// Asks a keeper which of these builds it finds whole in the bucket. At most [`HASHES_MAX`]. Older
     /// versions do not answer.
     InBucket { cache: CacheId, builds: Vec<Build> },
+    /// Asks a peer with that ability to answer requests for a NAR's chunks from its bucket.
+    FromBucket(FromBucket),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FromBucket {
+    pub(crate) cache: CacheId,
+    pub(crate) nar: NarHash,
+    pub(crate) manifest: ManifestId,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,6 +168,8 @@ pub(crate) enum Reply {
     Verdict(String),
     /// The paths of those builds.
     InBucket(Vec<StorePathHash>),
+    /// Whether the peer will.
+    FromBucket(bool),
 }
 
 /// What a peer knows of the private caches that the sender of a query may read.
@@ -537,7 +548,13 @@ mod tests {
             cache,
             builds: keep.builds.clone(),
         };
+        let from_bucket = Query::FromBucket(FromBucket {
+            cache,
+            nar: NarHash::from_bytes([3; 32]),
+            manifest: ManifestId::from_bytes([3; 32]),
+        });
         for (query, golden) in [
+            (from_bucket, format!("19{one}{three}{three}")),
             (in_bucket, format!("18{one}01{two}{}", &three[..16])),
             (Query::Blob { cache, key: ab() }, format!("0c{one}026162")),
             (Query::Store(StoreQuery::Changed), "0d00".into()),
@@ -598,6 +615,7 @@ mod tests {
             (Reply::Redeem(Ok(true)), "100001"),
             (Reply::IsLeaving(true), "1101"),
             (Reply::Keep(vec![Answer::Promised]), "130100"),
+            (Reply::FromBucket(true), "1701"),
             (Reply::InBucket(vec![hash]), &format!("1601{two}")),
         ] {
             assert_eq!(HEXLOWER.encode(&reply.encode()), golden, "{reply:?}");

@@ -15,8 +15,8 @@ use crate::api::health::HealthVerdict;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{
-    AttachmentRequest, KeepRequest, PeerAddresses, PrivateFacts, Pull, Pulled, PushedBy, Query,
-    Reply, SecretText, SignReply, SignRequest,
+    AttachmentRequest, FromBucket, KeepRequest, PeerAddresses, PrivateFacts, Pull, Pulled,
+    PushedBy, Query, Reply, SecretText, SignReply, SignRequest,
 };
 
 pub(crate) trait Request {
@@ -253,6 +253,12 @@ request! {
     Pull => Pulled, PULL;
     send pull => Query::Pull(pull);
     receive Reply::Pull(pulled) => pulled;
+}
+
+request! {
+    FromBucket => bool, HIT;
+    send request => Query::FromBucket(request);
+    receive Reply::FromBucket(is_offered) => is_offered;
 }
 
 request! {

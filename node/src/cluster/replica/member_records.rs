@@ -66,7 +66,7 @@ impl MemberRecords {
         let is_paused = self.local.nix_store.switch.is_paused();
         let is_limited = is_paused || config.upload_rate_max.is_some();
         let abilities = match self.local.bucket.get() {
-            Some(_) => Abilities::CURRENT,
+            Some(_) => Abilities::CURRENT.with(Abilities::SHARES_BUCKET),
             None => Abilities::CURRENT.with(Abilities::NO_BUCKET),
         };
         let presence = Presence {

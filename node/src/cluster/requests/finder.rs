@@ -149,6 +149,9 @@ impl Finder {
     }
 
     async fn in_directory(&self, cache: CacheId, hash: StorePathHash) -> Option<Arc<PathRecord>> {
+        if !self.context.view.is_announced(cache, &hash) {
+            return None;
+        }
         let view = self.context.view.clone();
         blocking(move || view.path(cache, &hash).map(Arc::new)).await
     }

@@ -1,6 +1,7 @@
-//! Looks up and reads NARs for peers. All reads block.
+//! Looks up and reads NARs for peers.
 
 use std::collections::VecDeque;
+use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,10 +12,13 @@ use attic_p2p::wire::{Have, Layout, Object};
 use attic_store::chunker::CHUNK_LEN_MAX;
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 
+use crate::bucket::chunks::BucketChunks;
 use crate::download::active::Download;
 use crate::download::block::decode_frame;
 use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 /// A NAR opened for peers.
 #[derive(Clone)]
@@ -27,6 +31,7 @@ pub(super) struct OpenNar {
 enum NarPlace {
     Store(Arc<NarReader>),
     Download(Arc<Download>),
+    Bucket(Arc<BucketChunks>),
 }
 
 /// The result of a task.
@@ -46,7 +51,7 @@ pub(super) fn plain_chunk(frame: &[u8]) -> Option<Bytes> {
     Some(decode_frame(frame, len).ok()?.into())
 }
 
-/// Opens a stored NAR if it is complete and its manifest matches the object.
+/// Opens a stored NAR if it is complete and its manifest matches the object. Blocks.
 pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) -> Option<OpenNar> {
     if let Some(known) = known.filter(|known| matches!(known.place, NarPlace::Store(_))) {
         return Some(known);
@@ -64,7 +69,34 @@ pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) ->
     (ManifestId::of(&holding.manifest) == object.manifest).then_some(OpenNar { holding, place })
 }
 
+/// Does something on a blocking thread, when one of `threads` is free.
+pub(super) async fn on_thread<T: Send + 'static>(
+    threads: &Semaphore,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    // The semaphore is never closed.
+    let _thread = threads.acquire().await;
+    blocking(work).await
+}
+
 impl OpenNar {
+    /// `None` if the bucket lacks the manifest, or fails.
+    pub(super) async fn in_bucket(
+        bucket: Arc<BucketChunks>,
+        object: Object,
+        known: Option<OpenNar>,
+    ) -> Option<OpenNar> {
+        if let Some(known) = known
+            && matches!(known.place, NarPlace::Bucket(_))
+            && known.holding.have == Have::Complete
+        {
+            return Some(known);
+        }
+        let holding = bucket.copy_of(object).await?;
+        let place = NarPlace::Bucket(bucket);
+        Some(OpenNar { holding, place })
+    }
+
     /// `None` until the manifest is known.
     pub(super) fn downloading(download: Arc<Download>) -> Option<OpenNar> {
         let map = download.chunk_map()?;
@@ -81,7 +113,7 @@ impl OpenNar {
     fn chunks_from(&self, first: u32) -> Range<u32> {
         let layout = &self.holding.layout;
         let limit = match self.place {
-            NarPlace::Store(_) => layout.offset(first) + BLOCK_LEN as u64,
+            NarPlace::Store(_) | NarPlace::Bucket(_) => layout.offset(first) + BLOCK_LEN as u64,
             NarPlace::Download(_) => return first..first + 1,
         };
         let end = (first + 1..layout.chunks()).find(|chunk| layout.offset(chunk + 1) > limit);
@@ -89,17 +121,28 @@ impl OpenNar {
     }
 
     /// Reads a run. A read error is logged and truncates the run.
-    pub(super) fn read(&self, mut run: Run) -> Run {
-        let read = |run: &mut Run| match &self.place {
-            NarPlace::Store(reader) => Ok(run.read(reader, &self.holding.layout)?),
-            NarPlace::Download(download) => download
-                .frame(run.chunks.start)
-                .map(|frame| run.frames.extend(frame)),
-        };
-        if let Err(error) = read(&mut run) {
-            tracing::error!(nar = %run.object.nar, cause = chain(&error), "read NAR for a peer");
+    pub(super) async fn read(self, mut run: Run, threads: &Semaphore) -> Run {
+        match self.place {
+            NarPlace::Store(reader) => {
+                let layout = self.holding.layout;
+                on_thread(threads, move || {
+                    run.filled(|run| run.read(&reader, &layout))
+                })
+                .await
+            }
+            NarPlace::Download(download) => {
+                let read = move |run: &mut Run| {
+                    download
+                        .frame(run.chunks.start)
+                        .map(|frame| run.frames.extend(frame))
+                };
+                on_thread(threads, move || run.filled(read)).await
+            }
+            NarPlace::Bucket(bucket) => {
+                run.frames = bucket.frames(run.object, run.chunks.clone()).await;
+                run
+            }
         }
-        run
     }
 }
 
@@ -113,6 +156,13 @@ pub(super) struct Run {
 }
 
 impl Run {
+    fn filled<E: Error + 'static>(mut self, read: impl FnOnce(&mut Run) -> Result<(), E>) -> Run {
+        if let Err(error) = read(&mut self) {
+            tracing::error!(nar = %self.object.nar, cause = chain(&error), "read NAR for a peer");
+        }
+        self
+    }
+
     fn read(&mut self, reader: &NarReader, layout: &Layout) -> Result<(), StoreError> {
         let mut chunks = self.chunks.clone();
         let mut blocks = reader.frames(layout.offset(chunks.start)..layout.offset(chunks.end));

@@ -76,6 +76,10 @@ pub(crate) async fn respond(
             Reply::Store(cluster.providers.nix_store.respond(from, query).await)
         }
         Query::Pull(pull) => Reply::Pull(cluster.providers.upstream.respond(from, pull).await),
+        Query::FromBucket(request) => Reply::FromBucket(match &cluster.providers.bucket {
+            Some(bucket) => bucket.offer(from, request).await,
+            None => false,
+        }),
         Query::Sign(request) => Reply::Sign(sign_for(&cluster, services, from, request).await),
         Query::Verdict => verdicts::answer(services, &cluster, from).await?,
         query => blocking(move || respond_blocking(&cluster, from, query)).await?,
@@ -130,7 +134,8 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
             shared.receive_suspects(packs).then_some(Reply::Damaged)
         }
         // Answered above or by the replica.
-        Query::Hold { .. }
+        Query::FromBucket(_)
+        | Query::Hold { .. }
         | Query::InBucket { .. }
         | Query::Keep(_)
         | Query::Promise { .. }

@@ -34,6 +34,11 @@ pub(crate) trait Holders: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// A peer that has agreed to read the NAR from the bucket, if this node cannot.
+    fn delegate(self: Arc<Self>, _nar: AnnouncedNar) -> BoxFuture<'static, Option<NodeId>> {
+        Box::pin(async { None })
+    }
+
     /// How near a node is; `None` if it is not connected.
     fn tier(&self, node: &NodeId) -> Option<Tier>;
 
@@ -75,6 +80,12 @@ pub(crate) struct ClusterHolders {
 }
 
 impl ClusterHolders {
+    fn reaches_bucket(&self) -> bool {
+        self.bucket
+            .as_ref()
+            .is_some_and(|bucket| bucket.is_reachable())
+    }
+
     /// Puts a wired holder below 16 Mbit/s behind the wireless ones, if those are four times as fast or untried. They
     /// share the air, so the speed of any wireless member stands for theirs.
     fn rank_by_speed(&self, holders: &mut [(NodeId, Tier)]) {
@@ -141,11 +152,7 @@ impl Holders for ClusterHolders {
         }
         let mut sources = self.context.source_tiers(&self.finder.holders(&nar.nar));
         self.rank_by_speed(&mut sources);
-        if self
-            .bucket
-            .as_ref()
-            .is_some_and(|bucket| bucket.is_reachable())
-        {
+        if self.reaches_bucket() {
             sources.push((BUCKET, Tier::Origin));
         }
         sources
@@ -166,6 +173,15 @@ impl Holders for ClusterHolders {
             .into_iter()
             .take(READERS_MAX)
             .collect()
+    }
+
+    fn delegate(self: Arc<Self>, nar: AnnouncedNar) -> BoxFuture<'static, Option<NodeId>> {
+        Box::pin(async move {
+            if self.reaches_bucket() {
+                return None;
+            }
+            self.context.bucket_delegate(&nar).await
+        })
     }
 
     fn tier(&self, node: &NodeId) -> Option<Tier> {

@@ -29,6 +29,8 @@ pub(super) struct Peer {
     pub(super) is_answered: bool,
     /// The sections that it has; `None` until it says so.
     pub(super) have: Option<Have>,
+    /// Whether it could not send a chunk of those sections.
+    pub(super) has_lost_chunk: bool,
     scheduler_view: SchedulerView,
     /// The sections that it is fetching from a far source, until the scheduler is told.
     intent: Option<Vec<u32>>,
@@ -52,6 +54,7 @@ impl Peer {
             query,
             is_answered: false,
             have: None,
+            has_lost_chunk: false,
             scheduler_view: SchedulerView::Stale,
             intent: None,
             link,
@@ -137,6 +140,10 @@ impl Peer {
 
     pub(super) fn may_deliver(&self) -> bool {
         self.have != Some(Have::Nothing) && !self.is_silent()
+    }
+
+    pub(super) fn lacks_chunks(&self) -> bool {
+        self.has_lost_chunk || matches!(self.have, Some(Have::Nothing | Have::Partial(_)))
     }
 
     fn is_silent(&self) -> bool {

@@ -60,6 +60,8 @@ impl Transfer for ChunkTransfer {
             stream_broke_at: BTreeMap::new(),
             has_searched: false,
             nearest: None,
+            delegate_search: JoinSet::new(),
+            repeated_queries: 0,
             reuses: false,
             has_searched_nix_store: false,
             has_sought_base: false,
@@ -90,6 +92,10 @@ struct ChunkSession {
     has_searched: bool,
     /// The tier of the nearest holder that may deliver.
     nearest: Option<Tier>,
+    /// Looks for a peer that reads the NAR from the bucket. At most one task.
+    delegate_search: JoinSet<Option<NodeId>>,
+    /// How often a delegate was asked anew which sections it has.
+    repeated_queries: u32,
     /// Whether local chunks and the bucket may be used.
     reuses: bool,
     has_searched_nix_store: bool,
@@ -164,6 +170,7 @@ impl ChunkSession {
                         Err(retry) => requests.refuse(node, retry),
                     }
                 }
+                Some(found) = self.delegate_search.join_next() => self.add_delegate(joined(found)),
                 () = self.holders_changed.next(), if self.has_searched => self.find_peers(),
                 () = self.download_changed.next() => {
                     self.add_downloaders(self.download.take_requesters());
@@ -339,6 +346,7 @@ impl ChunkSession {
                     self.add_downloaders(self.download.take_requesters());
                     scheduler.readers_moved();
                 }
+                Some(found) = self.delegate_search.join_next() => self.add_delegate(joined(found)),
                 () = self.holders_changed.next() => self.find_peers(),
                 () = context.room.notified(), if is_idle => scheduler.room_freed(),
                 () = sleep_until(search_at) => {
@@ -459,7 +467,12 @@ impl ChunkSession {
     /// Handles a peer's answer and passes it to the scheduler, if that has started.
     fn handle(&mut self, response: Response, scheduler: Option<&mut Scheduler>) {
         let node = response.node;
-        let known = self.peers.get_mut(&node);
+        let mut known = self.peers.get_mut(&node);
+        if let Some(peer) = &mut known
+            && scheduler.is_some()
+        {
+            peer.has_lost_chunk |= matches!(response.body, ResponseBody::NotFound(_));
+        }
         let Some(peer) = known.filter(|peer| peer.query.id == response.call) else {
             if let Some(scheduler) = scheduler {
                 scheduler.response(response);

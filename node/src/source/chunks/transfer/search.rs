@@ -1,5 +1,7 @@
 //! Finds the peers that may have chunks of a NAR, and gives each its tier.
 
+use std::sync::Arc;
+
 use attic_p2p::fetch::{SOURCES_MAX, Tier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::Have;
@@ -26,10 +28,7 @@ impl ChunkSession {
             *tier = beside(*tier, self.nearest);
         }
         for &(node, tier) in &holders {
-            self.query_have(node, tier);
-            if let Some(peer) = self.peers.get_mut(&node) {
-                peer.is_holder = true;
-            }
+            self.query_holder(node, tier);
         }
         // These members may be downloading the NAR too.
         for node in self.context.holders.readers(&self.nar, &holders) {
@@ -37,6 +36,42 @@ impl ChunkSession {
         }
         self.add_downloaders(self.downloaders.clone());
         self.query_bucket_again();
+        self.seek_delegate();
+    }
+
+    /// Only while no holder delivers, as requests to the bucket are billed.
+    fn seek_delegate(&mut self) {
+        let has_holder = self
+            .peers
+            .values()
+            .any(|peer| peer.is_holder && peer.may_deliver() && !peer.lacks_chunks());
+        if !has_holder && self.delegate_search.is_empty() {
+            let holders = Arc::clone(&self.context.holders);
+            self.delegate_search
+                .spawn(holders.delegate(self.nar.clone()));
+        }
+    }
+
+    pub(super) fn add_delegate(&mut self, found: Option<NodeId>) {
+        if let Some(node) = found
+            && let Some(tier) = self.context.holders.tier(&node)
+        {
+            // Its earlier answer is from before the offer, or from before a read of the bucket failed.
+            if self.peers.get(&node).is_some_and(Peer::lacks_chunks)
+                && self.repeated_queries < REPEATED_QUERIES_MAX
+            {
+                self.repeated_queries += 1;
+                self.peers.remove(&node);
+            }
+            self.query_holder(node, beside(tier, self.nearest));
+        }
+    }
+
+    fn query_holder(&mut self, node: NodeId, tier: Tier) {
+        self.query_have(node, tier);
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.is_holder = true;
+        }
     }
 
     /// A peer reports the chunks that it gains, but the bucket does not.
@@ -138,3 +173,5 @@ fn is_worth_trading(nar: &AnnouncedNar, other: Tier, nearest: Option<Tier>) -> b
 
 /// Maximum peers queried per NAR.
 const PEERS_MAX: usize = SOURCES_MAX;
+/// Each new answer keeps the transfer waiting, so a chunk that never comes would hold it for ever.
+const REPEATED_QUERIES_MAX: u32 = 8;

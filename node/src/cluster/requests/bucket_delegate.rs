@@ -1,0 +1,89 @@
+//! Finds a member that reads a NAR from the bucket for a node that cannot: its *delegate*.
+//!
+//! The delegate then answers like a holder ([`provider::bucket`](crate::provider::bucket)). It reads only its own
+//! bucket, so no request is passed on.
+
+use std::time::Duration;
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::placement::rank;
+use attic_p2p::record::Abilities;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::timeout;
+
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::query::FromBucket;
+use crate::exchange::announced::AnnouncedNar;
+
+impl ClusterContext {
+    /// The first member that agrees. Near ones are asked first, each with a head start. Cancel safe.
+    pub(crate) async fn bucket_delegate(&self, nar: &AnnouncedNar) -> Option<NodeId> {
+        let request = FromBucket {
+            cache: nar.cache,
+            nar: nar.nar,
+            manifest: nar.manifest,
+        };
+        let mut calls = FuturesUnordered::new();
+        for node in self.reachable_bucket_readers(nar.cache).await {
+            calls.push(self.ask_for_offer(node, request));
+            if let Ok(Some(Some(delegate))) = timeout(HEAD_START, calls.next()).await {
+                return Some(delegate);
+            }
+        }
+        loop {
+            if let Some(delegate) = calls.next().await? {
+                return Some(delegate);
+            }
+        }
+    }
+
+    /// The other members that would read a cache's paths from the bucket, keepers first.
+    pub(crate) fn bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
+        let directory = self.view.directory();
+        let mut nodes: Vec<NodeId> = directory
+            .current_members()
+            .map(|member| member.node)
+            .filter(|node| {
+                *node != self.me && directory.has_ability(*node, Abilities::SHARES_BUCKET)
+            })
+            .collect();
+        drop(directory);
+        self.view.retain_readers(&mut nodes, cache);
+        let mut nodes = rank(self.me.as_bytes(), nodes);
+        nodes.sort_by_cached_key(|node| !self.view.acts_as_keeper(*node));
+        nodes
+    }
+
+    async fn reachable_bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
+        let mut nodes = self.bucket_readers(cache);
+        nodes.retain(|node| !self.network.link(*node).is_asleep());
+        if !nodes.is_empty() {
+            self.network.reach(&nodes).await;
+        }
+        let mut tiers = self.source_tiers(&nodes);
+        tiers.sort_by_key(|(_, tier)| *tier);
+        // A whole site may be cut off from the bucket, so a far keeper is always asked.
+        tiers
+            .into_iter()
+            .enumerate()
+            .filter(|(place, (node, _))| *place < NEAREST_MAX || self.view.acts_as_keeper(*node))
+            .map(|(_, (node, _))| node)
+            .collect()
+    }
+
+    async fn ask_for_offer(&self, node: NodeId, request: FromBucket) -> Option<NodeId> {
+        let link = self.network.link(node);
+        let Ok(reply) = link.wait(PATIENCE, self.call(node, request)).await else {
+            // Further look-ups do not wait for it.
+            link.failed_client();
+            return None;
+        };
+        (reply == Ok(true)).then_some(node)
+    }
+}
+
+const HEAD_START: Duration = Duration::from_millis(150);
+/// Far longer than `mesh.deadline`: the path exists, and after a miss Nix would build it.
+const PATIENCE: Duration = Duration::from_secs(2);
+const NEAREST_MAX: usize = 8;

@@ -1,0 +1,107 @@
+//! Decides which NARs this node reads from its bucket for members that cannot.
+//!
+//! Requests to the bucket are billed, so a NAR is offered only after a member has asked for that. The server of
+//! [`chunks`](super::chunks) then sends it as if it were stored, and checks each peer's rights. Nothing is written
+//! to the disk, so the NAR may be larger than the size cap.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::wire::Object;
+use parking_lot::Mutex;
+
+use crate::bucket::SharedBucket;
+use crate::bucket::chunks::BucketChunks;
+use crate::cluster::directory::provenance::Provenance;
+use crate::cluster::network::query::FromBucket;
+use crate::cluster::requests::finder::Finder;
+use crate::exchange::Exchange;
+use crate::exchange::announced::AnnouncedNar;
+use crate::sys::recent::{Recent, recent};
+use crate::sys::task::blocking;
+
+pub(crate) struct BucketProvider {
+    bucket: Arc<SharedBucket>,
+    chunks: Arc<BucketChunks>,
+    finder: Arc<Finder>,
+    provenance: Arc<Provenance>,
+    offered: Mutex<Recent<Object, ()>>,
+}
+
+impl BucketProvider {
+    pub(crate) fn new(
+        bucket: Arc<SharedBucket>,
+        exchange: &Exchange,
+        finder: Arc<Finder>,
+        provenance: Arc<Provenance>,
+    ) -> Arc<BucketProvider> {
+        Arc::new(BucketProvider {
+            chunks: Arc::new(BucketChunks::new(Arc::clone(&bucket), exchange.memory())),
+            bucket,
+            finder,
+            provenance,
+            offered: Mutex::new(recent(OFFERED_FOR, OFFERED_MAX)),
+        })
+    }
+
+    /// Returns whether the NAR is offered now.
+    pub(crate) async fn offer(self: &Arc<Self>, from: NodeId, request: FromBucket) -> bool {
+        let provider = Arc::clone(self);
+        let Some(nar) = blocking(move || provider.readable_by(from, request)).await else {
+            return false;
+        };
+        if !self
+            .bucket
+            .can_deliver(nar.manifest, self.finder.deadline)
+            .await
+        {
+            return false;
+        }
+        self.offered
+            .lock()
+            .keep(nar.object(), (), 1, Instant::now());
+        true
+    }
+
+    /// The source of an offered NAR. Each use extends the offer.
+    pub(super) fn source_of(&self, object: Object) -> Option<Arc<BucketChunks>> {
+        let now = Instant::now();
+        let mut offered = self.offered.lock();
+        offered.find(&object, now)?;
+        if !self.bucket.is_reachable() {
+            return None;
+        }
+        offered.keep(object, (), 1, now);
+        Some(Arc::clone(&self.chunks))
+    }
+
+    /// Knowing a NAR's hashes grants no access: the bucket has those of all caches. Blocks.
+    fn readable_by(&self, peer: NodeId, request: FromBucket) -> Option<AnnouncedNar> {
+        let FromBucket {
+            cache,
+            nar,
+            manifest,
+        } = request;
+        let view = &self.finder.context.view;
+        if !view.may_read(peer, cache) || view.is_out_of_touch() {
+            return None;
+        }
+        let object = Object {
+            cache: Some(cache),
+            nar,
+            manifest,
+        };
+        let record = view.path_of(view.dots_of(cache, &object).pop()?)?;
+        let nar = AnnouncedNar::of(&record);
+        if self.finder.is_hidden(cache, record.info.path.hash()) || !self.provenance.may_reuse(&nar)
+        {
+            return None;
+        }
+        Some(nar)
+    }
+}
+
+/// A peer whose offer has lapsed or was displaced asks again.
+const OFFERED_FOR: Duration = Duration::from_secs(60);
+const OFFERED_MAX: usize = 1 << 14;

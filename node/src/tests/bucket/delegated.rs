@@ -1,0 +1,174 @@
+//! A member that cannot read the bucket gets its paths through one that can.
+
+use attic_store::StorePathHash;
+use attic_store::bucket::memory::{Fault, MemoryBucket};
+use http_body_util::BodyExt;
+use hyper::StatusCode;
+
+use crate::cluster::network::query::{FromBucket, Query};
+use crate::exchange::announced::AnnouncedNar;
+use crate::service::status::overview::current;
+use crate::tests::bucket::{Keeper, fetch, find};
+use crate::tests::member::Member;
+use crate::tests::world::{numbered_hash, until};
+
+/// A keeper, and a path that only its bucket has.
+async fn only_in_bucket() -> (Keeper, StorePathHash, AnnouncedNar) {
+    let (first, path, nar) = Keeper::with_path(5_000_000).await;
+    let (keeper, _) = first.lose().rebuild().await;
+    assert!(find(&keeper.member, path).await.is_some());
+    (keeper, path, nar)
+}
+
+async fn admit(keeper: &Keeper, member: &Member, path: StorePathHash) {
+    keeper.member.admit(member, "*", &[]).await;
+    member.until_known(keeper.cache(), &path).await;
+    until_reader_is_known(member, keeper).await;
+}
+
+async fn until_reader_is_known(member: &Member, reader: &Keeper) {
+    let context = &member.cluster().context;
+    let id = reader.member.id();
+    until("the reader is known", || {
+        context.is_connected(&id) && context.bucket_readers(reader.cache()).contains(&id)
+    })
+    .await;
+}
+
+async fn is_offered(keeper: &Keeper, to: &Member, wanted: &AnnouncedNar) -> bool {
+    let AnnouncedNar {
+        cache,
+        nar,
+        manifest,
+        ..
+    } = *wanted;
+    let request = FromBucket {
+        cache,
+        nar,
+        manifest,
+    };
+    to.cluster()
+        .context
+        .call(keeper.member.id(), request)
+        .await
+        .unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_bucket_serves_a_path_that_the_keeper_does_not_store() {
+    let (keeper, path, nar) = only_in_bucket().await;
+    let member = Member::start().await;
+    admit(&keeper, &member, path).await;
+    // Nix may remember the narinfo, so the NAR goes first.
+    let body = member.get_nar("main", &nar).await.into_body();
+    assert_eq!(
+        body.collect().await.unwrap().to_bytes().len() as u64,
+        nar.file.1
+    );
+    assert!(
+        keeper
+            .member
+            .services
+            .local
+            .store
+            .nar(&nar.nar)
+            .unwrap()
+            .is_none()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_is_a_miss_while_no_member_reaches_the_bucket() {
+    let (keeper, path, nar) = only_in_bucket().await;
+    let reader = Keeper::start(keeper.bucket.beside()).await;
+    admit(&keeper, &reader.member, path).await;
+    for node in [&keeper, &reader] {
+        node.bucket.down(true);
+        current(&node.member.services).await;
+    }
+    assert_eq!(
+        reader.member.get_narinfo(path).await.status(),
+        StatusCode::NOT_FOUND
+    );
+
+    keeper.bucket.down(false);
+    current(&keeper.member.services).await;
+    assert_eq!(
+        reader.member.get_narinfo(path).await.status(),
+        StatusCode::OK
+    );
+    fetch(&reader.member, &nar).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_member_steps_in_for_a_keeper_that_has_lost_the_bucket() {
+    let (keeper, path, nar) = only_in_bucket().await;
+    let reader = Keeper::start(keeper.bucket.beside()).await;
+    let member = Member::start().await;
+    admit(&keeper, &reader.member, path).await;
+    admit(&keeper, &member, path).await;
+    until_reader_is_known(&member, &reader).await;
+    keeper.bucket.down(true);
+    fetch(&member, &nar).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_survives_a_failed_read_of_the_bucket() {
+    let (keeper, path, nar) = only_in_bucket().await;
+    let member = Member::start().await;
+    admit(&keeper, &member, path).await;
+    // The first request reads the manifest.
+    keeper.bucket.script([None, None, Some(Fault::RequestLost)]);
+    fetch(&member, &nar).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_delegate_is_sought_for_a_plain_miss() {
+    let (keeper, path, _) = only_in_bucket().await;
+    let member = Member::start().await;
+    admit(&keeper, &member, path).await;
+    assert!(find(&member, numbered_hash(7)).await.is_none());
+    let queries = keeper.member.cluster().queries.lock().clone();
+    assert!(
+        !queries
+            .iter()
+            .any(|query| matches!(Query::decode(query), Some(Query::FromBucket(_))))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_path_is_not_offered() {
+    let (keeper, path, nar) = only_in_bucket().await;
+    let member = Member::start().await;
+    admit(&keeper, &member, path).await;
+    assert!(is_offered(&keeper, &member, &nar).await);
+    keeper.remove(&path).await;
+    assert!(!is_offered(&keeper, &member, &nar).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_private_nar_is_read_only_for_the_readers_of_its_cache() {
+    let first = Keeper::founding(MemoryBucket::new()).await;
+    let secret = first.make_vault().await;
+    first
+        .until_durable_in("vault", StorePathHash::from_bytes([9; 20]))
+        .await;
+    let (keeper, _) = first.lose().rebuild().await;
+    let reader = Member::start().await;
+    let outsider = Member::start().await;
+    keeper.member.admit(&reader, "*", &[]).await;
+    keeper.member.admit(&outsider, "main", &["den"]).await;
+    let den = outsider.make("den", &[&keeper.member]).await;
+    let forged = outsider.forge("den", 7, &secret).await;
+    keeper.member.until_known(den, &forged).await;
+
+    assert!(is_offered(&keeper, &reader, &secret).await);
+    for cache in [secret.cache, keeper.cache(), den] {
+        let wanted = AnnouncedNar {
+            cache,
+            ..secret.clone()
+        };
+        assert!(!is_offered(&keeper, &outsider, &wanted).await);
+        assert!(outsider.is_refused(&keeper.member, &wanted).await);
+    }
+}
