@@ -36,8 +36,9 @@ pub fn has_garage() -> bool {
     user_cache().join(GARAGE).is_file()
 }
 
+/// The program of the S3 server Garage.
 #[track_caller]
-pub(crate) fn garage() -> PathBuf {
+pub fn garage() -> PathBuf {
     s3_server(GARAGE)
 }
 

@@ -2,6 +2,7 @@
 
 mod allocator;
 mod attic;
+mod bucket_trial;
 mod cluster;
 mod contract;
 mod crash;
