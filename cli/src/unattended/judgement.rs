@@ -114,8 +114,8 @@ impl Judgement {
         Some((Hold { cause, is_own }, format!("{reason}, and {remedy}")))
     }
 
-    /// One command for all private inputs of a build. It leaves out their own inputs, such as the
-    /// source of a library. `None` if Nix has collected one.
+    /// One command for all private inputs of a build. Of their own inputs it names only downloads, and
+    /// so not the tree of a library. `None` if Nix has collected one.
     fn advice_on_inputs(
         &self,
         build: usize,
@@ -123,6 +123,11 @@ impl Judgement {
         store_dir: &StoreDir,
     ) -> Option<String> {
         let mut inputs = self.parts([build], |place| !self.is_private_input(place));
+        let downloads = self.parts([build], |_| true).into_iter().filter(|place| {
+            let input = self.at(*place);
+            input.facts.kind == Kind::Download && input.valid.is_some()
+        });
+        inputs.extend(downloads);
         inputs.retain(|place| self.is_private_input(*place));
         let is_held = |decision: &&Decision| matches!(decision.verdict, Verdict::HoldBack { .. });
         if inputs.len() * self.decisions.iter().filter(is_held).count() > NAMED_INPUTS_MAX {
