@@ -274,7 +274,7 @@ impl<'a> Search<'a> {
         let lacking = tools.iter().filter(|tool| !is_here(tool));
         needs.roots.extend(lacking.cloned());
         let fact = format!(
-            "Each machine records {} itself, since it refers to a source directory",
+            "Each machine makes {} itself, since a shell may hold secrets",
             path.name()
         );
         Ok((
@@ -378,7 +378,14 @@ impl<'a> Search<'a> {
 
     /// Whether the filter of `install --push` keeps a path of this machine out of the cache.
     async fn excluded_from_push(&self, path: &StorePath) -> Result<Option<Problem>> {
-        let filter = push_filter().to_filter();
+        let title = format!("This machine has {}, but does not push it", path.name());
+        let remedy = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";
+        let options = push_filter();
+        if options.packages_only && is_here(path) && shell::is_generated(path)? {
+            let why = "--packages-only leaves out generated files: local builds, and small text that is made from no source tree or download";
+            return Ok(Some(Error.of(title, why, remedy)));
+        }
+        let filter = options.to_filter();
         if filter.is_empty() || !is_here(path) {
             return Ok(None);
         }
@@ -413,8 +420,6 @@ impl<'a> Search<'a> {
             return Ok(None);
         };
         let why = explain(&exclusion, |needed| needed.name().to_owned());
-        let title = format!("This machine has {}, but does not push it", path.name());
-        let remedy = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";
         Ok(Some(Error.of(title, why, remedy)))
     }
 
@@ -733,7 +738,7 @@ pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)>
             "add the key to `nix-store.public-keys`",
         ),
         StoreOffer::Excluded => (
-            "it is excluded, or belongs to a private cache, or was built with a path that does"
+            "it is excluded, a shell or a generated file, or belongs to a private cache, or was built with a private or quarantined path"
                 .to_owned(),
             "change `nix-store.exclude`",
         ),

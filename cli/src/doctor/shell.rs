@@ -1,4 +1,4 @@
-//! Recognises a shell, which unattended pushes leave out. Blocking.
+//! Recognises shells and generated files, which unattended pushes leave out. Blocking.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use attic_node_core::nix_store::holds::kind::Classifier;
 use attic_node_core::nix_store::input_store::InputStore;
 use attic_store::StorePath;
 
-use crate::nix::LocalStore;
+use crate::nix::{Extent, LocalStore, NixError};
 
 /// The packages that a shell names. `None` for any other derivation.
 pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>> {
@@ -40,4 +40,14 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
         }
     }
     Some(tools.into_iter().collect())
+}
+
+/// Whether this machine has the path, and `--packages-only` would leave it out.
+pub(super) fn is_generated(path: &StorePath) -> Result<bool, NixError> {
+    let store = LocalStore::system();
+    let found = store
+        .query(&BTreeSet::from([path.clone()]), Extent::Paths)?
+        .paths
+        .pop();
+    Ok(found.is_some_and(|local| Classifier::new(&store).of_path(local.into()) == Kind::Generated))
 }

@@ -8,7 +8,7 @@ use attic_store::{PathInfo, StorePath};
 
 use crate::nix_store::derivation::{inputs, is_download, is_shell, prefers_local, sources};
 use crate::nix_store::holds::facts::Kind;
-use crate::nix_store::holds::inputs::Input;
+use crate::nix_store::holds::inputs::{Input, Inputs};
 use crate::nix_store::input_store::{InputStore, ValidPath};
 
 /// Looks at the paths of one store.
@@ -49,6 +49,13 @@ impl<'a, S: InputStore> Classifier<'a, S> {
             Kind::Package | Kind::Generated => is_text && input.are_inputs_known,
             Kind::Tree | Kind::Download | Kind::Shell => false,
         };
+    }
+
+    /// The kind of a valid path.
+    pub fn of_path(&mut self, valid: ValidPath) -> Kind {
+        let input = &mut Inputs::of(vec![valid]).all[0];
+        self.classify(input);
+        input.facts.kind
     }
 
     /// The kind of a derivation's outputs, if they turn out to be a little text.

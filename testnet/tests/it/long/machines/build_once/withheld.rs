@@ -87,6 +87,8 @@ fn with_packages_only_a_generated_file_is_neither_awaited_nor_shared() {
     let again = anna.root_ok("attic-node install --push main");
     assert!(!again.stderr.contains("become readable"));
     assert!(!is_served(&dotfile) && !is_served(&shell));
+    anna.root(&format!("attic-node doctor {dotfile}"))
+        .prints("--packages-only leaves out");
     let listed = printed(anna.root("attic-node share on --dry-run"));
     assert!(
         listed.contains("-defaults") && !listed.contains(&dotfile),
