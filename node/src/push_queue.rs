@@ -10,7 +10,7 @@ use std::path::Path;
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
-use self::hold::{Hold, input_in_reason};
+use self::hold::{Hold, HoldCause, input_in_reason};
 
 pub mod dropped;
 pub mod hold;
@@ -78,6 +78,12 @@ impl QueueEntry {
                 self.held_for.entry(input).or_default();
             }
         }
+    }
+
+    /// Whether it is held back because it is private itself.
+    pub fn is_private(&self) -> bool {
+        self.hold
+            .is_some_and(|hold| hold.is_own && hold.cause == HoldCause::Private)
     }
 
     /// False for a private or quarantined path that is queued only because a build needs it.

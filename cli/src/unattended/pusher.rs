@@ -7,7 +7,7 @@ use std::time::Duration;
 use attic_node_core::nix_store::holds::facts::{Kind, Pusher};
 use attic_node_core::nix_store::holds::rules::{Omission, Verdict};
 use attic_node_core::push_queue::DirectInputs;
-use attic_node_core::push_queue::hold::{Hold, HoldCause};
+use attic_node_core::push_queue::hold::Hold;
 use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;
 
@@ -447,11 +447,7 @@ impl<'a> BatchPusher<'a> {
     /// Whether the node tells this pusher of the private paths that are queued with their referrers.
     async fn finds_private(&self, batch: &Batch) -> Result<bool> {
         let mut private = batch.clone();
-        private.retain(|_, entry| {
-            entry
-                .hold
-                .is_some_and(|hold| hold.is_own && hold.cause == HoldCause::Private)
-        });
+        private.retain(|_, entry| entry.is_private());
         let closure = self.closure_of(&private).await?;
         let client = self.context.client()?;
         let judgement = self.judge.judge(&client, closure, &private, batch).await?;

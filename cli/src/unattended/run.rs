@@ -341,6 +341,7 @@ impl Run {
         own: &BTreeSet<StorePath>,
     ) -> Result<u64> {
         let queued = self.name_queued(ui)?;
+        self.hint_at_private_paths(ui, pusher)?;
         let mut missing = own.intersection(&queued).count() as u64;
         for path in pusher
             .judge
@@ -354,6 +355,26 @@ impl Run {
             }
         }
         Ok(missing)
+    }
+
+    /// A public project may need hundreds of downloads that a private one has made first.
+    fn hint_at_private_paths(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
+        let judge = &pusher.judge;
+        let queued = self.queue.read()?;
+        let private: Vec<String> = queued
+            .entries()
+            .iter()
+            .filter(|(_, entry)| entry.is_private())
+            .map(|(path, _)| path.full(&judge.store.store_dir))
+            .collect();
+        if private.len() > 1 {
+            ui.hint(format_args!(
+                "if none of the private paths is secret, publish all with `attic-node push {} {}`",
+                judge.cache,
+                private.join(" ")
+            ));
+        }
+        Ok(())
     }
 
     /// Prints the paths that stay queued, and returns them.

@@ -144,3 +144,20 @@ fn an_unsigned_build_is_public_if_an_upstream_has_signed_the_same_bytes() {
         assert_eq!(builds.map(|path| builder.is_public(&path)), [is_public; 2]);
     }
 }
+
+#[test]
+fn a_job_prints_one_command_for_all_its_private_downloads() {
+    let builder = Builder::new();
+    let crates = format!("[ ({}) ({}) ]", download("json"), download("yaml"));
+    let job = |cache: &str| {
+        builder.run(&format!(
+            "attic-node exec {cache} -- nix-build --no-out-link -E '{crates}'"
+        ))
+    };
+    job("team").succeeds();
+    builder.run("nix-store --gc").succeeds();
+    let refused = job("main").fails().stderr;
+    let advice = refused.split("publish all with `").nth(1).unwrap();
+    builder.run(advice.split('`').next().unwrap()).succeeds();
+    assert_eq!(builder.names_in_main(), ["json", "yaml"]);
+}
