@@ -687,6 +687,13 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
                 "Start one of them. A higher `mesh.replicas`, or a bucket, prevents this.",
             ));
         }
+        if let Some(readers) = &diagnosis.bucket_readers {
+            found.push(Error.of(
+                format!("The bucket has {what}, but no member that can read it is on"),
+                readers.join(", "),
+                "Start a member that has `[s3]` and a current version, and see its `status`. Or give this node `[s3]`.",
+            ));
+        }
         if diagnosis.removed {
             found.push(Error.of(
                 format!("The cache had {what}, but it has expired or was removed"),

@@ -24,6 +24,9 @@ pub struct Diagnosis {
     /// The members that store it and are connected, but do not answer.
     #[serde(default)]
     pub silent_holders: Vec<String>,
+    /// Set if the bucket has it: the other members that would read it from there for this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket_readers: Option<Vec<String>>,
     /// Whether it was removed from the cache.
     pub removed: bool,
     /// Whether that was a quarantine.

@@ -21,9 +21,13 @@ fn the_guides_trial_fetches_an_evicted_path_through_a_node_without_a_key_with_ga
         .env_clear()
         .env("PATH", format!("{own}:{garage}:/usr/bin:/bin"));
     shell.env("HOME", dir.path()).env("TMPDIR", dir.path());
-    program::run(shell.args(["-c", &example("guides/s3.md", "Try it with Garage")]))
+    let without_keeper = r#"kill %2; wait %2; attic-node --data-dir b doctor "${path[2]}" || true"#;
+    let trial = example("guides/s3.md", "Try it with Garage")
+        .replace("\nEND", &format!("\n{without_keeper}\nEND"));
+    program::run(shell.args(["-c", &trial]))
         .succeeds()
         .prints("from the bucket")
         .prints("from 'http://127.0.0.1:7752/main'")
-        .prints("are identical");
+        .prints("are identical")
+        .prints("no member that can read it is on");
 }

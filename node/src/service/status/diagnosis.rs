@@ -101,6 +101,7 @@ pub(crate) async fn diagnose(
         && let Some((shared, cluster)) = services.shared(&cache)
     {
         ask_members(&cluster, shared.id, hash, &mut diagnosis).await;
+        diagnosis.bucket_readers = bucket_readers(&cluster, shared.id, hash).await;
         let reason = services.blocking(move |_| cluster.view.removal_reason(shared.id, &hash));
         diagnosis.quarantined = reason.await == Some(DelReason::Quarantine);
     }
@@ -219,6 +220,19 @@ async fn ask_members(
                 .push(out_of_reach(cluster, node).unwrap_or_else(|| cluster.name_of(node))),
         }
     }
+}
+
+async fn bucket_readers(
+    cluster: &Cluster,
+    cache: CacheId,
+    hash: StorePathHash,
+) -> Option<Vec<String>> {
+    let view = cluster.view.clone();
+    if !blocking(move || view.may_be_durable(cache, hash)).await {
+        return None;
+    }
+    let readers = cluster.context.bucket_readers(cache).into_iter();
+    Some(readers.map(|node| cluster.name_of(node)).collect())
 }
 
 /// The name of a member that is on but exchanges no paths with this node, with the reason.
