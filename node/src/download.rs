@@ -103,10 +103,6 @@ impl Downloads {
         self.storage.keeps_served.store(keeps, Ordering::Relaxed);
     }
 
-    pub(crate) fn keeps_served(&self) -> bool {
-        self.storage.keeps_served.load(Ordering::Relaxed)
-    }
-
     /// Starts or joins a download for a client. Waits while the node is busy, so the caller needs a
     /// deadline. Cancel safe.
     pub(crate) async fn for_client(

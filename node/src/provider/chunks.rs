@@ -17,7 +17,7 @@ use attic_p2p::bulk::BulkStream;
 use attic_p2p::ids::{CacheId, ClusterId, NodeId};
 use attic_p2p::provider::{Action, DeltaOffer, Event, Provider, ProviderStats, TaskId};
 use attic_p2p::wire::{Frame, Object};
-use attic_store::{CapShare, Store};
+use attic_store::Store;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -183,15 +183,8 @@ impl Server {
 
     fn tick(&mut self) {
         self.step(Event::Tick);
-        let is_short_of_space = self.parts.store.bytes_above(CapShare::ShortOfSpace) > 0
-            || !self.parts.downloads.keeps_served();
-        let kept_for = if is_short_of_space {
-            KEPT_FOR_SHORT_OF_SPACE
-        } else {
-            KEPT_FOR
-        };
         self.open_nars.retain(|object, (_, used)| {
-            used.elapsed() < kept_for || self.provider.is_sending(object)
+            used.elapsed() < KEPT_FOR || self.provider.is_sending(object)
         });
         self.ahead.forget_old();
         self.parts.deltas.close_idle();
@@ -344,10 +337,8 @@ const QUEUE_MAX: usize = 64 << 10;
 /// since its peer would take it for lost.
 const SERVED_MAX: usize = 256;
 const SERVED_LEN_MAX: usize = 128 << 20;
-/// Idle time after which a NAR is closed. Open NARs cannot be collected.
-const KEPT_FOR: Duration = Duration::from_secs(30);
-/// The idle time near the size cap and in a CI job, where writers may be waiting for space.
-const KEPT_FOR_SHORT_OF_SPACE: Duration = Duration::from_secs(2);
+/// Idle time after which a NAR is closed. It is short, since an open NAR cannot be collected.
+const KEPT_FOR: Duration = Duration::from_secs(2);
 /// Blocking threads at work for peers.
 const THREADS: usize = 8;
 const TICK: Duration = Duration::from_millis(250);
