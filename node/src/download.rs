@@ -13,7 +13,7 @@
 //! one reader has taken them. It serves NARs for which there is no room, and large ones that are
 //! not kept.
 //!
-//! The node of a CI job [keeps only on request](Downloads::set_keeps_served). It uses the spool like
+//! The node of a CI job [keeps only on request](Downloads::set_of_job). It uses the spool like
 //! any other, which is faster than a pass-through, and skips the third step.
 
 use std::path::PathBuf;
@@ -98,9 +98,9 @@ impl Downloads {
         &self.storage.store
     }
 
-    /// With false, a NAR is stored only if somebody waits for that, and not because a client has read it.
-    pub(crate) fn set_keeps_served(&self, keeps: bool) {
-        self.storage.keeps_served.store(keeps, Ordering::Relaxed);
+    /// On the node of a CI job, a NAR is stored only if somebody waits for that, and not because a client has read it.
+    pub(crate) fn set_of_job(&self, is_of_job: bool) {
+        self.storage.is_of_job.store(is_of_job, Ordering::Relaxed);
     }
 
     /// Starts or joins a download for a client. Waits while the node is busy, so the caller needs a

@@ -71,8 +71,8 @@ impl Block {
 /// The places for blocks, which all downloads share. Its methods block.
 pub(super) struct BlockStorage {
     pub(super) store: Store,
-    /// Whether the store takes the NARs that were downloaded for clients.
-    pub(super) keeps_served: AtomicBool,
+    /// Whether this is a CI job's node, whose store takes no NARs that were downloaded for clients.
+    pub(super) is_of_job: AtomicBool,
     spool: Arc<Spool>,
     /// Bytes that blocks may cache.
     cache: Arc<Semaphore>,
@@ -84,15 +84,19 @@ impl BlockStorage {
     pub(super) fn new(store: Store, spool_dir: PathBuf) -> BlockStorage {
         BlockStorage {
             store,
-            keeps_served: AtomicBool::new(true),
+            is_of_job: AtomicBool::new(false),
             spool: Arc::new(Spool::new(spool_dir)),
             cache: Arc::new(Semaphore::new(CACHE_MAX)),
             client_active_at: Mutex::default(),
         }
     }
 
+    pub(super) fn is_of_job(&self) -> bool {
+        self.is_of_job.load(Ordering::Relaxed)
+    }
+
     pub(super) fn keeps(&self, spec: &DownloadSpec) -> bool {
-        spec.keep_as.is_some() && self.keeps_served.load(Ordering::Relaxed)
+        spec.keep_as.is_some() && !self.is_of_job()
     }
 
     pub(super) fn note_client(&self) {
@@ -115,8 +119,7 @@ impl BlockStorage {
         let free = self.spool.free_bytes();
         let fits_twice = free / 2 >= len;
         if spec.keep_as.is_none() {
-            let is_of_job = !self.keeps_served.load(Ordering::Relaxed);
-            return Ok(if is_of_job {
+            return Ok(if self.is_of_job() {
                 free / JOB_SHARE >= len
             } else {
                 fits_twice

@@ -19,13 +19,13 @@ use attic_p2p::provider::{Action, DeltaOffer, Event, Provider, ProviderStats, Ta
 use attic_p2p::wire::{Frame, Object};
 use attic_store::Store;
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::directory::provenance::{Access, Permission};
+use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::spec::Key;
 use crate::exchange::Exchange;
@@ -34,7 +34,7 @@ use crate::provider::chunks::reads::{Done, OpenNar, ReadAhead, look_up, on_threa
 use crate::provider::chunks::stream::{Incoming, StreamId, StreamParts};
 use crate::provider::deltas::DeltaEncoder;
 use crate::sys::clock::until_next_second;
-use crate::sys::task::{Tasks, joined, spawn};
+use crate::sys::task::{joined, spawn};
 
 mod reads;
 mod stream;
@@ -54,15 +54,14 @@ pub(crate) struct ChunkProviderParts {
     pub(crate) streams: mpsc::Receiver<BulkStream>,
 }
 
-/// The running chunk server. Stops when dropped.
+/// The running chunk server.
 pub(crate) struct ChunkProvider {
     stats: watch::Receiver<ProviderStats>,
-    task: Mutex<Tasks>,
 }
 
 impl ChunkProvider {
-    /// Starts the server in the current tokio runtime.
-    pub(crate) fn start(parts: ChunkProviderParts) -> ChunkProvider {
+    /// Starts the server, which ends with `tasks`.
+    pub(crate) fn start(tasks: &ClusterTasks, parts: ChunkProviderParts) -> ChunkProvider {
         let (inbox, incoming) = mpsc::channel(INBOX_MAX);
         let (report, stats) = watch::channel(ProviderStats::default());
         let server = Server {
@@ -80,21 +79,13 @@ impl ChunkProvider {
             ahead: ReadAhead::default(),
             offers: BTreeMap::new(),
         };
-        let mut task = Tasks::default();
-        task.spawn(server.run(incoming));
-        let task = Mutex::new(task);
-        ChunkProvider { stats, task }
+        tasks.spawn_once("chunk server", server.run(incoming));
+        ChunkProvider { stats }
     }
 
     /// Load statistics, at most a second old.
     pub(crate) fn stats(&self) -> ProviderStats {
         *self.stats.borrow()
-    }
-
-    /// Closes all streams and waits for the task.
-    pub(crate) async fn shutdown(&self) {
-        let task = std::mem::take(&mut *self.task.lock());
-        task.shutdown().await;
     }
 }
 

@@ -155,17 +155,20 @@ impl Cluster {
         });
         let providers = Providers {
             bucket: bucket_provider.clone(),
-            chunks: ChunkProvider::start(ChunkProviderParts {
-                cluster: id,
-                store: local.store.clone(),
-                downloads: Arc::clone(&resolver.downloads),
-                exchange: exchange.clone(),
-                bucket: bucket_provider,
-                permission: paths.provenance.clone(),
-                deltas: Arc::clone(&deltas),
-                gained: progress,
-                streams: started.streams,
-            }),
+            chunks: ChunkProvider::start(
+                &tasks,
+                ChunkProviderParts {
+                    cluster: id,
+                    store: local.store.clone(),
+                    downloads: Arc::clone(&resolver.downloads),
+                    exchange: exchange.clone(),
+                    bucket: bucket_provider,
+                    permission: paths.provenance.clone(),
+                    deltas: Arc::clone(&deltas),
+                    gained: progress,
+                    streams: started.streams,
+                },
+            ),
             nix_store: Arc::new(NixStoreProvider::new(
                 local.clone(),
                 context.clone(),
@@ -232,7 +235,7 @@ impl Cluster {
         };
         // A CI job's runner has little disk, and its node is gone before anybody asks for a copy.
         let is_job = cluster.members.files.is_temporary();
-        resolver.downloads.set_keeps_served(!is_job);
+        resolver.downloads.set_of_job(is_job);
         cluster.start_jobs();
         Ok((cluster, started.news))
     }
@@ -360,7 +363,6 @@ impl Cluster {
     /// Stops all tasks and waits for them.
     pub(crate) async fn stop(&self) {
         self.paths().chunks.stop();
-        self.providers.chunks.shutdown().await;
         self.exchange.shutdown().await;
         self.context.network.shutdown().await;
         self.tasks.shutdown().await;

@@ -28,6 +28,7 @@ use crate::caches::samples::nar_of_file;
 use crate::cluster::directory::events::{ClusterEvent, Events, Subscription};
 use crate::cluster::directory::provenance::{Access, Permission};
 use crate::cluster::requests::bases::BaseSource;
+use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
@@ -60,6 +61,7 @@ pub(super) struct Peer {
     pub(super) holders: Arc<ListedHolders>,
     pub(super) access: Arc<Switch>,
     provider: ChunkProvider,
+    _server: ClusterTasks,
     _tasks: JoinSet<()>,
     _dir: TempDir,
 }
@@ -105,17 +107,21 @@ impl Peer {
             }
             Serving::Honestly | Serving::Slowly(_) => inbox.streams,
         };
-        let provider = ChunkProvider::start(ChunkProviderParts {
-            cluster: CLUSTER,
-            bucket: None,
-            store: store.clone(),
-            downloads: Arc::clone(&fetcher.downloads),
-            exchange: exchange.clone(),
-            permission: Arc::clone(&access) as Arc<dyn Permission>,
-            deltas: DeltaEncoder::new(Arc::new(store.clone())),
-            gained,
-            streams,
-        });
+        let server = ClusterTasks::default();
+        let provider = ChunkProvider::start(
+            &server,
+            ChunkProviderParts {
+                cluster: CLUSTER,
+                bucket: None,
+                store: store.clone(),
+                downloads: Arc::clone(&fetcher.downloads),
+                exchange: exchange.clone(),
+                permission: Arc::clone(&access) as Arc<dyn Permission>,
+                deltas: DeltaEncoder::new(Arc::new(store.clone())),
+                gained,
+                streams,
+            },
+        );
         Peer {
             node,
             network,
@@ -125,6 +131,7 @@ impl Peer {
             holders,
             access,
             provider,
+            _server: server,
             _tasks: tasks,
             _dir: dir,
         }
