@@ -55,12 +55,21 @@ pub fn is_shell(derivation: &str) -> bool {
     (has_hook && has_one_phase) || sources(derivation).any(|path| path.ends_with("-get-env.sh"))
 }
 
-/// Whether the hash of its output is fixed.
-pub(super) fn is_download(derivation: &str) -> bool {
-    let fields = output_fields(derivation);
-    fields
-        .iter()
-        .any(|[_, path, _, hash]| !path.is_empty() && !hash.is_empty())
+/// Its output, if the hash of that is fixed.
+pub(super) fn download(derivation: &str) -> Option<&str> {
+    let [_, path, _, hash] = output_fields(derivation).pop()?;
+    (!path.is_empty() && !hash.is_empty()).then_some(path)
+}
+
+/// Whether it has a path in `src` or `srcs`, which `stdenv` unpacks.
+pub(super) fn has_src(derivation: &str) -> bool {
+    let starts = [
+        r#"("src","/"#,
+        r#"("srcs","/"#,
+        r#"\"src\":\"/"#,
+        r#"\"srcs\":[\"/"#,
+    ];
+    starts.iter().any(|start| derivation.contains(start))
 }
 
 /// Whether it has `preferLocalBuild`, or `allowSubstitutes = false`.

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use attic_store::{PathInfo, StorePath};
 
-use crate::nix_store::derivation::{inputs, is_download, is_shell, prefers_local, sources};
+use crate::nix_store::derivation::{download, has_src, inputs, is_shell, prefers_local, sources};
 use crate::nix_store::holds::facts::Kind;
 use crate::nix_store::holds::inputs::{Input, Inputs};
 use crate::nix_store::input_store::{InputStore, ValidPath};
@@ -14,8 +14,8 @@ use crate::nix_store::input_store::{InputStore, ValidPath};
 /// Looks at the paths of one store.
 pub struct Classifier<'a, S> {
     store: &'a S,
-    /// Whether each derivation that was read as an input is a download.
-    downloads: BTreeMap<StorePath, bool>,
+    /// For each derivation that was read as an input, its output if that is a download.
+    downloads: BTreeMap<StorePath, Option<StorePath>>,
 }
 
 impl<'a, S: InputStore> Classifier<'a, S> {
@@ -38,7 +38,9 @@ impl<'a, S: InputStore> Classifier<'a, S> {
         };
         let kind = match (input.valid.as_deref(), &text) {
             (Some(valid), _) if self.has_build_variables(&valid.info) => Kind::Shell,
-            (_, Some(text)) => self.by_attributes(text, is_text),
+            (valid, Some(text)) => self.by_attributes(text, is_text, |path| {
+                valid.is_some_and(|valid| valid.info.references.contains(path))
+            }),
             (Some(valid), None) => self.by_files(valid, is_text),
             (None, None) => Kind::Package,
         };
@@ -58,9 +60,9 @@ impl<'a, S: InputStore> Classifier<'a, S> {
         input.facts.kind
     }
 
-    /// The kind of a derivation's outputs, if they turn out to be a little text.
+    /// The kind of a derivation's outputs, if they turn out to be a little text that names all inputs.
     pub fn of_unbuilt(&mut self, derivation: &str) -> Kind {
-        self.by_attributes(derivation, true)
+        self.by_attributes(derivation, true, |_| true)
     }
 
     /// The derivations among these that a shell names, perhaps through generated files. Nix writes the
@@ -97,12 +99,19 @@ impl<'a, S: InputStore> Classifier<'a, S> {
         Ok(&named & &derivations)
     }
 
-    fn by_attributes(&mut self, derivation: &str, is_text: bool) -> Kind {
+    fn by_attributes(
+        &mut self,
+        derivation: &str,
+        is_text: bool,
+        refers_to: impl Fn(&StorePath) -> bool,
+    ) -> Kind {
         if is_shell(derivation) {
             Kind::Shell
-        } else if is_download(derivation) {
+        } else if download(derivation).is_some() {
             Kind::Download
-        } else if prefers_local(derivation) || (is_text && !self.has_source_code(derivation)) {
+        } else if prefers_local(derivation)
+            || (is_text && !self.has_source_code(derivation, refers_to))
+        {
             Kind::Generated
         } else {
             Kind::Package
@@ -126,21 +135,28 @@ impl<'a, S: InputStore> Classifier<'a, S> {
         }
     }
 
-    /// Whether a tree or a download is among its direct inputs.
-    fn has_source_code(&mut self, derivation: &str) -> bool {
+    /// Whether a tree or a download is among its direct inputs. One that the output `refers_to` counts
+    /// only beside a `src`, since a dotfile may name a theme, and a script the working tree.
+    fn has_source_code(
+        &mut self,
+        derivation: &str,
+        refers_to: impl Fn(&StorePath) -> bool,
+    ) -> bool {
+        let has_src = has_src(derivation);
+        let counts = |path: &StorePath| has_src || !refers_to(path);
         let mut sources = sources(derivation).filter_map(|path| self.parse(path));
-        if sources.any(|path| self.is_directory(&path)) {
+        if sources.any(|path| counts(&path) && self.is_directory(&path)) {
             return true;
         }
         let store = self.store;
         let read = |input: &StorePath| {
-            store
-                .derivation(input)
-                .is_some_and(|text| is_download(&text))
+            let text = store.derivation(input)?;
+            StorePath::parse_full(&store.store_dir(), download(&text)?).ok()
         };
-        self.input_derivations(derivation)
-            .into_iter()
-            .any(|input| *self.downloads.entry(input).or_insert_with_key(read))
+        self.input_derivations(derivation).into_iter().any(|input| {
+            let download = self.downloads.entry(input).or_insert_with_key(read);
+            download.as_ref().is_some_and(counts)
+        })
     }
 
     /// Whether it is a file into which its build has written its own variables, as `mkShell` and its

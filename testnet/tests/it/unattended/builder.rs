@@ -77,7 +77,7 @@ impl Builder {
 pub(super) fn package(name: &str, script: &str) -> String {
     let tree =
         format!(r#"builtins.path {{ name = "{name}-tree"; path = ./.; filter = _: _: false; }}"#);
-    with(&derivation(name, script), &format!("tree = {tree};"))
+    with(&derivation(name, script), &format!("src = {tree};"))
 }
 
 /// A file as `writeText` makes it.

@@ -58,3 +58,15 @@ fn a_private_tool_in_a_home_generation_is_no_failure() {
         builder.flush().succeeds().prints("Nothing is queued");
     }
 }
+
+#[test]
+fn a_dotfile_that_names_a_tree_is_no_package() {
+    let builder = Builder::new();
+    builder.run("mkdir themes").succeeds();
+    builder.build(&derivation("config.fish", "echo secret ${./themes} > $out"));
+    builder.build(&package("wrapper", "echo $src > $out"));
+    builder
+        .run("attic-node queue flush main --packages-only")
+        .succeeds();
+    assert_eq!(builder.names_in_main(), ["wrapper", "wrapper-tree"]);
+}

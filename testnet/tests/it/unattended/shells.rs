@@ -91,7 +91,7 @@ fn doctor_is_content_with_the_tools_of_a_shell_and_push_sends_all() {
 
 /// The shell gets the password in a variable, in a source, and through two generated files.
 fn with_password() -> Builder {
-    let rc = derivation("rc", "echo ${builtins.readFile ./dotenv} > $out");
+    let rc = derivation("rc", "echo ${builtins.readFile ./dotenv} ${./.} > $out");
     let profile = text_file("profile", &format!("${{{rc}}} ${{./dotenv}}"));
     let builder = with_project(&format!(
         r#"phases = [ "buildPhase" ]; password = builtins.readFile ./dotenv; shellHook = "source ${{./dotenv}}"; profile = {profile};"#
