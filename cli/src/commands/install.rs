@@ -7,6 +7,7 @@ use attic_node_core::api::JoinRequest;
 use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::data_dir::DataDir;
+use attic_node_core::nix_store::holds::local_builds::queue_target;
 use attic_node_core::sys::service_manager::is_launchd;
 
 use self::questions::Answers;
@@ -211,6 +212,12 @@ fn set_pushing(wanted: &mut Setup, args: &InstallArgs, has_other_hook: bool) {
     }
     let mut script = hook::script(service::program().as_ref(), &service::queue());
     if let Some(cache) = &args.push {
+        if wanted.pusher.is_none()
+            && let Some(earlier) = queue_target(&service::queue())
+        {
+            // After `--no-push`, the queue may still have dotfiles.
+            wanted.push_filter.packages_only = earlier.packages_only;
+        }
         wanted.pusher = Some(cache.clone());
         wanted.push_filter = args.filter.or(&wanted.push_filter);
         args.packages.apply(&mut wanted.push_filter);

@@ -42,10 +42,8 @@ impl NixStore {
         })?;
         let mut referrers = BTreeMap::<StorePath, StorePath>::new();
         for build in newest {
-            let info = self
-                .catalog
-                .find(build.hash())?
-                .and_then(|details| details.parse());
+            let details = self.catalog.find(build.hash())?;
+            let info = details.and_then(|details| self.offer(&rules, &knowledge, &cache, &details));
             let references = info.into_iter().flat_map(|info| info.references);
             referrers.extend(references.map(|reference| (reference, build.clone())));
         }

@@ -8,12 +8,12 @@
 //! | [`inputs`] | finds the paths that builds were made with |
 //! | [`kind`] | tells packages from shells, generated files and sources |
 //! | [`rebuilt`] | tells a new build from quarantined contents |
-//! | `local_builds` | gives the gatherer the node's answers, for builds of its own machine |
+//! | [`local_builds`] | gives the gatherer the node's answers, for builds of its own machine |
 
 pub mod facts;
 pub mod gather;
 pub mod inputs;
 pub mod kind;
-pub(crate) mod local_builds;
+pub mod local_builds;
 pub mod rebuilt;
 pub mod rules;

@@ -104,8 +104,8 @@ pub(crate) fn judge_kind<S: InputStore>(
     Ok(gatherer.decide()[0].verdict)
 }
 
-/// `None` until a worker has run on the queue.
-pub(crate) fn queue_target(queue: &Path) -> Option<QueueTarget> {
+/// The cache and the options of the last worker of a queue. `None` until one has run.
+pub fn queue_target(queue: &Path) -> Option<QueueTarget> {
     serde_json::from_slice(&fs::read(queue.join(TARGET)).ok()?).ok()
 }
 

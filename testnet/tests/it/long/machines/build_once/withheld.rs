@@ -84,7 +84,9 @@ fn with_packages_only_a_generated_file_is_neither_awaited_nor_shared() {
         let ask = format!("curl -fs http://127.0.0.1:7745/main/{hash}.narinfo");
         ben.user(&ask).status.success()
     };
-    let again = anna.root_ok("attic-node install --push main");
+    let status = printed(anna.root("attic-node share status 2>&1"));
+    assert!(!status.contains("shell"), "{status}");
+    let again = anna.root_ok("attic-node install --no-push; attic-node install --push main");
     assert!(!again.stderr.contains("become readable"));
     assert!(!is_served(&dotfile) && !is_served(&shell));
     anna.root(&format!("attic-node doctor {dotfile}"))
