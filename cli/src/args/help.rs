@@ -96,9 +96,9 @@ Set up an office:
   sudo attic-node invite --write main --uses 10
   # on each laptop, with the ticket that invite has printed
   sudo attic-node install TICKET --share-store --push main --packages-only --build-once --size-cap 50GiB
-Members then learn which programs the others have, and can read the packages that
-they build, with the sources that those refer to. Anybody who can use Nix on one
-member can run code on all the others.";
+Members then learn which programs the others have, and can read the packages
+that they build, with the sources that those refer to. Anybody who can use Nix
+on one member can run code on all the others.";
 
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[ListedVerb])] = &[

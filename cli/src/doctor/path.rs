@@ -383,6 +383,7 @@ impl<'a> Search<'a> {
         let options = push_filter();
         if options.packages_only && is_here(path) && shell::is_generated(path)? {
             let why = "--packages-only leaves out generated files: local builds, and small text that is made from no source tree or download";
+            let remedy = "It may hold passwords. If all readers of the cache may see it, push it with `attic-node push CACHE PATH`.";
             return Ok(Some(Error.of(title, why, remedy)));
         }
         let filter = options.to_filter();
@@ -681,17 +682,17 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
             ));
         } else if !diagnosis.absent_holders.is_empty() {
             let title = format!("The members that have {what} are away");
-            found.push(Error.of(
-                title,
-                diagnosis.absent_holders.join(", "),
-                "Start one of them. A higher `mesh.replicas`, or a bucket, prevents this.",
-            ));
+            let remedy = match diagnosis.bucket_readers {
+                Some(_) => "Start one of them.",
+                None => "Start one of them. A higher `mesh.replicas`, or a bucket, prevents this.",
+            };
+            found.push(Error.of(title, diagnosis.absent_holders.join(", "), remedy));
         }
         if let Some(readers) = &diagnosis.bucket_readers {
             found.push(Error.of(
                 format!("The bucket has {what}, but no member that can read it is on"),
                 readers.join(", "),
-                "Start a member that has `[s3]` and a current version, and see its `status`. Or give this node `[s3]`.",
+                "Start a member that has `[s3]` and a current version. If one runs, its `status` says why it cannot. Or give this node `[s3]`.",
             ));
         }
         if diagnosis.removed {

@@ -131,7 +131,10 @@ impl BucketCollector {
         // Any answer will do.
         let answer = timeout(ANSWER_MAX, shared.probe()).await;
         if matches!(answer, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
-            let message = format!("{} does not answer", shared.name);
+            let message = format!(
+                "{} does not answer; `attic-node status` has the cause",
+                shared.name
+            );
             return Err(Failure::new(ErrorKind::BucketFailed, message));
         }
         if !request.dry_run {

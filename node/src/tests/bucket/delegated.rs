@@ -57,7 +57,8 @@ async fn is_offered(keeper: &Keeper, to: &Member, wanted: &AnnouncedNar) -> bool
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_without_a_bucket_serves_a_path_that_the_keeper_does_not_store() {
     let (keeper, path, nar) = only_in_bucket().await;
-    let member = Member::start().await;
+    // Otherwise it would ask the keeper to take a second copy.
+    let member = Member::with(&[("mesh.replicas", "1")]).await;
     admit(&keeper, &member, path).await;
     // Nix may remember the narinfo, so the NAR goes first.
     let body = member.get_nar("main", &nar).await.into_body();
