@@ -9,5 +9,6 @@ pub(crate) mod finder;
 pub(crate) mod nix_store_request;
 mod private_facts;
 pub(crate) mod pull;
+pub(crate) mod push_notices;
 pub(crate) mod signings;
 pub(crate) mod startup_sync;

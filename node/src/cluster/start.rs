@@ -43,6 +43,7 @@ use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::runtime::{Counters, News, PENDING_MAX, Runtime};
 use crate::cluster::replica::writer::LogWriter;
 use crate::cluster::requests::finder::Finder;
+use crate::cluster::requests::push_notices::PushNotices;
 use crate::cluster::requests::startup_sync::{StartupSync, sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::config::ClusterConfig;
@@ -229,6 +230,7 @@ pub(crate) async fn start(
     tasks.start(PeerExchange::new(&context));
     tasks.start(MemberFollower::new(&context, &addresses));
     let finder = Arc::new(Finder {
+        notices: Arc::new(PushNotices::new(context.clone())),
         context: context.clone(),
         sync: StartupSync(has_synced),
         deadline: config.deadline,

@@ -193,7 +193,12 @@ async fn upload_path(server: Shared, request: Request) -> Result<Json<UploadRepl
     let (imported, publication) = taken.await??;
     // Signing on a peer can take a long time.
     drop(permit);
-    let published: Result<(), _> = publication.results().await.into_iter().collect();
+    let published: Result<(), _> = server
+        .services
+        .finish_push(publication)
+        .await
+        .into_iter()
+        .collect();
     published.inspect_err(|_| server.services.refused())?;
     let metrics = &server.local.metrics.push;
     let nar_size = imported.nar_size;

@@ -308,7 +308,7 @@ async fn commit(server: Shared, pushing: Pushing, request: Request) -> Reply<Com
     let (checked, publication) = assembled.await?;
     // Signing on a peer can take a long time.
     drop(permit);
-    let published = publication.results().await;
+    let published = server.services.finish_push(publication).await;
     session.used(Instant::now());
     let results = committer.conclude(checked, published);
     let results = results.map_err(|failure| flag_if_full(&server.services, &session, failure))?;

@@ -206,7 +206,11 @@ async fn put_narinfo(
     let publication = taken.inspect_err(|_| services.refused())?;
     // Signing on a peer can take a long time.
     drop(permit);
-    let published: Result<(), _> = publication.results().await.into_iter().collect();
+    let published: Result<(), _> = services
+        .finish_push(publication)
+        .await
+        .into_iter()
+        .collect();
     published.inspect_err(|_| services.refused())?;
     let announced = services.blocking(move |services| {
         services.reannounce_references(&caller, &cache, hash, references)

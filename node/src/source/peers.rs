@@ -49,7 +49,10 @@ impl PeerSource {
                         .view
                         .is_durable(record.cache, *record.info.path.hash()))
         };
-        if !builds.iter().any(is_elsewhere) {
+        let is_hopeless = builds
+            .iter()
+            .all(|record| self.finder.has_missed_holders(&record.info.nar_hash));
+        if !is_hopeless && !builds.iter().any(is_elsewhere) {
             reach().await;
         }
     }
@@ -74,7 +77,8 @@ impl Source for PeerSource {
         })
     }
 
-    /// As a last resort the download waits a few seconds for a holder to connect.
+    /// As a last resort the download waits a few seconds for a holder to connect, once for
+    /// each absence.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
             let id = query.cache.settings.shared_as?;
@@ -91,8 +95,9 @@ impl Source for PeerSource {
                     .await;
             }
             let is_confirmed = !self.finder.holders(&query.nar).is_empty();
-            let may_wait =
-                scope == SearchScope::LastResort && !self.finder.is_out_of_reach(&query.nar);
+            let may_wait = scope == SearchScope::LastResort
+                && !self.finder.is_out_of_reach(&query.nar)
+                && !self.finder.has_missed_holders(&query.nar);
             (is_confirmed || may_wait).then(|| RemotePath {
                 is_confirmed,
                 ..self.paths.as_announced(&query.cache, record, Origin::Peer)

@@ -506,6 +506,8 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
         Query::ClusterKey,
         Query::IsAdmin,
         Query::IsLeaving,
+        Query::WatchPushes,
+        Query::Pushing,
     ]
 }
 

@@ -93,6 +93,10 @@ pub(crate) enum Query {
     InBucket { cache: CacheId, builds: Vec<Build> },
     /// Asks a peer with that ability to answer requests for a NAR's chunks from its bucket.
     FromBucket(FromBucket),
+    /// Asks for a `Pushing` at the peer's next push. Older versions answer neither.
+    WatchPushes,
+    /// The sender is taking pushes.
+    Pushing,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,6 +174,9 @@ pub(crate) enum Reply {
     InBucket(Vec<StorePathHash>),
     /// Whether the peer will.
     FromBucket(bool),
+    /// Whether the peer has lately taken a push.
+    WatchPushes(bool),
+    Pushing,
 }
 
 /// What a peer knows of the private caches that the sender of a query may read.
@@ -554,6 +561,8 @@ mod tests {
             manifest: ManifestId::from_bytes([3; 32]),
         });
         for (query, golden) in [
+            (Query::WatchPushes, "1a".into()),
+            (Query::Pushing, "1b".into()),
             (from_bucket, format!("19{one}{three}{three}")),
             (in_bucket, format!("18{one}01{two}{}", &three[..16])),
             (Query::Blob { cache, key: ab() }, format!("0c{one}026162")),
@@ -615,6 +624,8 @@ mod tests {
             (Reply::Redeem(Ok(true)), "100001"),
             (Reply::IsLeaving(true), "1101"),
             (Reply::Keep(vec![Answer::Promised]), "130100"),
+            (Reply::WatchPushes(true), "1801"),
+            (Reply::Pushing, "19"),
             (Reply::FromBucket(true), "1701"),
             (Reply::InBucket(vec![hash]), &format!("1601{two}")),
         ] {

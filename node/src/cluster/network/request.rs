@@ -370,6 +370,20 @@ request! {
     receive Reply::IsLeaving(is_leaving) => is_leaving;
 }
 
+pub(crate) struct WatchPushes;
+request! {
+    WatchPushes => bool, PROMPT;
+    send WatchPushes => Query::WatchPushes;
+    receive Reply::WatchPushes(has_pushed) => has_pushed;
+}
+
+pub(crate) struct Pushing;
+request! {
+    Pushing => (), HIT;
+    send Pushing => Query::Pushing;
+    receive Reply::Pushing => ();
+}
+
 fn records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {
     let messages = messages.into_iter().flatten();
     messages

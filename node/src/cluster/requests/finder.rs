@@ -3,7 +3,8 @@
 //! The directory covers all paths received by gossip. If it lacks a path or no holder is connected,
 //! peers are queried. Concurrent callers share one query per path, and their queries one request
 //! per peer. At the deadline the caller gets a miss, but the query continues so that a retry sees
-//! its result. A peer that keeps answering late is still asked, but no miss waits for it.
+//! its result. A peer that keeps answering late is still asked, but no miss waits for it. The
+//! same holds for a far peer that is [quiet](PushNotices).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -27,7 +28,9 @@ use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::LookUpPaths;
+use crate::cluster::requests::push_notices::PushNotices;
 use crate::cluster::requests::startup_sync::StartupSync;
+use crate::sys::clock::unix_now;
 use crate::sys::log::TRACED;
 use crate::sys::task::{blocking, spawn};
 
@@ -38,7 +41,7 @@ pub(crate) struct Finder {
     pub(crate) sync: StartupSync,
     /// Time limit per lookup.
     pub(crate) deadline: Duration,
-
+    pub(crate) notices: Arc<PushNotices>,
     pub(crate) state: Arc<Mutex<FinderState>>,
 }
 
@@ -55,6 +58,9 @@ pub(crate) struct FinderState {
     removed: BTreeMap<PathKey, Instant>,
     /// The NARs that a living peer has failed to deliver to a waiting client, until it answers a query.
     undelivered: BTreeMap<(NodeId, NarHash), Instant>,
+    /// The absent holders for which a client has waited in vain, and when. The wall clock also counts
+    /// a sleep, after which they may be in reach.
+    missed: BTreeMap<NodeId, u64>,
 }
 
 /// A path record received from a peer.
@@ -250,6 +256,12 @@ impl Finder {
     /// miss, and so is all that only a silent one has. More clients then do not wait.
     pub(crate) fn mark_holders_unresponsive(&self, nar: &NarHash) {
         let holders = self.holders(nar);
+        if holders.is_empty() {
+            let absent = self.context.view.holders(nar);
+            let missed = &mut self.state.lock().missed;
+            missed.retain(|_, at| is_lately(*at));
+            missed.extend(absent.into_iter().map(|node| (node, unix_now())));
+        }
         let undelivered = &mut self.state.lock().undelivered;
         undelivered.retain(|_, at| at.elapsed() < UNDELIVERED_FOR);
         for node in holders {
@@ -259,6 +271,21 @@ impl Finder {
                 link.failed_client();
             }
         }
+    }
+
+    /// Whether a client has lately waited in vain for each holder of a NAR to connect.
+    pub(crate) fn has_missed_holders(&self, nar: &NarHash) -> bool {
+        let holders = self.context.view.holders(nar);
+        let missed = &self.state.lock().missed;
+        !holders.is_empty()
+            && holders
+                .iter()
+                .all(|node| missed.get(node).is_some_and(|at| is_lately(*at)))
+    }
+
+    /// The next absence of this member is worth a wait again.
+    pub(crate) fn peer_connected(&self, node: &NodeId) {
+        self.state.lock().missed.remove(node);
     }
 
     /// Whether a peer recently returned this record. The directory may not have it yet.
@@ -334,12 +361,14 @@ impl Finder {
         state.unsent.push(PathQuery {
             key,
             open: Vec::new(),
+            is_announced: false,
             done: Some(done),
         });
         if !std::mem::replace(&mut state.is_sending, true) {
             let sender = QuerySender {
                 context: self.context.clone(),
                 state: Arc::clone(&self.state),
+                notices: Arc::clone(&self.notices),
                 late_after: self.deadline / 2,
             };
             spawn(sender.send_all());
@@ -353,6 +382,8 @@ struct PathQuery {
     key: PathKey,
     /// The peers whose answer is still wanted.
     open: Vec<NodeId>,
+    /// Then any peer may have a copy that its log does not show yet.
+    is_announced: bool,
     /// Taken when the callers have their answer.
     done: Option<watch::Sender<Option<Arc<PathRecord>>>>,
 }
@@ -361,6 +392,7 @@ struct PathQuery {
 struct QuerySender {
     context: ClusterContext,
     state: Arc<Mutex<FinderState>>,
+    notices: Arc<PushNotices>,
     late_after: Duration,
 }
 
@@ -385,6 +417,11 @@ impl QuerySender {
                 hashes.entry(*node).or_default().push(query.key.1);
             }
         }
+        let quiet: BTreeSet<NodeId> = hashes
+            .keys()
+            .copied()
+            .filter(|node| self.notices.is_quiet(*node))
+            .collect();
         let context = &self.context;
         let mut requests: FuturesUnordered<_> = hashes
             .into_iter()
@@ -398,7 +435,7 @@ impl QuerySender {
         let mut timer = pin!(sleep(self.late_after));
         let mut is_late = false;
         loop {
-            let open = self.answer_misses(&mut batch);
+            let open = self.answer_misses(&mut batch, &quiet);
             if open.is_empty() {
                 return;
             }
@@ -420,14 +457,13 @@ impl QuerySender {
     }
 
     /// Answers the queries that have no peer worth waiting for. Returns all peers that are still open.
-    fn answer_misses(&self, batch: &mut [PathQuery]) -> BTreeSet<NodeId> {
+    fn answer_misses(&self, batch: &mut [PathQuery], quiet: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let mut open = BTreeSet::new();
         for query in batch {
-            if query
-                .open
-                .iter()
-                .all(|node| self.context.network.link(*node).is_always_late())
-            {
+            if query.open.iter().all(|node| {
+                (quiet.contains(node) && !query.is_announced)
+                    || self.context.network.link(*node).is_always_late()
+            }) {
                 self.state.lock().answer(query, None);
             }
             open.extend(&query.open);
@@ -464,6 +500,7 @@ fn with_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQu
     for query in &mut batch {
         query.open = context.audience(query.key, peers.iter().map(|peer| peer.node).collect());
         query.open.truncate(ASKED_MAX);
+        query.is_announced = context.view.is_announced(query.key.0, &query.key.1);
     }
     batch
 }
@@ -503,6 +540,10 @@ fn verified(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRecord>>
     view.accepts_answer(&record).then(|| Arc::new(record))
 }
 
+fn is_lately(at: u64) -> bool {
+    unix_now().abs_diff(at) < MISSED_FOR.as_secs()
+}
+
 /// The longest that a query waits for the request before it. A LAN answers sooner.
 const GATHER_MAX: Duration = Duration::from_millis(1);
 /// Peers asked about one path.
@@ -511,6 +552,7 @@ const ASKED_MAX: usize = 8;
 const QUERIES_MAX: usize = 1024;
 /// Lifetime of a cached reply. Exceeds the gossip delay.
 const CACHED_FOR: Duration = Duration::from_secs(30);
+const MISSED_FOR: Duration = Duration::from_secs(600);
 const UNDELIVERED_FOR: Duration = Duration::from_secs(60);
 /// Maximum cached replies.
 const CACHED_MAX: usize = 1024;

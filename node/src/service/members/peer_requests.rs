@@ -127,6 +127,11 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         Query::Private(hashes) => Some(Reply::Private(
             cluster.context.private_facts_for(from, &hashes),
         )),
+        Query::WatchPushes => Some(Reply::WatchPushes(cluster.finder.notices.add_watcher(from))),
+        Query::Pushing => {
+            cluster.finder.notices.receive(from);
+            Some(Reply::Pushing)
+        }
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(countersign(&cluster.context, from, cache, &hashes)),
         Query::Damaged(packs) => {

@@ -44,6 +44,7 @@ async fn handle_queue(
             }
             RuntimeEvent::PeerUp(node) => {
                 tracing::debug!(%node, "connected");
+                cluster.finder.peer_connected(&node);
                 events.send(ClusterEvent::PeerConnected);
                 events.send(ClusterEvent::PeersChanged);
                 follow(&cluster, Step::Grants).await;

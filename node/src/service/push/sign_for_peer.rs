@@ -44,10 +44,14 @@ pub(crate) async fn sign_for(
         return SignReply::Working;
     };
     let done = task.wait_for(|reply| *reply != SignReply::Working);
-    match timeout(WAIT_MAX, done).await {
+    let reply = match timeout(WAIT_MAX, done).await {
         Ok(Ok(reply)) => reply.clone(),
         _ => SignReply::Working,
+    };
+    if let SignReply::Signed(_) = reply {
+        cluster.finder.notices.send().await;
     }
+    reply
 }
 
 /// Finds or starts the task for a request. `None` if the requester has too many tasks.

@@ -72,6 +72,18 @@ impl Publishing {
 }
 
 impl Services {
+    /// Like [`Publishing::results`]. When it returns, far members find the paths too.
+    pub(crate) async fn finish_push(
+        &self,
+        publishing: Publishing,
+    ) -> Vec<Result<(), PublishError>> {
+        let results = publishing.results().await;
+        if let Some(cluster) = self.cluster.get() {
+            cluster.finder.notices.send().await;
+        }
+        results
+    }
+
     /// Publishes the caller's paths like
     /// [`Publisher::publish`](crate::caches::publish::Publisher::publish). Without the cache's key, defers
     /// to other members. Blocks, but never on another node.

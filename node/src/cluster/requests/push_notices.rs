@@ -1,0 +1,162 @@
+//! Lets a miss do without the answer of a far member, and still finds a path right after its push.
+//!
+//! A peer knows more than the directory only while a push there is ahead of gossip. So a node with
+//! misses *watches* its far peers, and a push ends only after the watchers have had a notice. A watched
+//! peer that has sent none lately is *quiet*. An older member refuses the watch, and is never quiet.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::NodeId;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::request::{Pushing, WatchPushes};
+use crate::sys::task::spawn;
+
+pub(crate) struct PushNotices {
+    context: ClusterContext,
+    watches: Mutex<BTreeMap<NodeId, Watch>>,
+    own: Mutex<OwnPushes>,
+}
+
+/// What this node knows of a peer's pushes.
+struct Watch {
+    asked_at: Instant,
+    is_granted: bool,
+    noticed_at: Option<Instant>,
+}
+
+#[derive(Default)]
+struct OwnPushes {
+    latest: Option<Instant>,
+    watchers: BTreeMap<NodeId, Watcher>,
+}
+
+struct Watcher {
+    since: Instant,
+    told_at: Option<Instant>,
+}
+
+impl PushNotices {
+    pub(crate) fn new(context: ClusterContext) -> PushNotices {
+        PushNotices {
+            context,
+            watches: Mutex::default(),
+            own: Mutex::default(),
+        }
+    }
+
+    /// Whether a peer is far, and the directory has all that was pushed there. Begins to watch it.
+    pub(super) fn is_quiet(self: &Arc<Self>, node: NodeId) -> bool {
+        let connected_at = match self.context.network.status().peer(&node) {
+            Some(peer) if peer.tier.is_far() => peer.since,
+            Some(_) | None => return false,
+        };
+        let has_log = self
+            .context
+            .view
+            .lag(node)
+            .is_some_and(|lag| lag.behind == 0);
+        let mut watches = self.watches.lock();
+        watches.retain(|_, watch| watch.asked_at.elapsed() < WATCHED_FOR);
+        // A peer that has restarted has forgotten its watchers.
+        if let Some(watch) = watches.get(&node)
+            && watch.asked_at >= connected_at
+        {
+            return has_log && watch.is_granted && !is_within(watch.noticed_at, NOTICE_FOR);
+        }
+        watches.insert(
+            node,
+            Watch {
+                asked_at: Instant::now(),
+                is_granted: false,
+                noticed_at: None,
+            },
+        );
+        spawn(Arc::clone(self).watch(node));
+        false
+    }
+
+    async fn watch(self: Arc<Self>, node: NodeId) {
+        if let Ok(has_pushed) = self.context.call(node, WatchPushes).await
+            && let Some(watch) = self.watches.lock().get_mut(&node)
+        {
+            watch.is_granted = true;
+            if has_pushed {
+                watch.noticed_at = Some(Instant::now());
+            }
+        }
+    }
+
+    /// A peer is taking pushes.
+    pub(crate) fn receive(&self, node: NodeId) {
+        if let Some(watch) = self.watches.lock().get_mut(&node) {
+            watch.noticed_at = Some(Instant::now());
+        }
+    }
+
+    /// Returns whether a push to this node may be ahead of gossip.
+    pub(crate) fn add_watcher(&self, node: NodeId) -> bool {
+        let mut own = self.own.lock();
+        own.drop_expired();
+        own.watchers.insert(
+            node,
+            Watcher {
+                since: Instant::now(),
+                told_at: None,
+            },
+        );
+        is_within(own.latest, NOTICE_FOR / 2)
+    }
+
+    /// Call it before a push is confirmed. Waits for a watcher no longer than a lookup would. Cancel safe.
+    pub(crate) async fn send(&self) {
+        let now = Instant::now();
+        let due = self.own.lock().note_push(now);
+        let notices = due.iter().map(|&node| {
+            let context = self.context.clone();
+            spawn(async move { context.call(node, Pushing).await })
+        });
+        let _ = timeout(
+            self.context.local.config.cluster.deadline,
+            join_all(notices),
+        )
+        .await;
+        let mut own = self.own.lock();
+        for node in due {
+            own.watchers
+                .entry(node)
+                .and_modify(|watcher| watcher.told_at = Some(now));
+        }
+    }
+}
+
+impl OwnPushes {
+    /// Returns the watchers that need a notice.
+    fn note_push(&mut self, now: Instant) -> Vec<NodeId> {
+        self.latest = Some(now);
+        self.drop_expired();
+        self.watchers
+            .iter()
+            .filter(|(_, watcher)| !is_within(watcher.told_at, NOTICE_FOR / 2))
+            .map(|(node, _)| *node)
+            .collect()
+    }
+
+    fn drop_expired(&mut self) {
+        self.watchers
+            .retain(|_, watcher| watcher.since.elapsed() < WATCHED_FOR);
+    }
+}
+
+fn is_within(at: Option<Instant>, time: Duration) -> bool {
+    at.is_some_and(|at| at.elapsed() < time)
+}
+
+const WATCHED_FOR: Duration = Duration::from_secs(600);
+/// A notice is renewed after half of this. The other half is for gossip.
+const NOTICE_FOR: Duration = Duration::from_secs(20);
