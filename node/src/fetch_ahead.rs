@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use attic_store::{NarHash, PathInfo, StorePathHash};
+use attic_store::{NarHash, StorePathHash};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -22,12 +22,10 @@ use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::download::error::DownloadError;
-use crate::download::handle::Handle;
-use crate::download::remote::RemoteNar;
-use crate::download::spec::Purpose;
 use crate::fetch_ahead::lookups::{Asker, Lookups};
 use crate::fetch_ahead::plan::Plan;
 use crate::metrics::Origin;
+use crate::resolve::delivery::Ahead;
 use crate::resolve::{OwnPaths, RemotePath, Resolver, StartedDownload};
 use crate::sys::task::{Tasks, blocking};
 
@@ -50,6 +48,7 @@ pub(crate) struct FetchAhead {
 pub(crate) struct SessionKey {
     pub(crate) cache: u32,
     pub(crate) ip: Option<IpAddr>,
+    pub(crate) own: OwnPaths,
     pub(crate) user_agent: String,
 }
 
@@ -64,6 +63,7 @@ pub(crate) struct Session {
 /// Starts the downloads of a plan.
 struct PlanRunner {
     plan: Mutex<Plan<PlannedNar>>,
+    own: OwnPaths,
     requested: Notify,
     resolver: Arc<Resolver>,
     memory: Arc<Semaphore>,
@@ -82,9 +82,9 @@ struct Recalls {
 }
 
 struct PlannedNar {
-    nar: Arc<dyn RemoteNar>,
-    handle: Option<Handle>,
-    info: PathInfo,
+    cache: Arc<Cache>,
+    path: RemotePath,
+    download: Option<Ahead>,
     _memory: OwnedSemaphorePermit,
 }
 
@@ -111,6 +111,7 @@ impl FetchAhead {
         }
         let runner = Arc::new(PlanRunner {
             plan: Mutex::new(Plan::new()),
+            own: key.own,
             requested: Notify::new(),
             resolver: Arc::clone(&self.resolver),
             memory: Arc::clone(&self.memory),
@@ -132,9 +133,9 @@ impl FetchAhead {
 
 impl Session {
     /// The client has got the narinfo of a path. One that is on this machine needs no download.
-    pub(crate) fn narinfo_served(&self, path: &RemotePath) {
+    pub(crate) fn narinfo_served(&self, cache: &Arc<Cache>, path: &RemotePath) {
         if path.origin != Origin::Local {
-            self.runner.add(path);
+            self.runner.add(cache, path);
         }
     }
 
@@ -159,11 +160,9 @@ impl Session {
                 recalls.requests.push((nar, path));
             }
         }
-        let PlannedNar {
-            nar, handle, info, ..
-        } = planned?;
-        let handle = handle.filter(|handle| !handle.has_failed())?.into_client();
-        Some(StartedDownload { nar, handle, info })
+        let PlannedNar { path, download, .. } = planned?;
+        let download = download.filter(|download| !download.has_failed())?;
+        Some(StartedDownload { path, download })
     }
 }
 
@@ -178,15 +177,15 @@ impl Drop for Session {
 
 impl PlanRunner {
     /// Without memory to note a path, its NAR is fetched when it is asked for.
-    fn add(&self, path: &RemotePath) {
+    fn add(&self, cache: &Arc<Cache>, path: &RemotePath) {
         let len = PATH_LEN + REFERENCE_LEN * path.info.references.len();
         let Ok(memory) = Arc::clone(&self.memory).try_acquire_many_owned(len as u32) else {
             return;
         };
         let planned = PlannedNar {
-            nar: Arc::clone(&path.nar),
-            handle: None,
-            info: path.info.clone(),
+            cache: Arc::clone(cache),
+            path: path.clone(),
+            download: None,
             _memory: memory,
         };
         self.plan.lock().add(&path.info, planned, Instant::now());
@@ -207,7 +206,7 @@ impl PlanRunner {
 
         let mut recalls = self.recalls.lock();
         for path in found.iter().flatten() {
-            self.add(path);
+            self.add(&cache, path);
         }
         for (nar, path) in &recalls.requests {
             self.plan.lock().requested(*nar, *path);
@@ -223,8 +222,8 @@ impl PlanRunner {
         let mut transfers = JoinSet::new();
         let mut expired_at = Instant::now();
         loop {
-            while let Some((hash, nar)) = self.next() {
-                transfers.extend(self.start(hash, nar).await);
+            while let Some((cache, path)) = self.next() {
+                transfers.extend(self.start(cache, path).await);
                 while transfers.try_join_next().is_some() {}
             }
             let _ = timeout(EXPIRE_EVERY, self.requested.notified()).await;
@@ -235,20 +234,21 @@ impl PlanRunner {
         }
     }
 
-    fn next(&self) -> Option<(StorePathHash, Arc<dyn RemoteNar>)> {
+    fn next(&self) -> Option<(Arc<Cache>, RemotePath)> {
         let mut plan = self.plan.lock();
-        let (hash, planned) = plan.start_next(Instant::now())?;
-        Some((hash, Arc::clone(&planned.nar)))
+        let (_, planned) = plan.start_next(Instant::now())?;
+        Some((Arc::clone(&planned.cache), planned.path.clone()))
     }
 
     /// Waits for its turn, and starts a download if the client has not asked for it meanwhile and
     /// there is room in the spool. The returned future holds the turn until the transfer ends.
     async fn start(
         self: &Arc<Self>,
-        hash: StorePathHash,
-        nar: Arc<dyn RemoteNar>,
+        cache: Arc<Cache>,
+        path: RemotePath,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let spec = nar.spec();
+        let hash = *path.info.path.hash();
+        let spec = path.nar.spec();
         let weight = spec.nar_size.clamp(WEIGHT_MIN, WEIGHT_MAX) as u32;
         let turn = Arc::clone(&self.in_transfer)
             .acquire_many_owned(weight)
@@ -257,19 +257,16 @@ impl PlanRunner {
         if !self.resolver.downloads.has_room(&spec).await {
             return None;
         }
+        let sides = self.resolver.sides(&cache, &path, self.own).await;
         let mut plan = self.plan.lock();
         let planned = plan.find(&hash)?;
-        let handle = self
-            .resolver
-            .downloads
-            .start_spooled(nar, Purpose::Ahead)
-            .ok()?;
+        let download = Ahead::start(&self.resolver.downloads, path.nar, sides)?;
         let runner = Arc::clone(self);
-        let download = handle.download();
-        planned.handle = Some(handle);
+        let verified = download.verified();
+        planned.download = Some(download);
         Some(async move {
             // The client would wait for each further download from a source that is gone.
-            if let Err(DownloadError::Unavailable(_)) = download.verified().await {
+            if let Err(DownloadError::Unavailable(_)) = verified.await {
                 runner.plan.lock().cancel_queue();
             }
             drop(turn);

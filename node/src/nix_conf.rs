@@ -3,7 +3,6 @@
 //! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in
 //! `users.cc`.
 
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -87,11 +86,12 @@ pub(crate) fn system_assignments() -> Option<Vec<Assignment>> {
     assignments_in(&system_conf_dir().join("nix.conf"))
 }
 
-/// The lines of a file and of those that it includes. `None` if it is missing, or if this user cannot
-/// read one of them.
+/// The lines of a file and of those that it includes; `None` if it cannot be read. An unreadable
+/// include is skipped, as it usually holds only `access-tokens`.
 pub(crate) fn assignments_in(file: &Path) -> Option<Vec<Assignment>> {
     let mut all = Vec::new();
-    (file.exists() && read(file, 0, &mut all)).then_some(all)
+    parse(&fs::read(file).ok()?, Some(file), 0, &mut all);
+    Some(all)
 }
 
 /// The value that `lines` leave a setting with, which has these names and this default.
@@ -119,23 +119,19 @@ pub fn trusted_keys(root: &Path) -> Vec<PublicKey> {
         .collect()
 }
 
-/// Returns whether all lines could be read. A missing file has none.
-fn read(file: &Path, depth: usize, all: &mut Vec<Assignment>) -> bool {
-    if depth > INCLUDE_DEPTH_MAX {
-        return false;
-    }
-    match fs::read(file) {
-        Ok(text) => parse(&text, Some(file), depth, all),
-        Err(error) => error.kind() == ErrorKind::NotFound,
+fn read(file: &Path, depth: usize, all: &mut Vec<Assignment>) {
+    if depth <= INCLUDE_DEPTH_MAX
+        && let Ok(text) = fs::read(file)
+    {
+        parse(&text, Some(file), depth, all);
     }
 }
 
-fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignment>) -> bool {
-    let mut is_complete = true;
+fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignment>) {
     for (index, line) in lines(text).enumerate() {
         if let Some(included) = line.included() {
             let dir = file.and_then(Path::parent).unwrap_or(Path::new(""));
-            is_complete &= read(&dir.join(included), depth + 1, all);
+            read(&dir.join(included), depth + 1, all);
         } else if let Some((name, value)) = line.setting() {
             let place = file.map(|file| format!("{}:{}", file.display(), index + 1));
             all.push(Assignment {
@@ -146,7 +142,6 @@ fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignmen
             });
         }
     }
-    is_complete
 }
 
 pub(crate) const KEY_SETTINGS: [&str; 2] = ["trusted-public-keys", "binary-cache-public-keys"];
@@ -158,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_unknown_without_the_file_or_with_an_unreadable_include() {
+    fn settings_are_unknown_without_the_file_but_not_with_an_unreadable_include() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("nix.conf");
         assert!(assignments_in(&file).is_none());
@@ -167,6 +162,6 @@ mod tests {
         assert_eq!(words(&lines, &["a"], "0"), ["1", "2"]);
         // Not even root can read a directory as a file.
         fs::create_dir(dir.path().join("more")).unwrap();
-        assert!(assignments_in(&file).is_none());
+        assert_eq!(assignments_in(&file).unwrap().len(), 2);
     }
 }

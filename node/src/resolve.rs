@@ -1,8 +1,8 @@
 //! Decides which [`Source`] supplies a path that this node lacks: for a narinfo, a NAR or a repair.
 //!
 //! The order is in [`Resolver::sources`]. A narinfo is looked up in several sources at once, as Nix
-//! waits for every miss. A NAR is tried in one after the other. An upstream goes before far
-//! members if it delivers sooner, and so does a public cache that Nix asks itself.
+//! waits for every miss. A NAR is tried in one after the other. A path that members have
+//! may [`race`](crate::source::race) against the cache that has signed it.
 //!
 //! A busy node lets a client wait for its turn, and then answers [`ResolvedNar::Busy`]. It never
 //! reports a miss for that reason, since Nix would build the path.
@@ -15,7 +15,6 @@ use attic_store::{PathInfo, StorePathHash};
 use futures::future::{Either, select};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::instrument;
-use url::Url;
 
 use crate::caches::Cache;
 use crate::caches::samples::Samples;
@@ -29,16 +28,22 @@ use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadSpec, Key, NarEncoding, Purpose};
 use crate::local::Local;
 use crate::metrics::Origin;
+use crate::resolve::delivery::{Ahead, NarReader};
 use crate::source::bucket::BucketSource;
-use crate::source::far_members::FarMembers;
 use crate::source::nix_stores::NixStores;
 use crate::source::own_store::OwnStore;
 use crate::source::peers::PeerSource;
+use crate::source::race::Signers;
+use crate::source::race::reader::RaceReader;
+use crate::source::race::running::Race;
+use crate::source::race::sides::Sides;
 use crate::source::upstream::Upstreams;
 use crate::source::{Lookup, SearchScope, Source};
 use crate::sys::log::{TRACED, chain};
 
 pub(crate) use crate::source::{NarQuery, RemotePath};
+
+pub(crate) mod delivery;
 
 pub(crate) struct Resolver {
     pub(crate) local: Arc<Local>,
@@ -54,11 +59,11 @@ pub(crate) struct ClusterSources {
     pub(crate) peers: Arc<PeerSource>,
     pub(crate) bucket: Arc<BucketSource>,
     pub(crate) nix_stores: Arc<NixStores>,
-    pub(crate) far_members: FarMembers,
+    pub(crate) signers: Signers,
 }
 
-/// Whether this machine's Nix store is a source for a client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Whether this machine's Nix store is a source for a client. It is hidden from the machine's own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum OwnPaths {
     Hidden,
     Served,
@@ -77,7 +82,7 @@ struct RankedSource {
 /// How a NAR that was missing can be served.
 pub(crate) enum ResolvedNar<T> {
     /// The result of `select`, and a reader of the range that it chose.
-    Remote(T, Option<Reader>),
+    Remote(T, Option<NarReader>),
     /// From the store, where the handle keeps it.
     Stored(Handle),
     /// Not now: a source has it, but other downloads take all memory, room or transfers.
@@ -86,9 +91,8 @@ pub(crate) enum ResolvedNar<T> {
 
 /// A download that was started before its client asked.
 pub(crate) struct StartedDownload {
-    pub(crate) nar: Arc<dyn RemoteNar>,
-    pub(crate) handle: Handle,
-    pub(crate) info: PathInfo,
+    pub(crate) path: RemotePath,
+    pub(crate) download: Ahead,
 }
 
 impl Resolver {
@@ -159,25 +163,30 @@ impl Resolver {
         own: OwnPaths,
     ) -> Option<RemotePath> {
         let sources = self.sources(cache, Some(hash), own).await;
-        let mut path = find_path(&sources, cache, hash).await?;
-        if let Some(upstream) = self.bypass(cache, &path).await {
-            path.nar = upstream.nar;
+        find_path(&sources, cache, hash).await
+    }
+
+    /// Lets the path's public cache deliver the NAR later, when its holders may be gone.
+    pub(crate) fn narinfo_served(&self, cache: &Cache, path: &RemotePath, own: OwnPaths) {
+        if own == OwnPaths::Hidden
+            && let Some(cluster) = self.cluster.get()
+        {
+            cluster.signers.narinfo_served(cache, path);
         }
-        Some(path)
     }
 
-    /// The public cache to which a path is left, if the Nix of this machine asks for its narinfo. A
-    /// request for its NAR is always served.
-    pub(crate) async fn left_to(&self, cache: &Arc<Cache>, path: &RemotePath) -> Option<Url> {
-        self.cluster
-            .get()?
-            .far_members
-            .public_cache(cache, path)
-            .await
-    }
-
-    async fn bypass(&self, cache: &Arc<Cache>, path: &RemotePath) -> Option<RemotePath> {
-        self.cluster.get()?.far_members.bypass(cache, path).await
+    /// The members and the signer of a path, if either may deliver its plain NAR to this client.
+    pub(crate) async fn sides(
+        &self,
+        cache: &Arc<Cache>,
+        path: &RemotePath,
+        own: OwnPaths,
+    ) -> Option<Sides> {
+        let signers = &self.cluster.get()?.signers;
+        match own {
+            OwnPaths::Hidden => signers.sides_for_own(cache, path).await,
+            OwnPaths::Served => signers.sides_for_other(cache, path).await,
+        }
     }
 
     /// Like `path`, among the paths that were published in the cache.
@@ -207,15 +216,27 @@ impl Resolver {
     ) -> Option<ResolvedNar<T>> {
         let wait_until = Instant::now() + WAIT_MAX;
         let mut failed = None;
-        if let Some(StartedDownload { nar, handle, info }) = started
-            && handle.spec.len(query.encoding).is_some()
+        if let Some(StartedDownload { path, download }) = started
+            && self.may_use(query, &path, &download).await
         {
-            let (selected, range) = select(&handle.spec, &info);
+            let nar = &*path.nar;
+            let (selected, range) = select(&nar.spec(), &path.info);
             let Some(range) = range else {
                 return Some(ResolvedNar::Remote(selected, None));
             };
-            if let Some(resolved) = read(&*nar, handle, query.encoding, range, selected).await {
-                return Some(resolved);
+            let resolved = match download {
+                Ahead::Single(handle) => {
+                    read(
+                        nar,
+                        Reader::new(handle.for_client(), query.encoding, range),
+                        selected,
+                    )
+                    .await
+                }
+                Ahead::Race(race) => read_race(nar, race, range, selected, wait_until).await,
+            };
+            if resolved.is_some() {
+                return resolved;
             }
             failed = Some(nar.spec().key);
         }
@@ -223,6 +244,12 @@ impl Resolver {
         let mut has_tried_cache = false;
         let mut busy = None;
         for scope in [SearchScope::Likely, SearchScope::LastResort] {
+            if scope == SearchScope::LastResort
+                && let Some(path) = self.find_without_holder(query, own).await
+                && let Some(resolved) = self.open(path, query, own, &select, wait_until).await
+            {
+                return Some(resolved);
+            }
             for ranked in &sources {
                 // One download asks both the peers and the bucket.
                 if ranked.has_own_paths && has_tried_cache {
@@ -232,34 +259,48 @@ impl Resolver {
                     continue;
                 };
                 has_tried_cache |= ranked.has_own_paths;
-                let upstream = match query.encoding {
-                    NarEncoding::Plain => self.bypass(&query.cache, &path).await,
-                    NarEncoding::Frames => None,
-                };
-                for path in upstream.into_iter().chain([path]) {
-                    if failed == Some(path.nar.spec().key) {
-                        continue;
-                    }
-                    match self.open(path, query.encoding, &select, wait_until).await {
-                        Some(ResolvedNar::Busy) => busy = Some(ResolvedNar::Busy),
-                        Some(resolved) => return Some(resolved),
-                        None => {}
-                    }
+                if failed == Some(path.nar.spec().key) {
+                    continue;
+                }
+                match self.open(path, query, own, &select, wait_until).await {
+                    Some(ResolvedNar::Busy) => busy = Some(ResolvedNar::Busy),
+                    Some(resolved) => return Some(resolved),
+                    None => {}
                 }
             }
         }
         busy
     }
 
+    /// Whether a download that was started ahead can answer this request.
+    async fn may_use(&self, query: &NarQuery, path: &RemotePath, download: &Ahead) -> bool {
+        match (download, self.cluster.get()) {
+            (Ahead::Single(handle), _) => handle.spec.len(query.encoding).is_some(),
+            (Ahead::Race(_), Some(cluster)) => {
+                query.encoding == NarEncoding::Plain
+                    && !cluster.signers.is_barred(&query.cache, &path.info).await
+            }
+            (Ahead::Race(_), None) => false,
+        }
+    }
+
+    async fn find_without_holder(&self, query: &NarQuery, own: OwnPaths) -> Option<RemotePath> {
+        if own == OwnPaths::Served || query.encoding == NarEncoding::Frames {
+            return None;
+        }
+        self.cluster.get()?.signers.find_without_holder(query).await
+    }
+
     async fn open<T>(
         &self,
         path: RemotePath,
-        encoding: NarEncoding,
+        query: &NarQuery,
+        own: OwnPaths,
         select: &impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
         wait_until: Instant,
     ) -> Option<ResolvedNar<T>> {
         let spec = path.nar.spec();
-        if spec.len(encoding).is_none() {
+        if spec.len(query.encoding).is_none() {
             // The client's narinfo is from a time when the NAR was stored here.
             return self.open_stored(path, wait_until).await;
         }
@@ -269,6 +310,12 @@ impl Resolver {
                 .is_confirmed
                 .then(|| ResolvedNar::Remote(selected, None));
         };
+        if query.encoding == NarEncoding::Plain
+            && let Some(sides) = self.sides(&query.cache, &path, own).await
+        {
+            let race = Race::start(&self.downloads, sides, Purpose::Client);
+            return read_race(&*path.nar, race, range, selected, wait_until).await;
+        }
         let handle = self.downloads.for_client(Arc::clone(&path.nar));
         let Ok(handle) = timeout_at(wait_until, handle).await else {
             log_unavailable(&*path.nar, &DownloadError::TooMany);
@@ -277,7 +324,12 @@ impl Resolver {
         let handle = handle
             .inspect_err(|error| log_unavailable(&*path.nar, error))
             .ok()?;
-        read(&*path.nar, handle, encoding, range, selected).await
+        read(
+            &*path.nar,
+            Reader::new(handle, query.encoding, range),
+            selected,
+        )
+        .await
     }
 
     async fn open_stored<T>(
@@ -374,23 +426,39 @@ fn find_path<'a>(
 
 /// Waits for the first bytes.
 #[instrument(target = TRACED, level = "debug", name = "download", skip_all)]
-async fn read<T>(
-    nar: &dyn RemoteNar,
-    handle: Handle,
-    encoding: NarEncoding,
-    range: Range<u64>,
-    selected: T,
-) -> Option<ResolvedNar<T>> {
+async fn read<T>(nar: &dyn RemoteNar, mut reader: Reader, selected: T) -> Option<ResolvedNar<T>> {
     let deadline = Instant::now() + nar.spec().timeout;
-    let mut reader = Reader::new(handle, encoding, range);
     let Err(error) = reader.start(deadline).await else {
-        return Some(ResolvedNar::Remote(selected, Some(reader)));
+        return Some(ResolvedNar::Remote(
+            selected,
+            Some(NarReader::Single(reader)),
+        ));
     };
     log_unavailable(nar, &error);
     // A transfer from Nix stores ends by itself unless it waits behind others.
     let is_queued =
         matches!(error, DownloadError::Timeout) && nar.spec().key.origin == Origin::NixStore;
     is_queued.then_some(ResolvedNar::Busy)
+}
+
+/// Like [`read`], for the `nar` of the members and that of its signer.
+async fn read_race<T>(
+    nar: &dyn RemoteNar,
+    race: Race,
+    range: Range<u64>,
+    selected: T,
+    wait_until: Instant,
+) -> Option<ResolvedNar<T>> {
+    let mut reader = Box::new(RaceReader::new(race, range));
+    match timeout_at(wait_until, reader.start()).await {
+        Ok(Ok(true)) => Some(ResolvedNar::Remote(selected, Some(NarReader::Race(reader)))),
+        Ok(Ok(false)) => read(nar, reader.into_members()?, selected).await,
+        Ok(Err(error)) => {
+            log_unavailable(nar, &error);
+            None
+        }
+        Err(_) => Some(ResolvedNar::Busy),
+    }
 }
 
 fn log_unavailable(nar: &dyn RemoteNar, error: &DownloadError) {

@@ -10,7 +10,8 @@
 //! | [`upstream`] | by a request to each upstream cache | as far as the upstream's signature |
 //!
 //! Each states its rule and its limits. [`resolve`](crate::resolve) orders them, and
-//! [`download`](crate::download) verifies, serves and keeps their NARs.
+//! [`download`](crate::download) verifies, serves and keeps their NARs. In a [`race`], an upstream or one
+//! of the [`public_caches`] competes with the members.
 
 use std::sync::Arc;
 
@@ -26,11 +27,11 @@ pub(crate) mod bucket;
 pub(crate) mod chunks;
 pub(crate) mod cluster_path;
 pub(crate) mod deltas;
-pub(crate) mod far_members;
 pub(crate) mod nix_stores;
 pub(crate) mod own_store;
 pub(crate) mod peers;
 pub(crate) mod public_caches;
+pub(crate) mod race;
 pub(crate) mod samples;
 pub(crate) mod upstream;
 
@@ -47,6 +48,7 @@ pub(crate) trait Source: Send + Sync {
 pub(crate) type Lookup<'a> = BoxFuture<'a, Option<RemotePath>>;
 
 /// A path at a source.
+#[derive(Clone)]
 pub(crate) struct RemotePath {
     /// With a signature that the source's rule accepts.
     pub(crate) info: PathInfo,

@@ -211,7 +211,6 @@ impl<'a> Search<'a> {
             }
         };
         if !served.is_in_own_store
-            && served.left_to.is_none()
             && let Err(error) = self.client.probe_nar(&cache.name, path.hash()).await
         {
             let title = format!(
@@ -226,7 +225,6 @@ impl<'a> Search<'a> {
         derivation = derivation.or_else(|| served.info.deriver.clone());
         let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
         problems.extend(self.untrusted(cache, &served.info).await);
-        problems.extend(self.not_asked(&served));
         let needed = served.info.references.iter().cloned().collect();
         problems.extend(self.missing_references(path, needed, needs).await?);
         if let Some(settings) = self.settings
@@ -249,14 +247,11 @@ impl<'a> Search<'a> {
             problems.extend(self.here_already(path));
         }
         let name = path.name();
-        let place = match &served.left_to {
-            Some(url) => format!(
-                "\"{}\" leaves {name} to {url}, since only members at other sites have it",
-                cache.name
-            ),
-            None => format!("\"{}\" serves {name} from {}", cache.name, served.from),
-        };
-        let mut facts = vec![place];
+        let mut facts = vec![format!(
+            "\"{}\" serves {name} from {}",
+            cache.name, served.from
+        )];
+        facts.extend(served.other_source.clone());
         // A tenant is not told who has pushed.
         if !(self.client.is_of_login() && served.pushers.is_empty()) {
             facts.extend(history::pushes(&served));
@@ -335,6 +330,7 @@ impl<'a> Search<'a> {
             pushers: Vec::new(),
             was_pushed_here_first: false,
             left_to: None,
+            other_source: None,
         })
     }
 
@@ -504,19 +500,6 @@ impl<'a> Search<'a> {
         Some(Error.of(title, signers.join(", "), remedy))
     }
 
-    /// The node goes by the system's nix.conf, and this user may have other settings.
-    fn not_asked(&self, served: &Served) -> Option<Problem> {
-        let url = served.left_to.as_ref()?;
-        if self.settings?.has_substituter(url) {
-            return None;
-        }
-        let name = served.info.path.name();
-        let title = format!("Nix does not ask {url}, to which the node leaves {name}");
-        let remedy =
-            "Add it to your `substituters`, or remove it from those in the system's nix.conf.";
-        Some(Error.of(title, "", remedy))
-    }
-
     /// Nix substitutes a path only if it can get all of its closure.
     async fn missing_references(
         &self,
@@ -544,7 +527,6 @@ impl<'a> Search<'a> {
                     if !is_here(&path) {
                         if problems.len() < NAMED_MAX {
                             problems.extend(self.untrusted(cache, &served.info).await);
-                            problems.extend(self.not_asked(&served));
                         }
                         needs.add(cache, &served);
                     }

@@ -31,23 +31,16 @@ pub(super) struct Needs<'a> {
     pub(super) served: Vec<(&'a CacheView, PathInfo)>,
     /// References that must come from another substituter.
     pub(super) unserved: Vec<StorePath>,
-    /// Whether the node leaves some paths to a public cache.
-    has_left_paths: bool,
 }
 
 impl<'a> Needs<'a> {
-    /// For a path that the node leaves to a public cache, Nix is meant to get a miss.
     pub(super) fn add(&mut self, cache: &'a CacheView, served: &Served) {
-        if served.left_to.is_some() {
-            self.has_left_paths = true;
-        } else {
-            self.served.push((cache, served.info.clone()));
-        }
+        self.served.push((cache, served.info.clone()));
     }
 
     /// The cache that serves all the paths, if there is one.
     fn only_cache(&self) -> Option<&CacheView> {
-        if self.has_left_paths || !self.unserved.is_empty() {
+        if !self.unserved.is_empty() {
             return None;
         }
         let (first, _) = self.served.first()?;

@@ -62,9 +62,12 @@ pub struct Served {
     /// Whether the first of them is the node that answers.
     #[serde(default)]
     pub was_pushed_here_first: bool,
-    /// The URL of the public cache to which the node leaves the path when its machine's Nix asks.
+    /// The URL of the public cache that would deliver the path now, in place of the members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_to: Option<String>,
+    /// A sentence on the other source that the path has beside the members, or on why that fails.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_source: Option<String>,
 }
 
 /// Whether a Nix store offers a path, and why not.

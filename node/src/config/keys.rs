@@ -282,7 +282,6 @@ sections! {
     struct PullThroughConfig in "pull-through" {
         /// How long to wait for upstreams to find a path before Nix gets a 404. The lookup
         /// continues in the background. Retries at an overloaded upstream add up to 5 seconds.
-        /// A public cache has as long to confirm a path that would be left to it.
         deadline: Duration = Text("2s") => one(value::deadline);
         /// How long to remember that no upstream has a path; a push of the path clears this. An
         /// upstream that sent a wrong NAR, or none, is skipped for that NAR equally long, up to 10
@@ -291,6 +290,9 @@ sections! {
         /// NARs fetched from upstreams at once; more wait. Each takes some MiB of memory, and what
         /// its compression needs: 256 MiB of xz at the very most.
         downloads_max: usize = Text("32") => count(1, 256);
+        /// Whether a path that members have may come from the public cache that has signed it, if that
+        /// is faster and the system's nix.conf names it. False spares a metered line.
+        public_caches: bool = Text("true") => one(value::switch);
         /// HTTP proxy for upstreams, public caches, OpenID Connect and `import`, or "off". Unset
         /// means https_proxy, http_proxy or all_proxy of the environment.
         proxy: Option<String> = Unset("http://proxy.example.org:3128") => optional(value::proxy);

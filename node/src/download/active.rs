@@ -1,6 +1,6 @@
 //! One download, as its transfer, its handles and its task share it.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use attic_p2p::ids::NodeId;
@@ -23,6 +23,8 @@ pub(crate) struct Download {
     pub(crate) lease: Lease,
     /// Bytes that have arrived, as they were transferred.
     pub(crate) received: Arc<AtomicU64>,
+    /// Bytes of the NAR that are here, in whatever order.
+    pub(crate) yielded: Arc<AtomicU64>,
     pub(super) storage: Arc<BlockStorage>,
     spool: Arc<Spool>,
     window: Option<PassThroughWindow>,
@@ -107,6 +109,8 @@ impl Download {
     ) {
         self.update(|state| {
             for (chunk, block) in blocks {
+                self.yielded
+                    .fetch_add(block.plain_len.into(), Ordering::Relaxed);
                 state.put(map, chunk, block);
             }
         });
@@ -222,6 +226,7 @@ impl Download {
         Download {
             lease: storage.store.lease(),
             received: Arc::default(),
+            yielded: Arc::default(),
             storage: Arc::clone(storage),
             spool: storage.spool_for(&spec),
             chunk_map: OnceLock::new(),
@@ -306,7 +311,9 @@ impl Download {
     /// Whether a reader that has left may come back for the rest.
     pub(super) fn awaits_reconnect(&self) -> bool {
         let state = self.state.borrow();
-        !self.is_pass_through() && state.readers_opened > 0 && state.verified.is_none()
+        !self.is_pass_through()
+            && state.readers_opened > state.readers_given_up
+            && state.verified.is_none()
     }
 
     pub(super) fn is_only_for_copies(&self) -> bool {

@@ -27,9 +27,14 @@ impl Handle {
         Handle { download, purpose }
     }
 
-    /// The client has asked for a NAR that was fetched ahead. `self` keeps the download alive meanwhile.
-    pub(crate) fn into_client(self) -> Handle {
+    /// Another handle, for a client that has asked for the NAR.
+    pub(crate) fn for_client(&self) -> Handle {
         Handle::new(self.download(), Purpose::Client)
+    }
+
+    /// Lets the download end with its last handle, without waiting for a client to reconnect.
+    pub(crate) fn give_up(self) {
+        self.update(|state| state.readers_given_up = state.readers_opened);
     }
 
     /// The download, which this does not keep running.

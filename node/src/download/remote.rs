@@ -23,12 +23,6 @@ pub(crate) trait RemoteNar: Send + Sync {
         Vec::new()
     }
 
-    /// Whether those members would send it whole: no delta can come, and no neighbour is fetching it.
-    /// False in doubt. Cancel safe.
-    fn comes_whole(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { false })
-    }
-
     /// Whether the frames that its file hash names may be served by every cache. Blocks.
     fn has_trusted_frames(&self) -> bool {
         false

@@ -33,6 +33,8 @@ pub(super) struct DownloadState {
     /// The next byte of each reader.
     pub(super) readers: BTreeMap<u64, (NarEncoding, u64)>,
     pub(super) readers_opened: u64,
+    /// The first readers, which will not come back.
+    pub(super) readers_given_up: u64,
     /// Whether a reader has taken a block, which cannot be undone.
     pub(super) was_read: bool,
     /// Peers that asked for this NAR, and so download it too.
@@ -75,6 +77,7 @@ impl DownloadState {
             handles_opened: 0,
             readers: BTreeMap::new(),
             readers_opened: 0,
+            readers_given_up: 0,
             was_read: false,
             requesters: Vec::new(),
             is_urgent: false,

@@ -12,11 +12,11 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use thiserror::Error;
 
 use crate::download::error::DownloadError;
-use crate::download::reader::Reader;
 use crate::http::connection::Busy;
 use crate::http::state::Server;
 use crate::http::stored_nar::StoreReader;
 use crate::metrics::Origin;
+use crate::resolve::delivery::NarReader;
 use crate::service::savings::Fetch;
 use crate::sys::log::chain;
 
@@ -125,7 +125,7 @@ impl HttpBody for Body {
 /// Reads a range of a NAR from the store, or while it is fetched.
 pub(crate) enum NarBody {
     Store(StoreReader),
-    Download(Reader),
+    Download(NarReader),
 }
 
 impl NarBody {

@@ -83,6 +83,7 @@ impl<'a> NixRequest<'a> {
         SessionKey {
             cache: cache.serial,
             ip: self.client.ip,
+            own: own_paths(self.head),
             user_agent: self.user_agent.chars().take(USER_AGENT_LEN_MAX).collect(),
         }
     }

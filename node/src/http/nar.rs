@@ -102,7 +102,8 @@ impl NarRequest<'_> {
         let nar = entry.nar_hash;
         let origin = started
             .as_ref()
-            .map_or(Origin::Local, |started| started.handle.spec.key.origin);
+            .and_then(|started| started.download.origin())
+            .unwrap_or(Origin::Local);
         match entry.content {
             Content::Served(encoding) => match self.serve(&entry, encoding, origin).await {
                 None => self.fetch(started).await,

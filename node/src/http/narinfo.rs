@@ -104,7 +104,7 @@ async fn from_store(
     Some(found(server, cache, &hash, &*rendered?, &head.headers))
 }
 
-/// Serves the narinfo of a path that a source has, unless the path is left to a public cache.
+/// Serves the narinfo of a path that a source has.
 async fn from_source(
     server: &Arc<Server>,
     cache: &Arc<Cache>,
@@ -129,19 +129,24 @@ async fn from_source(
     } else {
         None
     };
-    // The settings of any other client are unknown, so it may have no public cache.
-    let is_own_nix = nix.is_some() && own_paths(head) == OwnPaths::Hidden;
-    if is_own_nix && resolver.left_to(cache, &path).await.is_some() {
-        return None;
-    }
+    resolver.narinfo_served(cache, &path, own_paths(head));
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd = reads_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
     let narinfo = match path.nar.spec().file {
-        Some(file) if wants_zstd => zstd_narinfo(server, cache, info, file),
+        // An upstream can take over only the plain NAR.
+        Some(file)
+            if wants_zstd
+                && resolver
+                    .sides(cache, &path, OwnPaths::Served)
+                    .await
+                    .is_none() =>
+        {
+            zstd_narinfo(server, cache, info, file)
+        }
         _ => plain_narinfo(info),
     };
     if let Some(session) = nix.and_then(|nix| nix.session(&server.services.fetch_ahead, cache)) {
-        session.narinfo_served(&path);
+        session.narinfo_served(cache, &path);
     }
     if origin == Origin::Upstream && may_push() {
         server.services.pusher_downloads.start(cache, path);

@@ -57,10 +57,9 @@ use crate::source::bucket::BucketSource;
 use crate::source::chunks::ChunkFetcher;
 use crate::source::chunks::holders::ClusterHolders;
 use crate::source::cluster_path::ClusterPaths;
-use crate::source::far_members::FarMembers;
 use crate::source::nix_stores::{MemberStoreWatcher, NixStores};
 use crate::source::peers::PeerSource;
-use crate::source::public_caches::PublicCaches;
+use crate::source::race::Signers;
 use crate::source::upstream::delegate::Delegates;
 use crate::sys::task::blocking;
 
@@ -441,21 +440,15 @@ fn sources(
         context.clone(),
         exchange.clone(),
         tasks.clone(),
-        resolver.upstreams.clone(),
         finder.sync.clone(),
     );
     let finder = Arc::clone(finder);
     let sources = ClusterSources {
+        signers: Signers::new(Arc::clone(&finder), Arc::clone(&resolver.upstreams)),
         view: context.view.clone(),
         peers: Arc::new(PeerSource { finder, paths }),
         bucket,
         nix_stores,
-        far_members: FarMembers {
-            context: context.clone(),
-            exchange: exchange.clone(),
-            upstreams: Arc::clone(&resolver.upstreams),
-            public_caches: PublicCaches::new(Arc::clone(local)),
-        },
     };
     (Arc::new(sources), progress)
 }

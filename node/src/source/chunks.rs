@@ -10,15 +10,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::{Tier, WAIT_MAX};
-use attic_p2p::ids::NodeId;
+use attic_p2p::fetch::WAIT_MAX;
 use attic_p2p::provider;
-use attic_p2p::wire::Have;
 use attic_store::StorePathHash;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::bucket::SharedBucket;
@@ -27,7 +23,6 @@ use crate::download::remote::Transfer;
 use crate::download::spec::{DownloadSpec, Holdback, Key};
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::link::{Request, ResponseBody};
 use crate::source::chunks::context::{ChunkContext, ChunkTotals};
 use crate::source::chunks::crowd::Crowds;
 use crate::source::chunks::holders::Holders;
@@ -84,31 +79,6 @@ impl ChunkFetcher {
     pub(crate) fn transfer(&self, nar: AnnouncedNar) -> Box<dyn Transfer> {
         let context = Arc::clone(&self.0);
         Box::new(ChunkTransfer { context, nar })
-    }
-
-    /// Whether each neighbour that a transfer would ask says in time that it neither has the NAR nor
-    /// is fetching it. Cancel safe.
-    pub(crate) async fn neighbours_lack(&self, nar: &AnnouncedNar, deadline: Duration) -> bool {
-        let holders = &self.0.holders;
-        let mut nodes = holders.readers(nar, &holders.of(nar));
-        nodes.retain(|node| {
-            holders
-                .tier(node)
-                .is_some_and(|tier| tier <= Tier::Wireless)
-        });
-        let answers = join_all(nodes.into_iter().map(|node| self.have(node, nar)));
-        timeout(deadline, answers)
-            .await
-            .is_ok_and(|answers| answers.iter().all(|have| *have == Some(Have::Nothing)))
-    }
-
-    async fn have(&self, node: NodeId, nar: &AnnouncedNar) -> Option<Have> {
-        let (listener, mut answers) = mpsc::channel(1);
-        let _call = self.0.send(node, Request::Have(nar.object()), &listener)?;
-        match answers.recv().await?.body {
-            ResponseBody::Have(have) => Some(have),
-            _ => None,
-        }
     }
 
     pub(crate) fn totals(&self) -> ChunkTotals {

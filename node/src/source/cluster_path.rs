@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::record::PathRecord;
-use attic_store::PathInfo;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 
@@ -12,7 +11,6 @@ use crate::caches::Cache;
 use crate::cluster::directory::provenance::Provenance;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::planner::Planner;
-use crate::cluster::requests::bases::{candidates, choose};
 use crate::cluster::requests::countersign::with_newest_signature;
 use crate::cluster::requests::finder::Finder;
 use crate::download::Downloads;
@@ -24,7 +22,6 @@ use crate::metrics::Origin;
 use crate::source::RemotePath;
 use crate::source::chunks::ChunkFetcher;
 use crate::sys::clock::unix_now;
-use crate::sys::task::blocking;
 
 /// Downloads the paths that records announce.
 pub(crate) struct ClusterPaths {
@@ -111,22 +108,6 @@ struct ClusterNar {
     used_at: u64,
 }
 
-impl ClusterNar {
-    /// Whether this node has an older version that a holder has too.
-    async fn has_base(&self) -> bool {
-        let context = self.paths.context.clone();
-        let record = Arc::clone(&self.record);
-        let holders = self.members();
-        blocking(move || {
-            let candidates = candidates(&context, record.cache, &record.info.path, holders);
-            let holds =
-                |node, base: &PathInfo| context.view.holders(&base.nar_hash).contains(&node);
-            choose(candidates, record.info.nar_size, holds, |_| 0).is_some()
-        })
-        .await
-    }
-}
-
 impl RemoteNar for ClusterNar {
     fn spec(&self) -> DownloadSpec {
         let path = (self.cache.serial, *self.record.info.path.hash());
@@ -139,14 +120,6 @@ impl RemoteNar for ClusterNar {
 
     fn members(&self) -> Vec<NodeId> {
         self.paths.finder.holders(&self.record.info.nar_hash)
-    }
-
-    fn comes_whole(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async move {
-            let nar = AnnouncedNar::of(&self.record);
-            let deadline = self.paths.finder.deadline;
-            !self.has_base().await && self.paths.chunks.neighbours_lack(&nar, deadline).await
-        })
     }
 
     fn has_trusted_frames(&self) -> bool {

@@ -43,7 +43,7 @@ use crate::nix_store::checked::Check;
 use crate::source::nix_stores::bases::PieceBases;
 use crate::source::nix_stores::link::StoreLink;
 use crate::source::nix_stores::member::MemberStore;
-use crate::source::nix_stores::transfer::{Alternative, PieceTransfer};
+use crate::source::nix_stores::transfer::PieceTransfer;
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::clock::until_next_second;
 use crate::sys::recent::{Recent, recent};
@@ -64,7 +64,6 @@ pub(crate) struct NixStores {
     context: ClusterContext,
     exchange: Exchange,
     tasks: ClusterTasks,
-    upstreams: Arc<dyn Source>,
     bases: Arc<PieceBases>,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Ends when the members have been asked for their offers.
@@ -115,7 +114,6 @@ impl NixStores {
         context: ClusterContext,
         exchange: Exchange,
         tasks: ClusterTasks,
-        upstreams: Arc<dyn Source>,
         peer_sync: StartupSync,
     ) -> Arc<NixStores> {
         let (end, has_synced) = watch::channel(false);
@@ -125,7 +123,6 @@ impl NixStores {
             context,
             exchange,
             tasks,
-            upstreams,
             members: Mutex::default(),
             sync: StartupSync(has_synced),
             late_pieces: Arc::default(),
@@ -240,10 +237,6 @@ impl NixStores {
             self.offered_by.lock().keep(hash, owners, 1, Instant::now());
         }
         let info = Arc::unwrap_or_clone(info);
-        let alternative = (scope == SearchScope::Likely).then(|| Alternative {
-            source: Arc::clone(&self.upstreams),
-            cache: Arc::clone(cache),
-        });
         let nar = Arc::new(NixStoreNar {
             local: Arc::clone(&self.local),
             view: self.context.view.clone(),
@@ -251,7 +244,6 @@ impl NixStores {
             id,
             info: info.clone(),
             members: members.clone(),
-            alternative,
             bases: Arc::clone(&self.bases),
         });
         Some(RemotePath {
@@ -367,7 +359,6 @@ struct NixStoreNar {
     id: CacheId,
     info: PathInfo,
     members: Vec<Arc<MemberStore>>,
-    alternative: Option<Alternative>,
     bases: Arc<PieceBases>,
 }
 
@@ -396,26 +387,11 @@ impl RemoteNar for NixStoreNar {
         if check == Check::Hash && self.local.nix_store.is_publicly_signed(&info) {
             check = Check::Size;
         }
-        Box::new(PieceTransfer::new(
-            self.id,
-            info,
-            members,
-            bases,
-            self.alternative.clone(),
-            check,
-        ))
+        Box::new(PieceTransfer::new(self.id, info, members, bases, check))
     }
 
     fn members(&self) -> Vec<NodeId> {
         self.members.iter().map(|member| member.link.node).collect()
-    }
-
-    /// Neighbours do not trade the pieces of such a NAR.
-    fn comes_whole(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async move {
-            let base = self.bases.find(self.id, &self.info, &self.members).await;
-            base.is_none()
-        })
     }
 
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {

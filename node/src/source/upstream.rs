@@ -13,14 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use attic_store::{PathInfo, StorePathHash};
+use attic_store::{NarHash, PublicKey, StorePathHash};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
+use url::Url;
 
 use crate::api::UpstreamStatus;
 use crate::caches::{Cache, Caches};
 use crate::cluster::current::Current;
+use crate::config::UpstreamConfig;
 use crate::local::Local;
 use crate::metrics::{Origin, UpstreamMetrics};
 use crate::source::upstream::delegate::Delegates;
@@ -28,19 +30,19 @@ use crate::source::upstream::failover::Permits;
 use crate::source::upstream::lookup::Lookups;
 use crate::source::upstream::narinfo::Narinfo;
 use crate::source::upstream::server::{Upstream, fetch_priorities};
-use crate::source::upstream::transfer::{UpstreamContext, UpstreamNar};
+use crate::source::upstream::transfer::{Delegation, UpstreamContext, UpstreamNar};
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) mod delegate;
 mod failover;
-pub(super) mod health;
+mod health;
 mod lookup;
 mod narinfo;
 mod server;
-mod transfer;
+pub(super) mod transfer;
 
-/// All upstreams of a node. Dropping this stops their lookups.
+/// All upstreams of a node, or one public cache. Dropping this stops their lookups.
 pub(crate) struct Upstreams {
     lookups: Arc<Lookups>,
     context: Arc<UpstreamContext>,
@@ -51,13 +53,18 @@ pub(crate) struct Upstreams {
 
 impl Source for Upstreams {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
-        Box::pin(async move { Some(self.remote(cache, self.lookups.path(cache, hash).await?)) })
+        Box::pin(async move {
+            let narinfo = self.lookups.path(cache, hash).await?;
+            Some(self.remote(cache, narinfo, Delegation::Allowed))
+        })
     }
 
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
             match (scope, self.lookups.nar(&query.cache, &query.nar)) {
-                (SearchScope::Likely, Some(narinfo)) => Some(self.remote(&query.cache, narinfo)),
+                (SearchScope::Likely, Some(narinfo)) => {
+                    Some(self.remote(&query.cache, narinfo, Delegation::Allowed))
+                }
                 (SearchScope::Likely, None) => self.path_with_nar(query).await,
                 (SearchScope::LastResort, _) => None,
             }
@@ -89,7 +96,10 @@ impl Worker for PriorityFetcher {
 impl Upstreams {
     /// `metrics` are in the order of the configured upstreams. Sends no request before `start`.
     pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> Upstreams {
-        let lookups = Arc::new(Lookups::new(&local.config, metrics));
+        let lookups = Arc::new(Lookups::new(
+            &local.config,
+            local.config.upstreams.iter().cloned().zip(metrics),
+        ));
         let permits = || Permits::new(local.config.pull_through.downloads_max);
         Upstreams {
             context: Arc::new(UpstreamContext {
@@ -98,11 +108,68 @@ impl Upstreams {
                 delegates: Current::default(),
                 direct: permits(),
                 delegated: permits(),
+                keeps: true,
             }),
             blob_memory: Semaphore::new(BLOB_MEMORY_MAX),
             _stop: lookups.stop.clone().drop_guard(),
             lookups,
         }
+    }
+
+    /// A source for `cache` whose NARs are served and not kept. They count against the same limit of downloads.
+    pub(super) fn public_cache(
+        &self,
+        local: &Local,
+        cache: &Cache,
+        url: Url,
+        public_keys: Vec<PublicKey>,
+    ) -> Upstreams {
+        let config = UpstreamConfig {
+            url,
+            public_keys,
+            priority: None,
+            caches: vec![cache.name.clone()],
+            netrc_file: None,
+            token_file: None,
+            access_key_id_file: None,
+            secret_access_key_file: None,
+            allow_public: false,
+            connect_timeout: PUBLIC_CONNECT_TIMEOUT,
+            timeout: PUBLIC_TIMEOUT,
+        };
+        let mut lookups = Lookups::new(&local.config, [(config, UpstreamMetrics::default())]);
+        // No narinfo waits for these lookups, so a slow answer is no reason for a pause.
+        lookups.deadline = PUBLIC_TIMEOUT;
+        lookups.closing = self.lookups.closing.clone();
+        let lookups = Arc::new(lookups);
+        Upstreams {
+            context: Arc::new(UpstreamContext {
+                lookups: Arc::clone(&lookups),
+                publisher: local.publisher.clone(),
+                delegates: Current::default(),
+                direct: self.context.direct.clone(),
+                delegated: self.context.delegated.clone(),
+                keeps: false,
+            }),
+            blob_memory: Semaphore::new(BLOB_MEMORY_MAX),
+            _stop: lookups.stop.clone().drop_guard(),
+            lookups,
+        }
+    }
+
+    /// `None` for the configured upstreams.
+    pub(crate) fn public_url(&self) -> Option<&Url> {
+        if self.context.keeps {
+            return None;
+        }
+        Some(&self.lookups.upstreams.first()?.root)
+    }
+
+    /// Why the last request to a public cache has failed, if it has.
+    pub(crate) fn public_fault(&self) -> Option<String> {
+        self.public_url()?;
+        let health = self.lookups.upstreams.first()?.health();
+        health.failing_since.and(health.last_error.clone())
     }
 
     pub(crate) fn priority_fetcher(&self) -> PriorityFetcher {
@@ -115,35 +182,23 @@ impl Upstreams {
 
     /// The very path that the query names, if an upstream has it with that NAR.
     pub(crate) async fn path_with_nar(&self, query: &NarQuery) -> Option<RemotePath> {
-        let cache = &query.cache;
-        let hash = query.path?;
-        let narinfo = match self.lookups.nar(cache, &query.nar) {
-            Some(known) if *known.info.path.hash() == hash => known,
-            _ => self.lookups.path_with_nar(cache, hash, &query.nar).await?,
-        };
-        Some(self.remote(cache, narinfo))
+        self.build(&query.cache, query.path?, &query.nar, Delegation::Allowed)
+            .await
     }
 
-    /// This build of a path, unless its upstream is known to take `time` or longer for it.
-    pub(crate) async fn path_sooner_than(
+    /// The path with this NAR, if an upstream has it.
+    pub(super) async fn build(
         &self,
         cache: &Arc<Cache>,
-        info: &PathInfo,
-        time: Duration,
+        hash: StorePathHash,
+        nar: &NarHash,
+        delegation: Delegation,
     ) -> Option<RemotePath> {
-        let is_sooner = |upstream: usize| {
-            let health = self.lookups.upstreams[upstream].health();
-            let expected = health.download_time(info.nar_size, 1).or(health.latency);
-            health.is_healthy() && expected.is_none_or(|expected| expected < time)
+        let narinfo = match self.lookups.nar(cache, nar) {
+            Some(known) if *known.info.path.hash() == hash => known,
+            _ => self.lookups.path_with_nar(cache, hash, nar).await?,
         };
-        if !self.lookups.of(cache).into_iter().any(is_sooner) {
-            return None;
-        }
-        let narinfo = self.lookups.path(cache, *info.path.hash()).await?;
-        if narinfo.info.nar_hash != info.nar_hash || !is_sooner(narinfo.upstream) {
-            return None;
-        }
-        Some(self.remote(cache, narinfo))
+        Some(self.remote(cache, narinfo, delegation))
     }
 
     /// A small object from the first of the cache's upstreams that has it, by priority.
@@ -168,11 +223,16 @@ impl Upstreams {
         None
     }
 
-    fn remote(&self, cache: &Arc<Cache>, narinfo: Arc<Narinfo>) -> RemotePath {
+    fn remote(
+        &self,
+        cache: &Arc<Cache>,
+        narinfo: Arc<Narinfo>,
+        delegation: Delegation,
+    ) -> RemotePath {
         RemotePath {
             info: narinfo.info.clone(),
             origin: Origin::Upstream,
-            nar: Arc::new(UpstreamNar::new(&self.context, cache, narinfo)),
+            nar: Arc::new(UpstreamNar::new(&self.context, cache, narinfo, delegation)),
             is_confirmed: true,
         }
     }
@@ -223,5 +283,8 @@ impl Upstreams {
     }
 }
 
+/// The defaults of an upstream.
+const PUBLIC_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const PUBLIC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Room for one build log, beside many realisations.
 const BLOB_MEMORY_MAX: usize = 96 << 20;

@@ -7,6 +7,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::DelReason;
 use attic_store::StorePathHash;
 use futures::future::join_all;
+use tokio::time::timeout;
 
 use crate::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use crate::api::failure::Failure;
@@ -15,11 +16,12 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::metrics::Origin;
-use crate::resolve::{OwnPaths, RemotePath};
+use crate::resolve::OwnPaths;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::own_builds;
 use crate::service::push::servers::PATIENCE;
+use crate::source::race::sides::Sides;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
@@ -52,23 +54,9 @@ pub(crate) async fn diagnose(
             pushers: Vec::new(),
             was_pushed_here_first: false,
             left_to: None,
+            other_source: None,
         }),
-        None => {
-            let found = services.resolver.path(&cache, hash, own).await;
-            let left_to = match (&found, own) {
-                (Some(path), OwnPaths::Hidden) => services.resolver.left_to(&cache, path).await,
-                (None, _) | (_, OwnPaths::Served) => None,
-            };
-            found.map(|path| Served {
-                from: in_words(origin_of_nar(&path)).to_owned(),
-                is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
-                is_in_own_store: path.origin == Origin::Local,
-                info: path.info,
-                pushers: Vec::new(),
-                was_pushed_here_first: false,
-                left_to: left_to.map(String::from),
-            })
-        }
+        None => from_source(services, &cache, hash, own).await,
     };
     if is_outsider(caller, &cache) {
         return Ok(Diagnosis {
@@ -249,13 +237,48 @@ fn out_of_reach(cluster: &Cluster, node: NodeId) -> Option<String> {
     Some(format!("{} ({reason})", cluster.name_of(node)))
 }
 
-/// An upstream may deliver the NAR of a path that was found at a far member.
-fn origin_of_nar(path: &RemotePath) -> Origin {
-    if path.nar.spec().key.origin == Origin::Upstream {
-        Origin::Upstream
-    } else {
-        path.origin
+async fn from_source(
+    services: &Services,
+    cache: &Arc<Cache>,
+    hash: StorePathHash,
+    own: OwnPaths,
+) -> Option<Served> {
+    let path = services.resolver.path(cache, hash, own).await?;
+    let sides = services.resolver.sides(cache, &path, own).await;
+    let mut served = Served {
+        from: in_words(path.origin).to_owned(),
+        is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
+        is_in_own_store: path.origin == Origin::Local,
+        info: path.info,
+        pushers: Vec::new(),
+        was_pushed_here_first: false,
+        left_to: None,
+        other_source: None,
+    };
+    if let Some(sides) = sides {
+        describe_signer(&mut served, &sides).await;
     }
+    Some(served)
+}
+
+async fn describe_signer(served: &mut Served, sides: &Sides) {
+    let url = sides.signer.public_url().map(ToString::to_string);
+    let signer = url.as_deref().unwrap_or(in_words(Origin::Upstream));
+    let found = timeout(TIMEOUT, sides.at_signer()).await;
+    served.other_source = Some(match (found, sides.signer.public_fault()) {
+        (Ok(Some(_)), _) if sides.prefers_signer() => {
+            let members = std::mem::replace(&mut served.from, signer.to_owned());
+            served.left_to = url;
+            format!("{members} has it too, but is paused or has been no faster")
+        }
+        (Ok(Some(_)), _) => format!("{signer} has it too, and takes over if it is faster"),
+        (_, Some(fault)) => format!(
+            "the node cannot use {signer}: {fault}. If Nix can, give the node its proxy \
+             (`pull-through.proxy`) and certificates (SSL_CERT_FILE)"
+        ),
+        (Ok(None), None) => format!("{signer} has signed it, but does not offer it"),
+        (Err(_), None) => format!("{signer} has signed it, but does not answer in time"),
+    });
 }
 
 fn in_words(origin: Origin) -> &'static str {

@@ -1,6 +1,7 @@
 //! Checks the frames (compressed chunks) that peers and the bucket send against the manifest.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use attic_p2p::fetch::{Event, RequestId};
@@ -57,6 +58,9 @@ fn accept_blocking(
         frame,
     } in arrivals
     {
+        download
+            .received
+            .fetch_add(frame.bytes.len() as u64, Ordering::Relaxed);
         let entry = map.entry(chunk);
         let origin = if node == BUCKET {
             Origin::S3

@@ -54,24 +54,13 @@ impl PieceBases {
         self.fetched.lock().keep(key, family, 1, Instant::now());
     }
 
-    /// Opens the base that `find` chooses.
+    /// `None` unless a member on a slow link has an older version that is here too.
     pub(super) async fn open(
         self: &Arc<Self>,
         cache: CacheId,
         info: &PathInfo,
         members: &[Arc<MemberStore>],
     ) -> Option<DeltaDecoder> {
-        let chosen = self.find(cache, info, members).await?;
-        DeltaDecoder::open(&self.context.local, chosen).await
-    }
-
-    /// `None` unless a member on a slow link has an older version that is here too.
-    pub(super) async fn find(
-        self: &Arc<Self>,
-        cache: CacheId,
-        info: &PathInfo,
-        members: &[Arc<MemberStore>],
-    ) -> Option<Candidate> {
         let mut members = members.to_vec();
         members.retain(|member| member.link.is_slow());
         if members.is_empty() {
@@ -79,7 +68,8 @@ impl PieceBases {
         }
         let bases = Arc::clone(self);
         let info = info.clone();
-        blocking(move || bases.choose(cache, &info, &members)).await
+        let chosen = blocking(move || bases.choose(cache, &info, &members)).await?;
+        DeltaDecoder::open(&self.context.local, chosen).await
     }
 
     /// Blocks.

@@ -5,8 +5,8 @@
 //! is the slow part. A far member gets only the pieces that nearer ones are late with.
 
 use std::collections::BTreeMap;
-use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
@@ -23,7 +23,6 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::download::active::Download;
 use crate::download::block::{Block, Received, decode_frame};
@@ -32,7 +31,6 @@ use crate::download::remote::Transfer;
 use crate::metrics::Origin;
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
 use crate::nix_store::checked::Check;
-use crate::source::Source;
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::PieceBases;
 use crate::source::nix_stores::later::{self, Later};
@@ -49,17 +47,9 @@ pub(super) struct PieceTransfer {
     senders: BTreeMap<NodeId, Arc<MemberStore>>,
     runs: usize,
     bases: Arc<PieceBases>,
-    alternative: Option<Alternative>,
     first_check: Check,
     /// The fetcher of the current run.
     fetcher: Option<Arc<PieceFetcher>>,
-}
-
-/// The source that is tried next. Slow members are left only if it has the NAR.
-#[derive(Clone)]
-pub(super) struct Alternative {
-    pub(super) source: Arc<dyn Source>,
-    pub(super) cache: Arc<Cache>,
 }
 
 impl PieceTransfer {
@@ -68,7 +58,6 @@ impl PieceTransfer {
         info: PathInfo,
         members: Vec<Arc<MemberStore>>,
         bases: Arc<PieceBases>,
-        alternative: Option<Alternative>,
         first_check: Check,
     ) -> Self {
         PieceTransfer {
@@ -78,7 +67,6 @@ impl PieceTransfer {
             senders: BTreeMap::new(),
             runs: 0,
             bases,
-            alternative,
             first_check,
             fetcher: None,
         }
@@ -110,16 +98,9 @@ impl PieceTransfer {
             width: if is_suspect { 1 } else { self.members.len() },
         });
         self.fetcher = Some(Arc::clone(&fetcher));
-        let alternative = self.alternative.clone();
         // The search for a base would otherwise hold a permit.
         fetcher.seek_base().await;
-        if fetcher.all_crawl() && fetcher.is_at(alternative.as_ref()).await {
-            return Err(too_slow());
-        }
-        tokio::select! {
-            fetched = self.append_pieces(&fetcher) => fetched,
-            error = fetcher.outrun_by(alternative.as_ref()) => Err(error),
-        }
+        self.append_pieces(&fetcher).await
     }
 
     async fn append_pieces(&mut self, fetcher: &Arc<PieceFetcher>) -> Result<(), DownloadError> {
@@ -233,38 +214,11 @@ impl PieceFetcher {
         self.decoder.get()?.as_ref()
     }
 
-    /// Returns when all members crawl, if the alternative has the NAR.
-    async fn outrun_by(&self, alternative: Option<&Alternative>) -> DownloadError {
-        while !self.all_crawl() {
-            sleep(HEDGE_AFTER).await;
-        }
-        if self.is_at(alternative).await {
-            too_slow()
-        } else {
-            pending().await
-        }
-    }
-
-    fn all_crawl(&self) -> bool {
-        self.members
-            .lock()
-            .iter()
-            .all(|member| member.link.window.crawls())
-    }
-
     fn is_delivering(&self) -> bool {
         self.members
             .lock()
             .iter()
             .any(|member| member.link.window.has_delivered_within(STALL_MAX))
-    }
-
-    async fn is_at(&self, alternative: Option<&Alternative>) -> bool {
-        let Some(Alternative { source, cache }) = alternative else {
-            return false;
-        };
-        let found = source.find_path(cache, *self.info.path.hash()).await;
-        found.is_some_and(|path| path.info.nar_hash == self.info.nar_hash)
     }
 
     /// Ends all pieces at one time-out, which they would otherwise wait for permit by permit.
@@ -403,6 +357,14 @@ impl PieceFetcher {
             takes_any_region: true,
         };
         let mut reply = peer.link.fetch_piece(query, permit).await;
+        if let Some(frame) = reply.as_ref().and_then(StoreReply::frame) {
+            let range = piece_range(piece, self.info.nar_size);
+            let Download {
+                received, yielded, ..
+            } = &*self.download;
+            received.fetch_add(frame.len() as u64, Ordering::Relaxed);
+            yielded.fetch_add(range.end - range.start, Ordering::Relaxed);
+        }
         let is_unhashed = match reply {
             Some(StoreReply::Unhashed(_)) => true,
             // A delta does not say how its sender has checked the path.
@@ -475,10 +437,6 @@ impl PieceFetcher {
         };
         blocking(unpack).await
     }
-}
-
-fn too_slow() -> DownloadError {
-    DownloadError::unavailable("the members are slow, and an upstream has it")
 }
 
 /// Pieces that are fetched ahead of the download.

@@ -62,6 +62,8 @@ pub(super) struct TransferControl {
     pub(super) stop: CancellationToken,
     /// Bytes received from all sources, as transferred.
     pub(super) received: Arc<AtomicU64>,
+    /// The NAR bytes that these have given.
+    pub(super) yielded: Arc<AtomicU64>,
 }
 
 /// Limits a number of downloads.
@@ -324,6 +326,9 @@ impl Read for FailoverReader {
                 Ok(len) => {
                     self.used_peer |= matches!(attempt.supplier, Supplier::Peer(..));
                     self.read += len as u64;
+                    self.control
+                        .yielded
+                        .fetch_add(len as u64, Ordering::Relaxed);
                     if self.read <= self.first.info.nar_size {
                         return Ok(len);
                     }

@@ -18,7 +18,7 @@ use tracing::instrument;
 
 use crate::caches::Cache;
 use crate::caches::signatures::may_show;
-use crate::config::{Config, PullThroughConfig};
+use crate::config::{Config, UpstreamConfig};
 use crate::metrics::UpstreamMetrics;
 use crate::source::upstream::narinfo::{Narinfo, NarinfoQuery};
 use crate::source::upstream::server::Upstream;
@@ -31,7 +31,8 @@ use crate::sys::tls::client_config;
 /// Finds narinfos at the upstreams, and remembers hits and misses.
 pub(super) struct Lookups {
     pub(super) upstreams: Vec<Upstream>,
-    settings: PullThroughConfig,
+    /// An upstream that answers later is paused.
+    pub(super) deadline: Duration,
     nar_size_max: u64,
     state: Mutex<LookupState>,
     /// One permit per lookup.
@@ -76,12 +77,13 @@ enum Reply {
 }
 
 impl Lookups {
-    /// `metrics` are in the order of the configured upstreams.
-    pub(super) fn new(config: &Config, metrics: Vec<UpstreamMetrics>) -> Lookups {
-        let configs = config.upstreams.iter().cloned();
+    pub(super) fn new(
+        config: &Config,
+        upstreams: impl IntoIterator<Item = (UpstreamConfig, UpstreamMetrics)>,
+    ) -> Lookups {
         let tls = client_config(Vec::new());
         let proxies = &config.pull_through.proxies;
-        let upstreams = configs.zip(metrics).map(|(config, metrics)| {
+        let upstreams = upstreams.into_iter().map(|(config, metrics)| {
             let client = Client::new(
                 tls.clone(),
                 proxies.clone(),
@@ -97,7 +99,7 @@ impl Lookups {
             permits: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             closing: CancellationToken::new(),
             stop: CancellationToken::new(),
-            settings: config.pull_through.clone(),
+            deadline: config.pull_through.deadline,
         }
     }
 
@@ -112,7 +114,7 @@ impl Lookups {
         cache: &Arc<Cache>,
         hash: StorePathHash,
     ) -> Option<Arc<Narinfo>> {
-        let time_limit = self.settings.deadline;
+        let time_limit = self.deadline;
         self.look_up(cache, hash, |asked_at| asked_at + time_limit)
             .await
     }
@@ -253,7 +255,7 @@ impl Lookups {
     ) {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
         let mut groups = groups(&query.asked, priority);
-        let deadline = self.settings.deadline;
+        let deadline = self.deadline;
         // Just before callers time out, so their next query sees the updated health.
         let late_at = Instant::now() + deadline - deadline / 10;
         let mut requests = JoinSet::new();
@@ -361,7 +363,7 @@ impl Lookups {
     ) -> Option<Arc<Narinfo>> {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
         let query = &first.query;
-        let time_limit = self.settings.deadline;
+        let time_limit = self.deadline;
         for index in groups(&query.asked, priority).into_iter().flatten() {
             if tried.contains(&index) || !self.upstreams[index].admits() {
                 continue;

@@ -39,12 +39,22 @@ pub(super) struct UpstreamContext {
     /// One permit per NAR that is requested from peers first. Its holder may wait on an upstream or
     /// on peers that do, but those never wait for one of these permits.
     pub(super) delegated: Permits,
+    /// False for a public cache.
+    pub(super) keeps: bool,
+}
+
+/// Whether a NAR may come through another member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delegation {
+    Allowed,
+    Forbidden,
 }
 
 pub(super) struct UpstreamNar {
     context: Arc<UpstreamContext>,
     cache: Arc<Cache>,
     narinfo: Arc<Narinfo>,
+    delegation: Delegation,
     came_from_peer: AtomicBool,
 }
 
@@ -53,11 +63,13 @@ impl UpstreamNar {
         context: &Arc<UpstreamContext>,
         cache: &Arc<Cache>,
         narinfo: Arc<Narinfo>,
+        delegation: Delegation,
     ) -> Self {
         UpstreamNar {
             context: Arc::clone(context),
             cache: Arc::clone(cache),
             narinfo,
+            delegation,
             came_from_peer: AtomicBool::new(false),
         }
     }
@@ -87,7 +99,7 @@ impl UpstreamNar {
         let Some(id) = self.cache.settings.shared_as else {
             return VecDeque::new();
         };
-        if download.is_pass_through() {
+        if download.is_pass_through() || self.delegation == Delegation::Forbidden {
             return VecDeque::new();
         }
         let Some(delegates) = self.context.delegates.get() else {
@@ -105,7 +117,7 @@ impl UpstreamNar {
 impl RemoteNar for UpstreamNar {
     fn spec(&self) -> DownloadSpec {
         let info = &self.narinfo.info;
-        DownloadSpec {
+        let mut spec = DownloadSpec {
             key: Key {
                 private_cache: (!self.cache.settings.public).then_some(self.cache.serial),
                 ..Key::new(Origin::Upstream, info.nar_hash)
@@ -119,7 +131,16 @@ impl RemoteNar for UpstreamNar {
             },
             timeout: FIRST_BYTES_MAX,
             linger: LINGER,
+        };
+        if !self.context.keeps {
+            spec.key.cache = self.cache.settings.shared_as;
+            spec.keep_as = None;
+            spec.holdback = match info.nar_size {
+                ..=PUBLIC_VERIFIED_FIRST_MAX => Holdback::Everything,
+                _ => Holdback::RangeEnd,
+            };
         }
+        spec
     }
 
     fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
@@ -240,6 +261,7 @@ impl UpstreamTransfer {
             permits: context.direct.clone(),
             stop: self.stop.clone(),
             received: Arc::clone(&download.received),
+            yielded: Arc::clone(&download.yielded),
         });
         let mut permit = None;
         if delegates.is_empty() {
@@ -304,6 +326,8 @@ const NAR_MAGIC: &[u8] = b"\x0d\0\0\0\0\0\0\0nix-archive-1";
 const BLOCK_LEN: u64 = 256 << 10;
 /// Up to this size, a wrong NAR is replaced by that of another upstream before a client sees it.
 const VERIFIED_FIRST_MAX: u64 = 1 << 20;
+/// The members can always replace a public cache's NAR, so more is worth holding back.
+const PUBLIC_VERIFIED_FIRST_MAX: u64 = 8 << 20;
 const WRONG_NARS_MAX: u32 = 3;
 /// Long, because the requested range may be at the end of the NAR; a stalled upstream times out
 /// much earlier. Nix gives up after five minutes.

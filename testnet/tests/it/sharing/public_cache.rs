@@ -1,16 +1,16 @@
-//! A laptop leaves a path to the public cache if only a colleague at another site has it.
+//! A laptop takes a public path from a colleague or from the public cache, whichever is faster.
 
 use std::fs;
-use std::time::Duration;
+use std::path::PathBuf;
 
-use attic_node_core::api::diagnosis::Diagnosis;
+use attic_node_core::api::diagnosis::{Diagnosis, Served};
 use tempfile::TempDir;
 use testnet::cluster::Network;
 use testnet::http::Request;
 use testnet::nginx::Nginx;
-use testnet::nix::{KeyPair, NixClient};
+use testnet::nix::{KeyPair, NixClient, random_path};
 use testnet::node::TestNode;
-use testnet::program::{self, until};
+use testnet::program::until;
 use testnet::sys::{hash_part, temp_dir};
 
 use super::{LONG_DEADLINE, noise};
@@ -26,6 +26,7 @@ struct World {
     colleague: Machine,
     server: Nginx,
     server_host: usize,
+    colleague_host: usize,
     /// That of the public cache.
     key: KeyPair,
     /// The files of the public cache, and the laptop's nix.conf.
@@ -34,16 +35,14 @@ struct World {
 }
 
 impl World {
-    /// `mesh` continues that section for the colleague.
-    fn new(mesh: &str) -> World {
-        World::with_laptop(mesh, |_, _| String::new())
+    fn new() -> World {
+        World::with_laptop(|_, _| String::new())
     }
 
-    /// `tables` makes more of the laptop's configuration from the public cache's URL and key.
-    fn with_laptop(mesh: &str, tables: impl Fn(&str, &str) -> String) -> World {
+    /// `tables` continues the laptop's `[pull-through]`, given the public cache's URL and key.
+    fn with_laptop(tables: impl Fn(&str, &str) -> String) -> World {
         let mut network = Network::new();
         let [home, office, public] = [(); 3].map(|()| network.add_host());
-        network.delay(office, Duration::from_millis(40), 0);
         let dir = temp_dir();
         let info = "StoreDir: /nix/store\nPriority: 40\n";
         fs::write(dir.path().join("nix-cache-info"), info).unwrap();
@@ -55,7 +54,7 @@ impl World {
         let env = [("NIX_CONF_DIR", dir.path().to_str().unwrap())];
         let tables = tables(&server.url(), &key.public);
         let mut laptop = Machine::start(&network, home, &key, &tables, &env);
-        let colleague = Machine::start(&network, office, &key, mesh, &[]);
+        let colleague = Machine::start(&network, office, &key, "", &[]);
         laptop.join(&colleague);
         let urls = format!("{} {}", laptop.node.url("main"), server.url());
         let keys = format!("{} {}", laptop.node.public_key("main"), key.public);
@@ -68,20 +67,11 @@ impl World {
             colleague,
             server,
             server_host: public,
+            colleague_host: office,
             key,
             dir,
             network,
         }
-    }
-
-    fn add_neighbour(&mut self) -> Machine {
-        let host = self.network.add_host();
-        let neighbour = Machine::start(&self.network, host, &self.key, "", &[]);
-        neighbour.join(&self.colleague);
-        until("the neighbours to connect", || {
-            self.laptop.node.view().connected == 2
-        });
-        neighbour
     }
 
     /// Puts a path with the public signature into a Nix store.
@@ -97,10 +87,10 @@ impl World {
     }
 
     /// A path that the public cache and the colleague's Nix store have.
-    fn shared_package(&self, name: &str) -> String {
-        let path = self.install(&self.colleague.nix, name, LEN);
+    fn shared_package(&self, name: &str, len: usize) -> String {
+        let path = self.install(&self.colleague.nix, name, len);
         self.publish(&self.colleague.nix, &path);
-        self.until_left(&path);
+        self.until_found(&path);
         path
     }
 
@@ -112,11 +102,10 @@ impl World {
         let root = nix.physical("/");
         let push = ["push", "main", &path, "--store", root.to_str().unwrap()];
         self.colleague.node.run_ok(&push);
-        self.until_left(&path);
+        self.until_found(&path);
         path
     }
 
-    /// Other clients than Nix get every path.
     #[track_caller]
     fn until_found(&self, path: &str) {
         until("the laptop to find the path", || {
@@ -124,17 +113,55 @@ impl World {
         });
     }
 
-    /// A member counts as near until it has answered a ping.
-    #[track_caller]
-    fn until_left(&self, path: &str) {
-        self.until_found(path);
-        until("the path to be left to the public cache", || {
-            !self.is_served(path)
+    /// A path of [`LARGE`] bytes then takes minutes.
+    fn slow_down(&self, host: usize) {
+        self.network.limit(host, Some(60_000));
+    }
+
+    /// Bytes of all packets.
+    fn sent_by(&self, host: usize) -> usize {
+        self.network.traffic(host, "eth0").0 as usize
+    }
+
+    fn public_nar(&self, path: &str) -> PathBuf {
+        let narinfo =
+            fs::read_to_string(self.dir.path().join(format!("{}.narinfo", hash_part(path))))
+                .unwrap();
+        let url = narinfo.lines().find_map(|line| line.strip_prefix("URL: "));
+        self.dir.path().join(url.unwrap())
+    }
+
+    /// The request for the plain NAR, as the laptop's Nix learns of it.
+    fn nar_request(&self, path: &str) -> Request {
+        let narinfo = Request::narinfo("main", path).header("User-Agent", "curl/8.4.0 Nix/2.18.1");
+        Request::get(&format!(
+            "/main/{}",
+            self.laptop.node.send(narinfo).fields()["URL"]
+        ))
+    }
+
+    fn served(&self, path: &str) -> Served {
+        let route = format!("caches/main/diagnosis/{}", hash_part(path));
+        self.laptop
+            .node
+            .api_get::<Diagnosis>(&route)
+            .served
+            .unwrap()
+    }
+
+    /// Has the public cache go first, whatever the rates.
+    fn pause_colleague(&self, path: &str) {
+        self.colleague.node.run_ok(&["share", "pause"]);
+        until("the pause to be known", || {
+            self.served(path).left_to.is_some()
         });
     }
 
-    fn is_served(&self, path: &str) -> bool {
-        self.laptop.node.send(of_nix(path)).status == 200
+    fn stop_colleague(&mut self) {
+        self.colleague.node.stop();
+        until("the colleague to be gone", || {
+            self.laptop.node.view().connected == 0
+        });
     }
 }
 
@@ -143,13 +170,13 @@ impl Machine {
         network: &Network,
         host: usize,
         key: &KeyPair,
-        mesh: &str,
+        tables: &str,
         env: &[(&str, &str)],
     ) -> Machine {
         let nix = NixClient::empty().at(network.place(host));
         let sharing = nix.sharing_config(key);
         let config = format!(
-            "{LONG_DEADLINE}mdns = false\n{mesh}\n{sharing}[pull-through]\ndeadline = '20s'\n"
+            "{LONG_DEADLINE}mdns = false\n{sharing}[pull-through]\ndeadline = '20s'\n{tables}\n"
         );
         let node = TestNode::on_host(network.place(host), &config, env);
         Machine { node, nix }
@@ -161,135 +188,140 @@ impl Machine {
     }
 }
 
-fn of_nix(path: &str) -> Request {
-    Request::narinfo("main", path).header("User-Agent", "curl/8.4.0 Nix/2.18.1")
+#[test]
+fn the_public_cache_outruns_a_slow_store_and_nothing_of_it_is_kept() {
+    let world = World::new();
+    let path = world.shared_package("tool-1.0", LARGE);
+    world.slow_down(world.colleague_host);
+    let Machine { node, nix } = &world.laptop;
+    let fetched = nix.realise(&[&path]).succeeds();
+    assert!(!fetched.stderr.contains(&world.server.url()));
+    fetched.prints(&format!("from '{}'", node.url("main")));
+    assert!(world.sent_by(world.colleague_host) < LARGE / 2);
+    assert!(!node.run_ok(&["ls", "main"]).stdout.contains("tool"));
 }
 
 #[test]
-fn nix_takes_the_path_from_the_public_cache_and_doctor_says_so() {
-    let world = World::new("");
-    let path = world.shared_package("tool-1.0");
-    let laptop = &world.laptop;
+fn an_upstream_outruns_a_slow_neighbour() {
+    let world = World::with_laptop(|url, key| {
+        format!("[[upstream]]\nurl = '{url}'\npublic-keys = ['{key}']")
+    });
+    let path = world.pushed_package("tool-1.0", LARGE);
+    world.slow_down(world.colleague_host);
+    world.laptop.nix.realise(&[&path]).succeeds();
+    assert!(world.sent_by(world.colleague_host) < LARGE / 2);
+}
+
+#[test]
+fn a_colleague_stays_the_source_beside_a_slower_public_cache() {
+    let world = World::new();
+    let path = world.shared_package("tool-1.0", LARGE);
+    world.network.limit(world.colleague_host, Some(5_000_000));
+    world.slow_down(world.server_host);
+    world.laptop.nix.realise(&[&path]).succeeds();
+    assert!(world.sent_by(world.server_host) < LARGE / 4);
+}
+
+#[test]
+fn a_range_goes_on_from_the_other_side_when_one_is_cut_off() {
+    for is_lid in [true, false] {
+        let world = World::new();
+        let path = world.pushed_package("tool-1.0", LARGE);
+        let nar = fs::read(world.public_nar(&path)).unwrap();
+        let (first, second) = if is_lid {
+            (world.colleague_host, world.server_host)
+        } else {
+            (world.server_host, world.colleague_host)
+        };
+        world.network.limit(first, Some(1_000_000));
+        world.slow_down(second);
+        let mut client = world.laptop.node.connect();
+        client
+            .begin(&world.nar_request(&path).header("Range", "bytes=1000-"))
+            .unwrap();
+        assert_eq!(client.read_response(true).unwrap().status, 206);
+        let mut body = client.read_body(3 << 20).unwrap();
+        world.network.cut(first);
+        world.network.limit(second, None);
+        body.extend(client.read_body(nar.len() - 1000 - body.len()).unwrap());
+        assert!(body == nar[1000..]);
+    }
+}
+
+#[test]
+fn the_colleague_delivers_what_the_public_cache_fails_with_and_doctor_says_why() {
+    let world = World::new();
+    let [wrong, lost, down, last] =
+        [1, 2, 3, 4].map(|number| world.pushed_package(&format!("tool-{number}"), SMALL + number));
+    world.pause_colleague(&wrong);
+    let node = &world.laptop.node;
     let url = world.server.url();
-    // Nix then remembers the node's miss, which is no fault.
-    let mut dry_run = laptop
-        .nix
-        .command("nix-store", &["--realise", "--dry-run", &path]);
-    dry_run.env("XDG_CACHE_HOME", laptop.node.cli().home().join(".cache"));
-    program::run(&mut dry_run).succeeds();
-    let doctor = laptop.node.run_ok(&["doctor", &path]);
-    doctor.prints(&format!("leaves tool-1.0 to {url}"));
+    node.run_ok(&["doctor", &wrong])
+        .prints(&format!("serves tool-1 from {url}"));
 
-    let mut user = laptop.node.cli().command(&["doctor", &path]);
-    user.env(
-        "NIX_CONFIG",
-        format!("substituters = {}", laptop.node.url("main")),
-    );
-    program::run(&mut user)
-        .fails()
-        .prints(&format!("Nix does not ask {url}"));
-
-    let fetched = laptop.nix.realise(&[&path]).succeeds();
-    fetched.prints(&format!("from '{url}'"));
+    let mut nar = fs::read(world.public_nar(&wrong)).unwrap();
+    nar[1000] ^= 1;
+    fs::write(world.public_nar(&wrong), nar).unwrap();
+    fs::remove_file(world.public_nar(&lost)).unwrap();
+    world.laptop.nix.realise(&[&wrong, &lost]).succeeds();
+    drop(world.server);
+    node.read_whole(&down);
+    node.run(&["doctor", &last])
+        .prints(&format!("the node cannot use {url}"));
 }
 
 #[test]
-fn the_node_serves_whenever_nix_may_not_get_the_path_from_the_public_cache() {
-    let world = World::new("");
-    let path = world.shared_package("tool-1.0");
+fn a_served_narinfo_outlives_its_holder_for_this_machine_while_nix_conf_agrees() {
+    let mut world = World::new();
+    let shared = world.shared_package("tool-1.0", SMALL);
+    let request = world.nar_request(&shared);
+    world.stop_colleague();
     let node = &world.laptop.node;
     for (name, value) in [("X-Forwarded-For", "192.0.2.7"), ("Host", "10.0.2.2")] {
         assert_eq!(
-            node.send(of_nix(&path).header(name, value)).status,
-            200,
+            node.send(request.clone().header(name, value)).status,
+            404,
             "{name}"
         );
     }
-    let nar = Request::get(&node.nar_target(&path)).header("User-Agent", "curl/8.4.0 Nix/2.18.1");
-    assert_eq!(node.send(nar).status, 200, "Nix may remember a narinfo");
-
-    let dropped = world.install(&world.colleague.nix, "dropped-1.0", LEN);
-    world.until_found(&dropped);
-    assert!(world.is_served(&dropped), "the public cache lacks it");
-
     let file = world.dir.path().join("nix.conf");
     let conf = fs::read_to_string(&file).unwrap();
     for word in [&world.server.url(), &world.key.public] {
         fs::write(&file, conf.replace(word, "")).unwrap();
-        assert!(world.is_served(&path), "nix.conf lacks {word}");
+        assert_eq!(
+            node.send(request.clone()).status,
+            404,
+            "nix.conf lacks {word}"
+        );
     }
-    fs::write(&file, conf).unwrap();
-    world.until_left(&path);
-
-    drop(world.server);
-    assert_eq!(
-        node.send(of_nix(&path)).status,
-        200,
-        "the public cache is down"
-    );
+    // Not even root can read a directory.
+    fs::write(&file, conf + "!include nar\n").unwrap();
+    assert!(node.send(request).body == fs::read(world.public_nar(&shared)).unwrap());
 }
 
 #[test]
-fn an_upstream_is_the_source_while_it_is_quick_and_nix_is_never_sent_there() {
-    let mut world = World::with_laptop("", |url, key| {
-        format!("[[upstream]]\nurl = '{url}'\npublic-keys = ['{key}']")
-    });
-    let [early, late] = ["early-1.0", "late-1.0"].map(|name| {
-        let path = world.install(&world.colleague.nix, name, LEN);
-        world.publish(&world.colleague.nix, &path);
-        path
-    });
-    let unpublished = world.install(&world.colleague.nix, "unpublished-1.0", LEN);
-    world.until_found(&unpublished);
-    let route = format!("caches/main/diagnosis/{}", hash_part(&early));
-    until("the upstream to go before the colleague", || {
-        let served = world.laptop.node.api_get::<Diagnosis>(&route).served;
-        served.is_some_and(|served| served.from == "an upstream")
-    });
-
-    world
-        .network
-        .delay(world.server_host, Duration::from_secs(1), 0);
-    assert!(world.is_served(&late));
+fn the_public_cache_does_not_bring_a_removed_path_back() {
+    let world = World::new();
+    let path = world.pushed_package("tool-1.0", SMALL);
+    let request = world.nar_request(&path);
+    world.colleague.node.run_ok(&["rm", "main", &path]);
+    let node = &world.laptop.node;
+    until("the removal", || node.narinfo("main", &path).status == 404);
+    assert_eq!(node.send(request).status, 404);
 }
 
 #[test]
-fn a_path_is_served_if_a_delta_can_come_or_a_neighbour_has_it() {
-    let mut world = World::new("");
-    let update = world.shared_package("tool-1.1");
-    for machine in [&world.laptop, &world.colleague] {
-        world.install(&machine.nix, "tool-1.0", LEN + 1);
+fn the_public_cache_is_no_source_without_its_signature_or_if_it_is_turned_off() {
+    let off = World::with_laptop(|_, _| "public-caches = false".to_owned());
+    let signed = off.shared_package("tool-1.0", SMALL);
+    let on = World::new();
+    let own = random_path("own-build", SMALL);
+    on.colleague.node.push(&[&own]).succeeds();
+    on.until_found(&own);
+    for (world, path) in [(off, signed), (on, own)] {
+        assert_eq!(world.served(&path).other_source, None);
     }
-    until("the update to be served", || world.is_served(&update));
-
-    let neighbour = world.add_neighbour();
-    let path = world.shared_package("other-1.0");
-    world.install(&neighbour.nix, "other-1.0", LEN);
-    until("the neighbour's path to be served", || {
-        world.is_served(&path)
-    });
 }
 
-#[test]
-fn a_pushed_path_is_served_if_a_delta_can_come_or_a_neighbour_is_fetching_it() {
-    let mut world = World::new("upload-rate-max = '64 KiB'");
-    let neighbour = world.add_neighbour();
-    let old = world.pushed_package("tool-1.0", LEN);
-    let update = world.pushed_package("tool-1.1", LEN + 1);
-    world.laptop.node.read_whole(&old);
-    until("the update to be served", || world.is_served(&update));
-
-    // It takes minutes to arrive, so the neighbour does not become a holder.
-    let large = world.pushed_package("large-1.0", 16 << 20);
-    until("the neighbour to find it", || {
-        neighbour.node.narinfo("main", &large).status == 200
-    });
-    let nix = NixClient::fresh(&neighbour.node, "main");
-    let fetch = program::start(&mut nix.command("nix-store", &["--realise", &large]));
-    until("the neighbour's download to count", || {
-        world.is_served(&large)
-    });
-    fetch.kill();
-}
-
-const LEN: usize = 32 << 10;
+const SMALL: usize = 32 << 10;
+const LARGE: usize = 12 << 20;

@@ -1,7 +1,7 @@
 //! Node 0 has the paths, and lies beyond a line of 20 Mbit/s. The others share a LAN.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_node_core::api::sharing::SharingStatus;
 use testnet::cluster::{Cluster, ONE_COPY};
@@ -30,9 +30,9 @@ fn a_closure_crosses_the_line_once_for_all_that_fetch_it_at_once_or_later() {
 }
 
 #[test]
-fn a_quick_upstream_goes_before_a_far_holder_which_remains_the_fallback() {
+fn a_quick_upstream_outruns_a_far_holder_which_remains_the_fallback() {
     let mut cluster = with_far_holder(2);
-    let paths = ["far-bypassed", "far-fallback"].map(|name| random_path(name, 4 << 20));
+    let paths = ["far-bypassed", "far-fallback"].map(|name| random_path(name, 16 << 20));
     let upstream = cluster[1]
         .place()
         .enter(|| StaticCache::serve("upstream-1"));
@@ -60,8 +60,42 @@ fn a_quick_upstream_goes_before_a_far_holder_which_remains_the_fallback() {
     until("the offer", || sharing(1).sources == 1);
 
     cluster[1].read_whole(&paths[0]);
-    assert_eq!(sharing(0).served_bytes, 0);
+    assert!(sharing(0).served_bytes < 8 << 20);
     cluster[1].read_whole(&paths[1]);
+}
+
+#[test]
+fn a_miss_does_not_wait_for_a_far_member_but_finds_what_was_just_pushed_there() {
+    let mut cluster =
+        Cluster::with_config(2, &format!("{ONE_COPY}mdns = false\ndeadline = '20s'\n"));
+    let round_trip = Duration::from_millis(400);
+    cluster.network().delay(0, round_trip, 0);
+    let cluster = cluster.join_all();
+    let path = random_path("just-pushed", 100);
+    until("a prompt miss", || {
+        let asked_at = Instant::now();
+        assert_eq!(cluster[1].narinfo("main", &path).status, 404);
+        asked_at.elapsed() < round_trip / 2
+    });
+    cluster[0].push(&[&path]).succeeds();
+    assert_eq!(cluster[1].narinfo("main", &path).status, 200);
+}
+
+#[test]
+fn an_absent_holder_costs_one_wait_for_all_its_paths() {
+    let mut cluster = with_far_holder(2).join_all();
+    let paths = ["absent-1", "absent-2"].map(|name| random_path(name, 100));
+    cluster[0].push(&[&paths[0], &paths[1]]).succeeds();
+    cluster.wait_listed(2);
+    let targets = paths.map(|path| cluster[1].nar_target(&path));
+    cluster[0].stop();
+    until("the holder to be gone", || cluster[1].view().connected == 0);
+    let [first, second] = targets.map(|target| {
+        let asked_at = Instant::now();
+        assert_eq!(cluster[1].get(&target).status, 404);
+        asked_at.elapsed()
+    });
+    assert!(second < first / 2, "{first:?}, then {second:?}");
 }
 
 fn with_far_holder(nodes: usize) -> Cluster {

@@ -1,0 +1,220 @@
+//! A path that members have may also come from its *signer*: the upstream or the
+//! [public cache](crate::source::public_caches) that has signed it. Whichever is faster delivers.
+//!
+//! [`choice`] measures both sides and decides. A [`Race`](running::Race) follows that with an ordinary
+//! download for each side, and its [`reader`] makes one response of them. This works only for the
+//! plain NAR, since the signer does not have the members' frames.
+//!
+//! A signer hears of a path only if its key has signed it, and only when it is to fetch the NAR.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::fetch::Tier;
+use attic_store::{NarHash, PathInfo, PublicKey, StorePathHash};
+use parking_lot::Mutex;
+use url::Url;
+
+use crate::caches::Cache;
+use crate::cluster::directory::provenance::is_upstream;
+use crate::cluster::requests::finder::Finder;
+use crate::cluster::requests::nix_store_request::is_barred_from_stores;
+use crate::metrics::Origin;
+use crate::source::public_caches::PublicCaches;
+use crate::source::race::choice::{Distance, Meter};
+use crate::source::race::sides::Sides;
+use crate::source::upstream::Upstreams;
+use crate::source::upstream::transfer::Delegation;
+use crate::source::{NarQuery, RemotePath};
+use crate::sys::recent::{Recent, recent};
+use crate::sys::task::blocking;
+
+mod choice;
+pub(crate) mod reader;
+pub(crate) mod running;
+pub(crate) mod sides;
+mod splice;
+
+/// Finds the signers of the members' paths.
+pub(crate) struct Signers {
+    finder: Arc<Finder>,
+    upstreams: Arc<Upstreams>,
+    public_caches: PublicCaches,
+    meters: Mutex<HashMap<MeterKey, Arc<Mutex<Meter>>>>,
+    /// The publicly signed narinfos that this machine has got, by cache. Nix remembers them after
+    /// their holders have gone.
+    served: Mutex<Recent<(u32, StorePathHash, NarHash), Vec<Arc<PublicKey>>>>,
+}
+
+/// A public cache, or `None` for the upstreams.
+type MeterKey = (Option<Url>, Distance);
+
+impl Signers {
+    pub(crate) fn new(finder: Arc<Finder>, upstreams: Arc<Upstreams>) -> Signers {
+        let local = Arc::clone(&finder.context.local);
+        Signers {
+            public_caches: PublicCaches::new(local, Arc::clone(&upstreams)),
+            meters: Mutex::default(),
+            served: Mutex::new(recent(SERVED_FOR, SERVED_MAX)),
+            finder,
+            upstreams,
+        }
+    }
+
+    /// Both sides of a path for a client on this machine, if it has two. Sends no request.
+    pub(crate) async fn sides_for_own(
+        &self,
+        cache: &Arc<Cache>,
+        path: &RemotePath,
+    ) -> Option<Sides> {
+        if !is_at_members(path) {
+            return None;
+        }
+        if self.is_of_upstream(cache, &path.info) {
+            return self.sides(cache, path, Arc::clone(&self.upstreams)).await;
+        }
+        let served = self.served_keys(cache, *path.info.path.hash(), path.info.nar_hash);
+        let keys = served.unwrap_or_else(|| self.public_caches.keys_of(&path.info));
+        let signer = self.public_caches.with_key(cache, keys).await?;
+        self.sides(cache, path, signer).await
+    }
+
+    /// Like `sides_for_own`, for a client whose nix.conf is unknown. A neighbour's frames are better
+    /// for it than a plain NAR.
+    pub(crate) async fn sides_for_other(
+        &self,
+        cache: &Arc<Cache>,
+        path: &RemotePath,
+    ) -> Option<Sides> {
+        if !is_at_members(path) || !self.is_of_upstream(cache, &path.info) {
+            return None;
+        }
+        if path.nar.spec().file.is_some() && self.nearest(path) <= Tier::Wireless {
+            return None;
+        }
+        self.sides(cache, path, Arc::clone(&self.upstreams)).await
+    }
+
+    async fn sides(
+        &self,
+        cache: &Arc<Cache>,
+        path: &RemotePath,
+        signer: Arc<Upstreams>,
+    ) -> Option<Sides> {
+        if self.is_barred(cache, &path.info).await {
+            return None;
+        }
+        let nearest = self.nearest(path);
+        let distance = if nearest <= Tier::Wireless {
+            Distance::Near
+        } else {
+            Distance::Far
+        };
+        let mut meters = self.meters.lock();
+        let meter = meters
+            .entry((signer.public_url().cloned(), distance))
+            .or_insert_with(|| Arc::new(Mutex::new(Meter::new(distance, Instant::now()))));
+        Some(Sides {
+            members: Arc::clone(&path.nar),
+            signer,
+            cache: Arc::clone(cache),
+            path: *path.info.path.hash(),
+            nar: path.info.nar_hash,
+            spares_members: nearest == Tier::Paused,
+            delegation: match distance {
+                // The delegate might be the very neighbour that is too slow.
+                Distance::Near => Delegation::Forbidden,
+                Distance::Far => Delegation::Allowed,
+            },
+            meter: Arc::clone(meter),
+        })
+    }
+
+    /// An absent holder counts as paused.
+    fn nearest(&self, path: &RemotePath) -> Tier {
+        let tiers = self.finder.context.source_tiers(&path.nar.members());
+        tiers
+            .into_iter()
+            .map(|(_, tier)| tier)
+            .min()
+            .unwrap_or(Tier::Paused)
+    }
+
+    fn is_of_upstream(&self, cache: &Cache, info: &PathInfo) -> bool {
+        self.upstreams.has_any_for(cache) && is_upstream(&self.finder.context.local, cache, info)
+    }
+
+    /// A client on this machine has got the narinfo of a path.
+    pub(crate) fn narinfo_served(&self, cache: &Cache, path: &RemotePath) {
+        if !is_at_members(path) {
+            return;
+        }
+        let keys = self.public_caches.keys_of(&path.info);
+        if !keys.is_empty() {
+            let build = (cache.serial, *path.info.path.hash(), path.info.nar_hash);
+            self.served.lock().keep(build, keys, 1, Instant::now());
+        }
+    }
+
+    fn served_keys(
+        &self,
+        cache: &Cache,
+        path: StorePathHash,
+        nar: NarHash,
+    ) -> Option<Vec<Arc<PublicKey>>> {
+        self.served
+            .lock()
+            .find(&(cache.serial, path, nar), Instant::now())
+            .cloned()
+    }
+
+    /// Finds a NAR at its public cache, for a client on this machine, if members are known to have had it.
+    pub(crate) async fn find_without_holder(&self, query: &NarQuery) -> Option<RemotePath> {
+        let cache = &query.cache;
+        let hash = query.path?;
+        let keys = match self.served_keys(cache, hash, query.nar) {
+            Some(keys) => keys,
+            None => {
+                let record = self
+                    .finder
+                    .announced(cache.settings.shared_as?, hash)
+                    .await?;
+                self.public_caches.keys_of(&record.info)
+            }
+        };
+        let signer = self.public_caches.with_key(cache, keys).await?;
+        let path = signer
+            .build(cache, hash, &query.nar, Delegation::Forbidden)
+            .await?;
+        if self.is_barred(cache, &path.info).await {
+            return None;
+        }
+        Some(path)
+    }
+
+    /// Whether the path is removed, quarantined or private. Its signer knows nothing of that.
+    pub(crate) async fn is_barred(&self, cache: &Cache, info: &PathInfo) -> bool {
+        let Some(id) = cache.settings.shared_as else {
+            return true;
+        };
+        let finder = Arc::clone(&self.finder);
+        let info = info.clone();
+        blocking(move || {
+            let context = &finder.context;
+            finder.is_hidden(id, info.path.hash())
+                || is_barred_from_stores(&context.view, id, info.path.hash())
+                || context.local.privacy.now().of_path(&info).excludes(id)
+        })
+        .await
+    }
+}
+
+fn is_at_members(path: &RemotePath) -> bool {
+    matches!(path.origin, Origin::Peer | Origin::NixStore)
+}
+
+/// Nix's `narinfo-cache-positive-ttl`.
+const SERVED_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Beyond this, the oldest need a holder again.
+const SERVED_MAX: usize = 16 << 10;

@@ -1,0 +1,285 @@
+//! Chooses between the members and the cache that has signed a path. Pure: time is an argument.
+//!
+//! One side is the *leader* and fetches all NARs, at first the members. Once clients have waited for
+//! a moment, both sides fetch in a short *trial*, and the one that yields more NAR bytes leads.
+//! Rates are compared only within a trial, where both sides have the same NARs and the same line.
+
+use std::ops::{Index, IndexMut};
+use std::time::{Duration, Instant};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Side {
+    #[default]
+    Members,
+    /// An upstream or a public cache that has signed the path.
+    Signer,
+}
+
+/// What is known when the sides of one NAR are chosen.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Situation {
+    pub(super) standing: Standing,
+    /// Whether all holders are paused or away.
+    pub(super) spares_members: bool,
+    pub(super) has_failed: PerSide<bool>,
+    /// The bytes that a side still lacks, if it is fetching the NAR.
+    pub(super) left: PerSide<Option<u64>>,
+}
+
+/// The outcome of the measurements so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Standing {
+    pub(super) leader: Side,
+    pub(super) is_in_trial: bool,
+    /// NAR bytes a second in the last trial.
+    pub(super) rates: PerSide<f64>,
+}
+
+/// Whether `side` should fetch a NAR now.
+pub(super) fn should_fetch(side: Side, situation: &Situation) -> bool {
+    let Situation {
+        standing,
+        has_failed,
+        left,
+        ..
+    } = situation;
+    let other = side.other();
+    if has_failed[side] || has_failed[other] {
+        return !has_failed[side];
+    }
+    if situation.spares_members {
+        return side == Side::Signer;
+    }
+    if standing.is_in_trial || side == standing.leader {
+        return true;
+    }
+    // The leader has to begin at the first byte, so the slower side may still finish sooner.
+    match (left[side], left[other]) {
+        (Some(own), Some(leaders)) => {
+            (own as f64) * standing.rates[other] < (leaders as f64) * standing.rates[side]
+        }
+        (None, _) | (_, None) => false,
+    }
+}
+
+/// Where the nearest holder of a NAR is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Distance {
+    Near,
+    Far,
+}
+
+/// What one NAR has got between two moments.
+#[derive(Clone, Copy)]
+pub(super) struct Sample {
+    pub(super) since: Instant,
+    pub(super) until: Instant,
+    pub(super) nar_bytes: PerSide<u64>,
+    /// The members' bytes, as they were transferred.
+    pub(super) wire_bytes: u64,
+    pub(super) is_awaited: bool,
+}
+
+/// Measures one signer against the members at one distance.
+pub(super) struct Meter {
+    distance: Distance,
+    standing: Standing,
+    /// The running trial. Outside one, the bytes of the latest stretch of waiting.
+    window: Tally,
+    /// All windows since the last trial.
+    total: Tally,
+    /// The length of the last trial. A shorter window would take a pause between two pieces for a stall.
+    trial_time: Option<Duration>,
+    /// How long the challenger of this trial has taken to its first byte.
+    warm_up: Duration,
+    is_warm: bool,
+    /// Samples overlap, and each moment counts once.
+    counted_until: Instant,
+    sampled_at: Instant,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Tally {
+    time: Duration,
+    nar_bytes: PerSide<u64>,
+    wire_bytes: u64,
+}
+
+impl Meter {
+    pub(super) fn new(distance: Distance, now: Instant) -> Meter {
+        Meter {
+            distance,
+            standing: Standing::default(),
+            window: Tally::default(),
+            total: Tally::default(),
+            trial_time: None,
+            warm_up: Duration::ZERO,
+            is_warm: false,
+            counted_until: now,
+            sampled_at: now,
+        }
+    }
+
+    pub(super) fn standing(&self, now: Instant) -> Standing {
+        if self.is_stale(now) {
+            Standing::default()
+        } else {
+            self.standing
+        }
+    }
+
+    /// The next closure may be a mass rebuild, and the laptop may be elsewhere by then.
+    fn is_stale(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.sampled_at) > REMEMBERED_FOR
+    }
+
+    pub(super) fn add(&mut self, sample: &Sample) {
+        if self.is_stale(sample.until) {
+            *self = Meter::new(self.distance, sample.until);
+        }
+        self.sampled_at = sample.until;
+        let mut time = Duration::ZERO;
+        if sample.is_awaited || self.standing.is_in_trial {
+            time = sample
+                .until
+                .saturating_duration_since(sample.since.max(self.counted_until));
+            self.counted_until = self.counted_until.max(sample.until);
+        }
+        self.window.add(time, sample);
+        self.total.add(time, sample);
+        if self.standing.is_in_trial {
+            self.advance_trial();
+        } else if self.window.time >= self.trial_time.unwrap_or(PATIENCE) {
+            self.standing.is_in_trial = self.needs_trial();
+            self.is_warm = false;
+            self.window = Tally::default();
+        }
+    }
+
+    fn needs_trial(&self) -> bool {
+        let Standing { leader, rates, .. } = self.standing;
+        let rate = self.window.rate(leader);
+        if leader == Side::Members && rate >= RATE_AMPLE {
+            return false;
+        }
+        let Some(trial_time) = self.trial_time else {
+            // A trial would cost more bytes than a short mass rebuild does.
+            let deltas_pay =
+                self.total.nar_bytes[Side::Members] > DELTA_YIELD * self.total.wire_bytes;
+            return !deltas_pay || self.total.time >= PATIENCE_WITH_DELTAS;
+        };
+        2.0 * rate <= rates[leader.other()] || self.total.time >= trial_time * TRIALS_APART
+    }
+
+    fn advance_trial(&mut self) {
+        let Tally {
+            time, nar_bytes, ..
+        } = self.window;
+        if !self.is_warm {
+            // Handshakes say nothing of a rate.
+            if nar_bytes[self.standing.leader.other()] > 0 || time >= WARM_UP_MAX {
+                self.is_warm = true;
+                self.warm_up = time;
+                self.window = Tally::default();
+            }
+            return;
+        }
+        // TCP's slow start takes about as many round trips as the handshakes did.
+        let has_enough = Side::BOTH.iter().any(|side| nar_bytes[*side] >= TRIAL_LEN);
+        if has_enough && time >= TRIAL_TIME_MIN.max(self.warm_up) {
+            self.end_trial();
+        }
+    }
+
+    fn end_trial(&mut self) {
+        let rates = PerSide::from_fn(|side| self.window.rate(side));
+        // Neighbours spare the site's line. Far members use it too, and their own besides.
+        let favourite = match self.distance {
+            Distance::Near => Side::Members,
+            Distance::Far => Side::Signer,
+        };
+        let is_outrun = rates[favourite.other()] > rates[favourite] * MARGIN;
+        self.standing = Standing {
+            leader: if is_outrun {
+                favourite.other()
+            } else {
+                favourite
+            },
+            is_in_trial: false,
+            rates,
+        };
+        self.trial_time = Some(self.window.time.min(WINDOW_MAX));
+        self.window = Tally::default();
+        self.total = Tally::default();
+    }
+}
+
+impl Tally {
+    fn add(&mut self, time: Duration, sample: &Sample) {
+        self.time += time;
+        self.wire_bytes += sample.wire_bytes;
+        for side in Side::BOTH {
+            self.nar_bytes[side] += sample.nar_bytes[side];
+        }
+    }
+
+    fn rate(&self, side: Side) -> f64 {
+        self.nar_bytes[side] as f64 / self.time.as_secs_f64()
+    }
+}
+
+impl Side {
+    pub(super) const BOTH: [Side; 2] = [Side::Members, Side::Signer];
+
+    pub(super) fn other(self) -> Side {
+        match self {
+            Side::Members => Side::Signer,
+            Side::Signer => Side::Members,
+        }
+    }
+}
+
+/// In the order of [`Side::BOTH`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PerSide<T>(pub(super) [T; 2]);
+
+impl<T> PerSide<T> {
+    pub(super) fn from_fn(value: impl FnMut(Side) -> T) -> PerSide<T> {
+        PerSide(Side::BOTH.map(value))
+    }
+}
+
+impl<T> Index<Side> for PerSide<T> {
+    type Output = T;
+
+    fn index(&self, side: Side) -> &T {
+        &self.0[side as usize]
+    }
+}
+
+impl<T> IndexMut<Side> for PerSide<T> {
+    fn index_mut(&mut self, side: Side) -> &mut T {
+        &mut self.0[side as usize]
+    }
+}
+
+/// How long clients wait for the members before the first trial.
+const PATIENCE: Duration = Duration::from_millis(300);
+const PATIENCE_WITH_DELTAS: Duration = Duration::from_secs(3);
+/// NAR bytes for each transferred one. xz yields about four.
+const DELTA_YIELD: u64 = 24;
+/// NAR bytes a second. xz decodes no faster.
+const RATE_AMPLE: f64 = 100e6;
+/// Four pieces from a Nix store, which count only when they are whole.
+const TRIAL_LEN: u64 = 2 << 20;
+const TRIAL_TIME_MIN: Duration = Duration::from_millis(300);
+const WARM_UP_MAX: Duration = Duration::from_secs(1);
+const WINDOW_MAX: Duration = Duration::from_secs(5);
+/// While the leader keeps its pace, trials take this fraction of the clients' waiting.
+const TRIALS_APART: u32 = 30;
+/// Rates within this factor are a tie.
+const MARGIN: f64 = 1.3;
+const REMEMBERED_FOR: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,165 @@
+use super::Distance::{Far, Near};
+use super::Side::{Members, Signer};
+use super::*;
+
+#[test]
+fn each_situation_has_its_sides() {
+    let new = Situation::default();
+    let mut trial = new;
+    trial.standing.is_in_trial = true;
+    let mut outrun = new;
+    outrun.standing.leader = Signer;
+    outrun.standing.rates = PerSide([1.0, 5.0]);
+    let paused = Situation {
+        spares_members: true,
+        ..trial
+    };
+    let failed = |sides, rest| Situation {
+        has_failed: PerSide(sides),
+        ..rest
+    };
+    let left = |bytes: [u64; 2]| Situation {
+        left: PerSide(bytes.map(Some)),
+        ..outrun
+    };
+    for (name, situation, expected) in [
+        ("nothing is measured", new, &[Members][..]),
+        ("a trial", trial, &[Members, Signer]),
+        ("the signer was faster", outrun, &[Signer]),
+        ("the members have half", left([50, 100]), &[Signer]),
+        ("they are nearly done", left([10, 100]), &[Members, Signer]),
+        ("a closed lid", failed([true, false], new), &[Signer]),
+        ("no internet", failed([false, true], outrun), &[Members]),
+        ("a paused holder", paused, &[Signer]),
+        (
+            "only that is left",
+            failed([false, true], paused),
+            &[Members],
+        ),
+        ("both have failed", failed([true, true], trial), &[]),
+    ] {
+        let mut sides = Side::BOTH.to_vec();
+        sides.retain(|side| should_fetch(*side, &situation));
+        assert_eq!(sides, expected, "{name}");
+    }
+}
+
+/// An endless download.
+struct Fetch {
+    meter: Meter,
+    now: Instant,
+    /// NAR bytes for each that the members transfer.
+    ratio: u64,
+    is_awaited: bool,
+    /// Steps for which the signer is yet to send nothing.
+    handshake: u32,
+}
+
+impl Fetch {
+    fn new(distance: Distance) -> Fetch {
+        let now = Instant::now();
+        Fetch {
+            meter: Meter::new(distance, now),
+            now,
+            ratio: 2,
+            is_awaited: true,
+            handshake: 0,
+        }
+    }
+
+    /// `rates` are in MB/s. Returns the signer's share of the bytes.
+    fn run(&mut self, seconds: u32, rates: [u64; 2]) -> f64 {
+        let mut all = Tally::default();
+        for _ in 0..seconds * 100 {
+            let situation = Situation {
+                standing: self.meter.standing(self.now),
+                ..Situation::default()
+            };
+            let mut nar_bytes = PerSide::from_fn(|side| {
+                u64::from(should_fetch(side, &situation)) * PerSide(rates)[side] * 10_000
+            });
+            if nar_bytes[Signer] > 0 && self.handshake > 0 {
+                self.handshake -= 1;
+                nar_bytes[Signer] = 0;
+            }
+            let sample = Sample {
+                since: self.now,
+                until: self.now + Duration::from_millis(10),
+                nar_bytes,
+                wire_bytes: nar_bytes[Members] / self.ratio,
+                is_awaited: self.is_awaited,
+            };
+            self.now = sample.until;
+            self.meter.add(&sample);
+            all.add(Duration::ZERO, &sample);
+        }
+        all.nar_bytes[Signer] as f64 / all.nar_bytes.0.iter().sum::<u64>() as f64
+    }
+
+    fn leader(&self) -> Side {
+        self.meter.standing(self.now).leader
+    }
+}
+
+#[test]
+fn the_faster_side_sends_nearly_everything_and_a_tie_goes_by_distance() {
+    for (distance, rates, signers_share) in [
+        (Near, [2, 10], 1.0),
+        (Near, [40, 200], 1.0),
+        (Near, [30, 10], 0.0),
+        (Near, [9, 10], 0.0),
+        (Near, [1, 0], 0.0),
+        (Far, [11, 10], 1.0),
+        (Far, [20, 10], 0.0),
+        (Far, [0, 1], 1.0),
+    ] {
+        let share = Fetch::new(distance).run(120, rates);
+        assert!(
+            (share - signers_share).abs() < 0.05,
+            "{distance:?} {rates:?}: {share}"
+        );
+    }
+}
+
+#[test]
+fn the_signer_is_not_tried_while_there_is_little_to_gain() {
+    assert_eq!(Fetch::new(Near).run(60, [200, 400]), 0.0);
+    let mut ahead = Fetch {
+        is_awaited: false,
+        ..Fetch::new(Near)
+    };
+    assert_eq!(ahead.run(60, [1, 10]), 0.0);
+    let mut rebuild = Fetch {
+        ratio: 100,
+        ..Fetch::new(Far)
+    };
+    assert_eq!(rebuild.run(2, [10, 50]), 0.0);
+    rebuild.run(2, [10, 50]);
+    assert_eq!(rebuild.leader(), Signer);
+}
+
+#[test]
+fn a_handshake_does_not_count_against_the_signer() {
+    let mut fetch = Fetch {
+        handshake: 60,
+        ..Fetch::new(Near)
+    };
+    fetch.run(2, [10, 20]);
+    assert_eq!(fetch.leader(), Signer);
+}
+
+#[test]
+fn the_lead_changes_with_the_rates_and_is_forgotten_after_a_pause() {
+    let mut fetch = Fetch::new(Near);
+    for (seconds, rates, leader) in [
+        (2, [30, 10], Members),
+        (1, [0, 10], Signer),
+        (1, [10, 0], Members),
+        (10, [10, 30], Signer),
+    ] {
+        fetch.run(seconds, rates);
+        assert_eq!(fetch.leader(), leader, "{rates:?}");
+    }
+    fetch.now += 2 * REMEMBERED_FOR;
+    assert_eq!(fetch.leader(), Members);
+}

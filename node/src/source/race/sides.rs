@@ -1,0 +1,48 @@
+//! The two sources of one NAR.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use attic_store::{NarHash, StorePathHash};
+use parking_lot::Mutex;
+
+use crate::caches::Cache;
+use crate::download::remote::RemoteNar;
+use crate::source::RemotePath;
+use crate::source::race::choice::{Meter, Side, Situation, should_fetch};
+use crate::source::upstream::Upstreams;
+use crate::source::upstream::transfer::Delegation;
+
+pub(crate) struct Sides {
+    pub(super) members: Arc<dyn RemoteNar>,
+    pub(crate) signer: Arc<Upstreams>,
+    pub(super) cache: Arc<Cache>,
+    pub(super) path: StorePathHash,
+    pub(super) nar: NarHash,
+    pub(super) spares_members: bool,
+    pub(super) delegation: Delegation,
+    pub(super) meter: Arc<Mutex<Meter>>,
+}
+
+impl Sides {
+    /// Before either side has begun.
+    pub(super) fn situation(&self) -> Situation {
+        Situation {
+            standing: self.meter.lock().standing(Instant::now()),
+            spares_members: self.spares_members,
+            ..Situation::default()
+        }
+    }
+
+    /// Whether the signer alone would fetch the NAR now.
+    pub(crate) fn prefers_signer(&self) -> bool {
+        !should_fetch(Side::Members, &self.situation())
+    }
+
+    /// Asks the signer for this build of the path. Cancel safe.
+    pub(crate) async fn at_signer(&self) -> Option<RemotePath> {
+        self.signer
+            .build(&self.cache, self.path, &self.nar, self.delegation)
+            .await
+    }
+}
