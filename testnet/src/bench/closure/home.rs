@@ -8,10 +8,29 @@ use super::fetch::{Fetch, Nix};
 use super::origin::Origin;
 use crate::bench::{Row, medians, progress};
 use crate::link::{Line, Link};
-use crate::nix::NixClient;
+use crate::nix::{KeyPair, NixClient};
+use crate::seed::Seed;
 
-/// The colleague's Mbit/s, whether the node has the public cache as an upstream, and the goal.
-const CASES: [(f64, bool, f64); 3] = [(10.0, false, 1.4), (40.0, false, 1.4), (10.0, true, 1.6)];
+#[derive(Clone, Copy, PartialEq)]
+enum Case {
+    FirstFetch,
+    /// The node has the public cache as an upstream.
+    Upstream,
+    /// Both have older versions, which differ by this many percent.
+    Update(usize),
+    /// The colleague is 2 ms away.
+    Neighbour,
+}
+
+/// Each with the colleague's Mbit/s, and the goal.
+const CASES: [(Case, f64, f64); 6] = [
+    (Case::FirstFetch, 10.0, 1.3),
+    (Case::FirstFetch, 40.0, 1.3),
+    (Case::Upstream, 10.0, 1.3),
+    (Case::Neighbour, 20.0, 1.4),
+    (Case::Update(70), 10.0, 1.4),
+    (Case::Update(20), 10.0, 1.4),
+];
 
 const TO_PUBLIC_CACHE: Line = Line {
     mbit: 100.0,
@@ -21,35 +40,46 @@ const TO_PUBLIC_CACHE: Line = Line {
 
 pub(in crate::bench) fn home(repeat: u32) -> Vec<Row> {
     let corpus = env::var("ATTIC_NODE_BENCH_CORPUS").unwrap_or("S".to_owned());
-    let mut origin = None;
     let mut rows = Vec::new();
-    for (mbit, is_upstream, goal) in CASES {
+    for (case, mbit, goal) in CASES {
         let uplink = Line {
             mbit,
-            round_trip: Duration::from_millis(30),
+            round_trip: Duration::from_millis(if case == Case::Neighbour { 2 } else { 30 }),
             loss_percent: 0,
         };
         let link = Link::at_home(TO_PUBLIC_CACHE, uplink);
         // The node finds a key's cache by its name, as for cache.nixos.org-1.
         let key_name = format!("{}-1", link.far_address());
-        let origin = origin.get_or_insert_with(|| Origin::signed_by(&corpus, &key_name));
+        let origin = match case {
+            Case::Update(percent) => {
+                let origin = Origin::of_files(packages("1.1", percent), &key_name);
+                install_old(&origin.store, &origin.key);
+                origin
+            }
+            Case::FirstFetch | Case::Upstream | Case::Neighbour => {
+                Origin::signed_by(&corpus, &key_name)
+            }
+        };
         let files = origin.static_cache("zstd");
         let info = "StoreDir: /nix/store\nWantMassQuery: 1\nPriority: 40\n";
         fs::write(files.join("nix-cache-info"), info).expect("write nix-cache-info");
         let nginx = link.serve_https(&files);
         let home = Home {
             link: &link,
-            origin,
+            origin: &origin,
             public_url: nginx.url(),
         };
 
-        let mut what = format!("{corpus} at home, with a colleague at {mbit} Mbit/s");
-        if is_upstream {
-            what += " and an upstream";
-        }
+        let colleague = format!("at home, with a colleague at {mbit} Mbit/s");
+        let what = match case {
+            Case::FirstFetch => format!("{corpus} {colleague}"),
+            Case::Upstream => format!("{corpus} {colleague} and an upstream"),
+            Case::Update(percent) => format!("an update of {percent} % {colleague}"),
+            Case::Neighbour => format!("{corpus} beside a neighbour at {mbit} Mbit/s"),
+        };
         progress(&what);
         let rounds: Vec<_> = (0..repeat)
-            .map(|_| [home.without_node(), home.with_node(is_upstream)])
+            .map(|_| [home.without_node(), home.with_node(case)])
             .collect();
         let [alone, seconds] = medians(&rounds);
         let row = Row::new(what, seconds, "s").against("without a node", alone);
@@ -69,11 +99,14 @@ impl Home<'_> {
         self.fetch().time(&self.public_url, &self.origin.key.public)
     }
 
-    fn with_node(&self, is_upstream: bool) -> f64 {
+    fn with_node(&self, case: Case) -> f64 {
         let key = &self.origin.key;
         let client = NixClient::empty().at(self.link.near());
         let mut config = client.sharing_config(key);
-        if is_upstream {
+        if let Case::Update(_) = case {
+            install_old(&client, key);
+        }
+        if case == Case::Upstream {
             let url = &self.public_url;
             config += &format!(
                 "[[upstream]]\nurl = {url:?}\npublic-keys = [{:?}]\n",
@@ -97,5 +130,24 @@ impl Home<'_> {
             root: &self.origin.root,
             link: self.link,
         }
+    }
+}
+
+/// 32 packages of random bytes, 1 MiB each. In every 32 KiB, `percent` differ from the first version.
+fn packages(version: &str, percent: usize) -> impl Iterator<Item = (String, Vec<u8>)> {
+    (0..32).map(move |number| {
+        let mut bytes = Seed::new(number).bytes(1 << 20);
+        let other = Seed::new(!number).bytes(bytes.len());
+        for (block, other) in bytes.chunks_mut(32 << 10).zip(other.chunks(32 << 10)) {
+            let len = block.len() * percent / 100;
+            block[..len].copy_from_slice(&other[..len]);
+        }
+        (format!("tool{number}x-{version}"), bytes)
+    })
+}
+
+fn install_old(store: &NixClient, key: &KeyPair) {
+    for (name, bytes) in packages("1.0", 0) {
+        store.sign(&store.add_file(&name, &bytes), key);
     }
 }

@@ -31,6 +31,32 @@ impl Origin {
         let key = KeyPair::generate(key_name);
         let store = NixClient::empty();
         install_signed(&store, &root, &key);
+        Origin::new(root, key, store)
+    }
+
+    /// One path for each name and contents, below a root that refers to them all.
+    pub(super) fn of_files(
+        files: impl Iterator<Item = (String, Vec<u8>)>,
+        key_name: &str,
+    ) -> Origin {
+        let store = NixClient::empty();
+        let paths: Vec<String> = files
+            .map(|(name, bytes)| store.add_file(&name, &bytes))
+            .collect();
+        let paths = paths.join(" ");
+        let list =
+            format!(r#"builtins.toFile "all" (toString (map builtins.storePath [ {paths} ]))"#);
+        let printed = store.run_ok(
+            "nix-instantiate",
+            &["--eval", "--read-write-mode", "--expr", &list],
+        );
+        let root = printed.stdout.trim().trim_matches('"').to_owned();
+        let key = KeyPair::generate(key_name);
+        store.sign_closure(&root, &key);
+        Origin::new(root, key, store)
+    }
+
+    fn new(root: String, key: KeyPair, store: NixClient) -> Origin {
         Origin {
             path_count: store.query("--requisites", &[&root]).len(),
             root,
