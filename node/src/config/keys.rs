@@ -335,9 +335,9 @@ sections! {
         token_file: Option<PathBuf> = Unset("/run/secrets/upstream-token") => optional_path();
         /// File with the id of the access key of an s3 upstream, which is private too. Unset means
         /// the sources of the AWS SDK.
-        access_key_id_file: Option<PathBuf> = Unset("/etc/attic-node/s3-key-id") => optional_path();
+        access_key_id_file: Option<PathBuf> = Unset("/run/secrets/s3-key-id") => optional_path();
         /// File with the secret of that key.
-        secret_access_key_file: Option<PathBuf> = Unset("/etc/attic-node/s3-secret") => optional_path();
+        secret_access_key_file: Option<PathBuf> = Unset("/run/secrets/s3-secret") => optional_path();
         /// Whether the paths of a private upstream also go to public ones of the named caches,
         /// where everybody can read them.
         allow_public: bool = Text("false") => one(value::switch);
