@@ -110,7 +110,7 @@ const GROUPS: &[(&str, &[ListedVerb])] = &[
     ("Set up and check this machine", &[
         ListedVerb { verb: "install", page: "guides/install.md", examples: &[
             "sudo attic-node install TICKET",
-            "sudo attic-node install TICKET --push main",
+            "sudo attic-node install TICKET --push main --packages-only",
             "sudo attic-node install --no-push",
         ] },
         ListedVerb { verb: "status", page: "operations/monitoring.md", examples: &[

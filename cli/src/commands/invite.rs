@@ -71,7 +71,7 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
 /// The options of the office's recipe, if the ticket allows them.
 fn install_options(request: &InviteRequest) -> &'static str {
     if request.write.iter().any(|cache| cache == "main") {
-        " --share-store --push main --build-once --size-cap 50GiB"
+        " --share-store --push main --packages-only --build-once --size-cap 50GiB"
     } else {
         ""
     }

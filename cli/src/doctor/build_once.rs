@@ -73,7 +73,7 @@ pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
             "Run `sudo attic-node share on --builds`, or set `services.attic-node.push`."
         }
         None => {
-            "Run `sudo attic-node share on --builds`, or `sudo attic-node install --push CACHE`."
+            "Run `sudo attic-node share on --builds`, or `sudo attic-node install --push CACHE --packages-only`."
         }
     };
     (!shares && !pushes()).then(|| Notice.of(title, "", remedy))
