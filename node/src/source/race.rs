@@ -44,8 +44,11 @@ pub(crate) struct Signers {
     meters: Mutex<HashMap<MeterKey, Arc<Mutex<Meter>>>>,
     /// The publicly signed narinfos that this machine has got, by cache. Nix remembers them after
     /// their holders have gone.
-    served: Mutex<Recent<(u32, StorePathHash, NarHash), Vec<Arc<PublicKey>>>>,
+    served: Mutex<Recent<ServedBuild, Vec<Arc<PublicKey>>>>,
 }
+
+/// The serial number of a cache, a path, and its contents.
+type ServedBuild = (u32, StorePathHash, NarHash);
 
 /// A public cache, or `None` for the upstreams.
 type MeterKey = (Option<Url>, Distance);
