@@ -139,7 +139,7 @@ fn situations() -> String {
             inherit name; system = "{system}"; builder = "/bin/bash"; args = [ "-c" "echo ${{text}} > $out" ];
           }} // more);
           tool = make "tool" "" {{ }};
-          shell = name: make name "" {{ inherit tool; outputs = [ "out" ]; PATH = "/usr/bin:/bin"; }};
+          shell = name: tool: make name "" {{ inherit tool; outputs = [ "out" ]; PATH = "/usr/bin:/bin"; }};
         in {{
           inherit tool;
           app = make "app" "" {{ }};
@@ -147,7 +147,7 @@ fn situations() -> String {
           incomplete = make "incomplete" (make "library" "" {{ }}) {{ }};
           never = make "never" "" {{ allowSubstitutes = false; }};
           download = make "download" "" {{ outputHashAlgo = "sha256"; outputHash = builtins.hashString "sha256" "\n"; }};
-          devShells.{system} = {{ cached = shell "cached"; other = shell "other"; }};
+          devShells.{system} = {{ cached = shell "cached" tool; other = shell "other" (make "unbuilt" "" {{ src = ./.; }}); }};
         }}; }}"#
     )
 }

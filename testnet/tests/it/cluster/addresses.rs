@@ -91,8 +91,9 @@ fn a_public_machine_dials_a_private_address_only_if_that_is_configured() {
 
     cluster[0].configure(&format!("{NO_MDNS}\n[log]\nlevel = \"debug\""));
     cluster[0].start_again();
-    until("a dial to be skipped", || {
-        cluster[0].log().contains("no address is known")
+    // It may know an IPv6 address too, at which nobody listens.
+    until("an attempt to end", || {
+        cluster[0].log().contains("dialing: dial target=")
     });
     assert!(listener.accept().is_err());
 

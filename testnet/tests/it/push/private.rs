@@ -149,6 +149,6 @@ fn a_private_path_that_only_an_excluded_build_needs_is_no_failure() {
     let (app, library) = app_and_library();
     NixClient::host().sign(&library, &create_team(&node));
     enqueue(&node, &[&app]);
-    node.run_ok(&["queue", "flush", "main", "--exclude=*-root"]);
+    node.run_ok(&["queue", "flush", "main", "--exclude=*-app"]);
     assert_eq!(narinfo_status(&node, &library), 404);
 }

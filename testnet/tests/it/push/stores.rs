@@ -120,7 +120,9 @@ fn the_store_in_the_settings_of_nix_is_pushed_from_and_watched() {
 
     let watch = program::start(&mut command(node.cli().command(&["watch-store", "main"])));
     watch.wait_for_stderr("Pushing new store paths");
-    let watched = add("watched");
+    let watched = random_path("watched", 1000);
+    let to = dir.path().join("my store").display().to_string();
+    NixClient::host().run_ok("nix", &["copy", "--no-check-sigs", "--to", &to, &watched]);
     watch.terminate().succeeds();
     node.read_whole(&watched);
 }
