@@ -130,7 +130,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if wanted.needs_daemon == Some(true) {
         allowed_users::confirm()?;
     }
-    note_filter(ui, &wanted);
+    note_filter(ui, args, &wanted);
     warn_of_tenant(ui, &client, &wanted).await;
     if let Some(other) = other_hook
         && !other.is_chained
@@ -291,11 +291,11 @@ async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &Setup) {
 }
 
 /// The options may be those of an earlier `install`.
-fn note_filter(ui: &Ui, setup: &Setup) {
+fn note_filter(ui: &Ui, args: &InstallArgs, setup: &Setup) {
     let Some(cache) = &setup.pusher else {
         return;
     };
-    if !setup.push_filter.packages_only {
+    if args.push.is_some() && !setup.push_filter.packages_only {
         ui.warn(format_args!(
             "home and system configurations that are built here become readable in \"{cache}\", with any password in them"
         ));
