@@ -84,10 +84,10 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     browser.press("Paths");
     browser.submit("Name, hash", "EDIT 9");
     assert!(!browser.shows("1 path shown").contains("libtext"));
-    browser.shows("Reference count: ");
     picture(&browser, "paths");
     browser.press("editor");
     assert!(browser.shows("Stored by: this node").contains("libtext"));
+    browser.shows("Reference count: 0");
     assert!(!browser.shows("Pushed by: ").contains("unknown"));
     browser.submit("Name of the pin", "release");
     browser.shows("Unpin");
