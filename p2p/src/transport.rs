@@ -19,3 +19,6 @@ mod send_queue;
 mod tap;
 pub(crate) mod tcp;
 pub mod upgrade;
+
+/// It goes by the measured rate, so a lossy link does not slow it down.
+pub const DEFAULT_CONGESTION_CONTROL: &str = "bbr";

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::record::CopyPolicy;
+use attic_p2p::transport::DEFAULT_CONGESTION_CONTROL;
 use attic_store::http_client::Proxies;
 use attic_store::{CacheName, PublicKey};
 use url::Url;
@@ -213,7 +214,7 @@ sections! {
         /// TCP congestion control for what this node sends to other nodes, by its name in Linux;
         /// "system" means the system's default. That is also used if the system lacks or refuses
         /// the named one. BBR keeps a lossy line busy, but may take more than its share of a line.
-        congestion_control: Option<String> = Text("bbr") => one(value::congestion_control);
+        congestion_control: Option<String> = Text(DEFAULT_CONGESTION_CONTROL) => one(value::congestion_control);
     } derives is_listen_set: bool;
 
     struct NixStoreConfig in "nix-store" {

@@ -23,6 +23,7 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpStream;
 
 use crate::multiaddr::{bare, is_public};
+use crate::transport::DEFAULT_CONGESTION_CONTROL;
 use crate::transport::send_queue::SocketLimit;
 use crate::transport::tap::{Hook, Tap};
 
@@ -199,7 +200,7 @@ fn prepare(
         static LOGGED: Once = Once::new();
         LOGGED.call_once(|| {
             // Many systems lack the default, while another name may be mistyped.
-            if &*name == "bbr" {
+            if &*name == DEFAULT_CONGESTION_CONTROL {
                 tracing::info!(%error, "cannot choose BBR: the system's congestion control is used");
             } else {
                 tracing::warn!(%name, %error, "cannot choose mesh.congestion-control: the system's is used");
