@@ -3,8 +3,8 @@
 //! The directory covers all paths received by gossip. If it lacks a path or no holder is connected,
 //! peers are queried. Concurrent callers share one query per path, and their queries one request
 //! per peer. At the deadline the caller gets a miss, but the query continues so that a retry sees
-//! its result. A peer that keeps answering late is still asked, but no miss waits for it. The
-//! same holds for a far peer that is [quiet](PushNotices).
+//! its result. A far peer that is [quiet](PushNotices) is still asked, but no miss waits for it. The
+//! same holds for a peer that keeps answering late, except just after a push there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -461,14 +461,17 @@ impl QuerySender {
         let mut open = BTreeSet::new();
         for query in batch {
             if query.open.iter().all(|node| {
-                (quiet.contains(node) && !query.is_announced)
-                    || self.context.network.link(*node).is_always_late()
+                (quiet.contains(node) && !query.is_announced) || self.is_too_late(*node)
             }) {
                 self.state.lock().answer(query, None);
             }
             open.extend(&query.open);
         }
         open
+    }
+
+    fn is_too_late(&self, node: NodeId) -> bool {
+        self.context.network.link(node).is_always_late() && !self.notices.is_awaited(node)
     }
 
     async fn take_reply(&self, batch: &mut [PathQuery], from: NodeId, records: Vec<PathRecord>) {

@@ -81,6 +81,17 @@ impl PushNotices {
         false
     }
 
+    /// Whether a peer has lately sent a notice, and is near enough to answer a lookup in time.
+    pub(super) fn is_awaited(&self, node: NodeId) -> bool {
+        if self.context.round_trip(&node) >= self.context.local.config.cluster.deadline {
+            return false;
+        }
+        let watches = self.watches.lock();
+        watches
+            .get(&node)
+            .is_some_and(|watch| is_within(watch.noticed_at, NOTICE_FOR))
+    }
+
     async fn watch(self: Arc<Self>, node: NodeId) {
         if let Ok(has_pushed) = self.context.call(node, WatchPushes).await
             && let Some(watch) = self.watches.lock().get_mut(&node)

@@ -82,6 +82,26 @@ fn a_miss_does_not_wait_for_a_far_member_but_finds_what_was_just_pushed_there() 
 }
 
 #[test]
+fn a_push_is_found_at_a_member_that_takes_over_half_of_the_deadline() {
+    let mut cluster =
+        Cluster::with_config(2, &format!("{ONE_COPY}mdns = false\ndeadline = '1900ms'\n"));
+    let round_trip = Duration::from_secs(1);
+    cluster.network().delay(0, round_trip, 0);
+    let cluster = cluster.join_all();
+    let paths = ["noticed", "ahead-of-gossip"].map(|name| random_path(name, 100));
+    let begun = Instant::now();
+    until("several late answers", || {
+        assert_eq!(cluster[1].narinfo("main", &paths[0]).status, 404);
+        begun.elapsed() > 5 * round_trip
+    });
+    // Gossip can overtake only the first push, which waits for its notice.
+    for path in &paths {
+        cluster[0].push(&[path]).succeeds();
+        assert_eq!(cluster[1].narinfo("main", path).status, 200, "{path}");
+    }
+}
+
+#[test]
 fn an_absent_holder_costs_one_wait_for_all_its_paths() {
     let mut cluster = with_far_holder(2).join_all();
     let paths = ["absent-1", "absent-2"].map(|name| random_path(name, 100));
