@@ -252,6 +252,14 @@ impl<'a> Search<'a> {
             cache.name, served.from
         )];
         facts.extend(served.other_source.clone());
+        if let Some(fault) = &served.other_source_fault {
+            problems.push(Notice.of(
+                format!("{name} comes from the members, however slow they are"),
+                fault,
+                "The node tries again by itself. If only Nix reaches that cache, give the node its \
+                 proxy (`pull-through.proxy`) and certificates (SSL_CERT_FILE).",
+            ));
+        }
         // A tenant is not told who has pushed.
         if !(self.client.is_of_login() && served.pushers.is_empty()) {
             facts.extend(history::pushes(&served));
@@ -331,6 +339,7 @@ impl<'a> Search<'a> {
             was_pushed_here_first: false,
             left_to: None,
             other_source: None,
+            other_source_fault: None,
         })
     }
 

@@ -65,9 +65,12 @@ pub struct Served {
     /// The URL of the public cache that would deliver the path now, in place of the members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_to: Option<String>,
-    /// A sentence on the other source that the path has beside the members, or on why that fails.
+    /// A sentence on the other source that the path has beside the members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other_source: Option<String>,
+    /// In its place, why the cache that has signed the path is no such source now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_source_fault: Option<String>,
 }
 
 /// Whether a Nix store offers a path, and why not.

@@ -55,6 +55,7 @@ pub(crate) async fn diagnose(
             was_pushed_here_first: false,
             left_to: None,
             other_source: None,
+            other_source_fault: None,
         }),
         None => from_source(services, &cache, hash, own).await,
     };
@@ -254,6 +255,7 @@ async fn from_source(
         was_pushed_here_first: false,
         left_to: None,
         other_source: None,
+        other_source_fault: None,
     };
     if let Some(sides) = sides {
         describe_signer(&mut served, &sides).await;
@@ -265,19 +267,24 @@ async fn describe_signer(served: &mut Served, sides: &Sides) {
     let url = sides.signer.public_url().map(ToString::to_string);
     let signer = url.as_deref().unwrap_or(in_words(Origin::Upstream));
     let found = timeout(TIMEOUT, sides.at_signer()).await;
-    served.other_source = Some(match (found, sides.signer.public_fault()) {
-        (Ok(Some(_)), _) if sides.prefers_signer() => {
-            let members = std::mem::replace(&mut served.from, signer.to_owned());
-            served.left_to = url;
-            format!("{members} has it too, but is paused or has been no faster")
-        }
-        (Ok(Some(_)), _) => format!("{signer} has it too, and takes over if it is faster"),
-        (_, Some(fault)) => format!(
-            "the node cannot use {signer}: {fault}. If Nix can, give the node its proxy \
-             (`pull-through.proxy`) and certificates (SSL_CERT_FILE)"
-        ),
-        (Ok(None), None) => format!("{signer} has signed it, but does not offer it"),
-        (Err(_), None) => format!("{signer} has signed it, but does not answer in time"),
+    // The narinfo may be a remembered one, so a fault counts first.
+    served.other_source_fault = match (sides.signer.public_fault(), found) {
+        (Some(fault), _) => Some(format!("the node cannot use {signer}: {fault}")),
+        (None, Ok(None)) => Some(format!("{signer} has signed it, but does not offer it")),
+        (None, Err(_)) => Some(format!(
+            "{signer} has signed it, but does not answer in time"
+        )),
+        (None, Ok(Some(_))) => None,
+    };
+    if served.other_source_fault.is_some() {
+        return;
+    }
+    served.other_source = Some(if sides.prefers_signer() {
+        let members = std::mem::replace(&mut served.from, signer.to_owned());
+        served.left_to = url;
+        format!("{members} has it too, but is paused or has been no faster")
+    } else {
+        format!("{signer} has it too, and takes over if it is faster")
     });
 }
 

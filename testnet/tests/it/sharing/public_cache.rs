@@ -251,8 +251,8 @@ fn a_range_goes_on_from_the_other_side_when_one_is_cut_off() {
 #[test]
 fn the_colleague_delivers_what_the_public_cache_fails_with_and_doctor_says_why() {
     let world = World::new();
-    let [wrong, lost, down, last] =
-        [1, 2, 3, 4].map(|number| world.pushed_package(&format!("tool-{number}"), SMALL + number));
+    let [wrong, lost, down, remembered, last] = [1, 2, 3, 4, 5]
+        .map(|number| world.pushed_package(&format!("tool-{number}"), SMALL + number));
     world.pause_colleague(&wrong);
     let node = &world.laptop.node;
     let url = world.server.url();
@@ -264,10 +264,15 @@ fn the_colleague_delivers_what_the_public_cache_fails_with_and_doctor_says_why()
     fs::write(world.public_nar(&wrong), nar).unwrap();
     fs::remove_file(world.public_nar(&lost)).unwrap();
     world.laptop.nix.realise(&[&wrong, &lost]).succeeds();
+    assert!(world.served(&remembered).other_source.is_some());
     drop(world.server);
     node.read_whole(&down);
-    node.run(&["doctor", &last])
-        .prints(&format!("the node cannot use {url}"));
+    // The node remembers the narinfo of the first, and has none of the second.
+    for path in [&remembered, &last] {
+        node.run(&["doctor", path])
+            .prints("comes from the members")
+            .prints(&format!("the node cannot use {url}"));
+    }
 }
 
 #[test]
