@@ -322,7 +322,10 @@ impl DownloadTask {
                 download.set_stored(stored);
             }
             Err(error) => {
-                tracing::info!(%nar, cause = chain(&error), "download NAR");
+                // A race cancels a download for each NAR that both sides have begun.
+                if !matches!(error, DownloadError::Cancelled) {
+                    tracing::info!(%nar, cause = chain(&error), "download NAR");
+                }
                 downloads.store_queue.salvage(download).await;
             }
         }
