@@ -119,6 +119,7 @@ impl Signers {
             .entry((signer.public_url().cloned(), distance))
             .or_insert_with(|| Arc::new(Mutex::new(Meter::new(distance, Instant::now()))));
         Some(Sides {
+            context: self.finder.context.clone(),
             members: Arc::clone(&path.nar),
             signer,
             cache: Arc::clone(cache),

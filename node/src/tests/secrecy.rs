@@ -512,8 +512,8 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
 }
 
 /// Queries whose answers may differ. `Sync` brings the encrypted records, whose number, size, time
-/// and author security.md lists. `Clock` is the time.
-const QUERIES_THAT_DIFFER: [&str; 2] = ["Sync", "Clock"];
+/// and author security.md lists. `Clock` is the time, and `Recipients` counts the neighbours that download.
+const QUERIES_THAT_DIFFER: [&str; 3] = ["Sync", "Clock", "Recipients"];
 
 /// serde lists the variants of an enum when it meets an unknown one.
 fn variants<T: DeserializeOwned + std::fmt::Debug>() -> Vec<String> {

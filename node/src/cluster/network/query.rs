@@ -97,6 +97,8 @@ pub(crate) enum Query {
     WatchPushes,
     /// The sender is taking pushes.
     Pushing,
+    /// Asks how many other neighbours are downloading from the peer. Older versions do not answer.
+    Recipients,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,6 +179,7 @@ pub(crate) enum Reply {
     /// Whether the peer has lately taken a push.
     WatchPushes(bool),
     Pushing,
+    Recipients(u32),
 }
 
 /// What a peer knows of the private caches that the sender of a query may read.
@@ -563,6 +566,7 @@ mod tests {
         for (query, golden) in [
             (Query::WatchPushes, "1a".into()),
             (Query::Pushing, "1b".into()),
+            (Query::Recipients, "1c".into()),
             (from_bucket, format!("19{one}{three}{three}")),
             (in_bucket, format!("18{one}01{two}{}", &three[..16])),
             (Query::Blob { cache, key: ab() }, format!("0c{one}026162")),
@@ -626,6 +630,7 @@ mod tests {
             (Reply::Keep(vec![Answer::Promised]), "130100"),
             (Reply::WatchPushes(true), "1801"),
             (Reply::Pushing, "19"),
+            (Reply::Recipients(9), "1a09"),
             (Reply::FromBucket(true), "1701"),
             (Reply::InBucket(vec![hash]), &format!("1601{two}")),
         ] {

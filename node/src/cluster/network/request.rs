@@ -384,6 +384,14 @@ request! {
     receive Reply::Pushing => ();
 }
 
+#[derive(Clone)]
+pub(crate) struct CountRecipients;
+request! {
+    CountRecipients => u32, PROMPT;
+    send CountRecipients => Query::Recipients;
+    receive Reply::Recipients(count) => count;
+}
+
 fn records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {
     let messages = messages.into_iter().flatten();
     messages

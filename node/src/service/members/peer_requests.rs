@@ -1,9 +1,10 @@
 //! Answers the queries of peers.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_p2p::copies::Answer;
+use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::signed::Signed;
 use tokio::time::timeout;
@@ -132,6 +133,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
             cluster.finder.notices.receive(from);
             Some(Reply::Pushing)
         }
+        Query::Recipients => Some(Reply::Recipients(near_recipients_beside(cluster, from))),
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(countersign(&cluster.context, from, cache, &hashes)),
         Query::Damaged(packs) => {
@@ -151,6 +153,17 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         | Query::Sync(_)
         | Query::Verdict => None,
     }
+}
+
+/// Far recipients are left out, since they do not share the asker's line.
+fn near_recipients_beside(cluster: &Cluster, asker: NodeId) -> u32 {
+    let is_near = |node: &NodeId| {
+        let tier = cluster.context.tier(node);
+        tier.is_some_and(|tier| tier <= Tier::Wireless)
+    };
+    let mut recipients = cluster.exchange.traffic().recipients(Instant::now());
+    recipients.retain(|node| *node != asker && is_near(node));
+    recipients.len() as u32
 }
 
 /// The asker's Nix is waiting.

@@ -3,6 +3,9 @@
 //! One side is the *leader* and fetches all NARs, at first the members. Once clients have waited for
 //! a moment, both sides fetch in a short *trial*, and the one that yields more NAR bytes leads.
 //! Rates are compared only within a trial, where both sides have the same NARs and the same line.
+//!
+//! Near members may be slow only because a *crowd* of neighbours shares them. That crowd would share
+//! the line to the signer too, so the signer then counts with this node's part of its rate.
 
 use std::ops::{Index, IndexMut};
 use std::time::{Duration, Instant};
@@ -156,6 +159,24 @@ impl Meter {
         }
     }
 
+    /// Whether near members have lost the last trial, perhaps only for a crowd.
+    pub(super) fn depends_on_crowd(&self) -> bool {
+        let has_signer_won = !self.standing.is_in_trial && self.standing.leader == Side::Signer;
+        has_signer_won && self.distance == Distance::Near
+    }
+
+    /// Judges that trial again, since `others` download from the members too.
+    pub(super) fn allow_for_crowd(&mut self, others: u32) {
+        if !self.depends_on_crowd() {
+            return;
+        }
+        let crowd = others.saturating_add(1).min(CROWD_MAX);
+        let mut rates = self.standing.rates;
+        rates[Side::Signer] /= f64::from(crowd);
+        // Each node's pieces are that much rarer, and so should its trials be.
+        self.judge(rates, self.trial_time.unwrap_or(PATIENCE) * crowd);
+    }
+
     fn needs_trial(&self) -> bool {
         let Standing { leader, rates, .. } = self.standing;
         let rate = self.window.rate(leader);
@@ -187,12 +208,11 @@ impl Meter {
         // TCP's slow start takes about as many round trips as the handshakes did.
         let has_enough = Side::BOTH.iter().any(|side| nar_bytes[*side] >= TRIAL_LEN);
         if has_enough && time >= TRIAL_TIME_MIN.max(self.warm_up) {
-            self.end_trial();
+            self.judge(PerSide::from_fn(|side| self.window.rate(side)), time);
         }
     }
 
-    fn end_trial(&mut self) {
-        let rates = PerSide::from_fn(|side| self.window.rate(side));
+    fn judge(&mut self, rates: PerSide<f64>, trial_time: Duration) {
         // Neighbours spare the site's line. Far members use it too, and their own besides.
         let favourite = match self.distance {
             Distance::Near => Side::Members,
@@ -208,7 +228,7 @@ impl Meter {
             is_in_trial: false,
             rates,
         };
-        self.trial_time = Some(self.window.time.min(WINDOW_MAX));
+        self.trial_time = Some(trial_time.min(WINDOW_MAX));
         self.window = Tally::default();
         self.total = Tally::default();
     }
@@ -277,6 +297,8 @@ const WARM_UP_MAX: Duration = Duration::from_secs(1);
 const WINDOW_MAX: Duration = Duration::from_secs(5);
 /// While the leader keeps its pace, trials take this fraction of the clients' waiting.
 const TRIALS_APART: u32 = 30;
+/// Bounds what a member gains by a wrong count.
+const CROWD_MAX: u32 = 32;
 /// Rates within this factor are a tie.
 const MARGIN: f64 = 1.3;
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);

@@ -53,6 +53,8 @@ struct Fetch {
     is_awaited: bool,
     /// Steps for which the signer is yet to send nothing.
     handshake: u32,
+    /// Neighbours that download from the members too.
+    others: u32,
 }
 
 impl Fetch {
@@ -64,6 +66,7 @@ impl Fetch {
             ratio: 2,
             is_awaited: true,
             handshake: 0,
+            others: 0,
         }
     }
 
@@ -91,6 +94,9 @@ impl Fetch {
             };
             self.now = sample.until;
             self.meter.add(&sample);
+            if situation.standing.is_in_trial {
+                self.meter.allow_for_crowd(self.others);
+            }
             all.add(Duration::ZERO, &sample);
         }
         all.nar_bytes[Signer] as f64 / all.nar_bytes.0.iter().sum::<u64>() as f64
@@ -117,6 +123,28 @@ fn the_faster_side_sends_nearly_everything_and_a_tie_goes_by_distance() {
         assert!(
             (share - signers_share).abs() < 0.05,
             "{distance:?} {rates:?}: {share}"
+        );
+    }
+}
+
+#[test]
+fn a_crowd_stays_with_near_members_unless_their_sum_is_slower_than_the_line() {
+    for (distance, others, rates, signers_share) in [
+        (Near, 9, [2, 5], 0.0),
+        (Near, 1, [2, 5], 0.0),
+        (Near, 0, [2, 5], 1.0),
+        (Near, 9, [1, 50], 1.0),
+        (Near, 9, [0, 5], 1.0),
+        (Far, 9, [2, 5], 1.0),
+    ] {
+        let mut fetch = Fetch {
+            others,
+            ..Fetch::new(distance)
+        };
+        let share = fetch.run(120, rates);
+        assert!(
+            (share - signers_share).abs() < 0.1,
+            "{distance:?} {others} {rates:?}: {share}"
         );
     }
 }
