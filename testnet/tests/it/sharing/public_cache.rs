@@ -267,8 +267,8 @@ fn the_colleague_delivers_what_the_public_cache_fails_with_and_doctor_says_why()
     assert!(world.served(&remembered).other_source.is_some());
     drop(world.server);
     node.read_whole(&down);
-    // The node remembers the narinfo of the first, and has none of the second.
-    for path in [&remembered, &last] {
+    // The first lookup fails. The second needs no request, and must not hide that.
+    for path in [&last, &remembered] {
         node.run(&["doctor", path])
             .prints("comes from the members")
             .prints(&format!("the node cannot use {url}"));
