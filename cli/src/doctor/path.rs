@@ -330,17 +330,7 @@ impl<'a> Search<'a> {
     async fn served_to_anybody(&self, cache: &CacheView, path: &StorePath) -> Option<Served> {
         let text = self.client.narinfo(&cache.name, path.hash()).await.ok()?;
         let narinfo = NarInfo::parse(text.as_bytes(), &StoreDir::default()).ok()?;
-        Some(Served {
-            from: "the node".to_owned(),
-            is_in_cache: false,
-            is_in_own_store: false,
-            info: narinfo.info,
-            pushers: Vec::new(),
-            was_pushed_here_first: false,
-            left_to: None,
-            other_source: None,
-            other_source_fault: None,
-        })
+        Some(Served::new("the node", narinfo.info))
     }
 
     /// The cache through which members get a path from the Nix store of the node's machine. The node

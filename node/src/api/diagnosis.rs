@@ -73,6 +73,23 @@ pub struct Served {
     pub other_source_fault: Option<String>,
 }
 
+impl Served {
+    /// A path of which only the source and the narinfo are known.
+    pub fn new(from: &str, info: PathInfo) -> Served {
+        Served {
+            from: from.to_owned(),
+            is_in_cache: false,
+            is_in_own_store: false,
+            info,
+            pushers: Vec::new(),
+            was_pushed_here_first: false,
+            left_to: None,
+            other_source: None,
+            other_source_fault: None,
+        }
+    }
+}
+
 /// Whether a Nix store offers a path, and why not.
 ///
 /// Only the node's admin learns anything of a store that is not shared, or of excluded and private paths.

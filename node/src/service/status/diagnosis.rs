@@ -47,15 +47,8 @@ pub(crate) async fn diagnose(
     }
     let mut served = match row? {
         Some(row) => Some(Served {
-            from: "this node's disk".to_owned(),
             is_in_cache: true,
-            is_in_own_store: false,
-            info: row.info,
-            pushers: Vec::new(),
-            was_pushed_here_first: false,
-            left_to: None,
-            other_source: None,
-            other_source_fault: None,
+            ..Served::new("this node's disk", row.info)
         }),
         None => from_source(services, &cache, hash, own).await,
     };
@@ -247,15 +240,9 @@ async fn from_source(
     let path = services.resolver.path(cache, hash, own).await?;
     let sides = services.resolver.sides(cache, &path, own).await;
     let mut served = Served {
-        from: in_words(path.origin).to_owned(),
         is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
         is_in_own_store: path.origin == Origin::Local,
-        info: path.info,
-        pushers: Vec::new(),
-        was_pushed_here_first: false,
-        left_to: None,
-        other_source: None,
-        other_source_fault: None,
+        ..Served::new(in_words(path.origin), path.info)
     };
     if let Some(sides) = sides {
         describe_signer(&mut served, &sides).await;
