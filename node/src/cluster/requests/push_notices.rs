@@ -67,7 +67,7 @@ impl PushNotices {
         if let Some(watch) = watches.get(&node)
             && watch.asked_at >= connected_at
         {
-            return has_log && watch.is_granted && !is_within(watch.noticed_at, NOTICE_FOR);
+            return has_log && watch.is_granted && !watch.has_notice();
         }
         watches.insert(
             node,
@@ -87,9 +87,7 @@ impl PushNotices {
             return false;
         }
         let watches = self.watches.lock();
-        watches
-            .get(&node)
-            .is_some_and(|watch| is_within(watch.noticed_at, NOTICE_FOR))
+        watches.get(&node).is_some_and(Watch::has_notice)
     }
 
     async fn watch(self: Arc<Self>, node: NodeId) {
@@ -143,6 +141,12 @@ impl PushNotices {
                 .entry(node)
                 .and_modify(|watcher| watcher.told_at = Some(now));
         }
+    }
+}
+
+impl Watch {
+    fn has_notice(&self) -> bool {
+        is_within(self.noticed_at, NOTICE_FOR)
     }
 }
 
