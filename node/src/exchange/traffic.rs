@@ -1,6 +1,7 @@
 //! Counts the bytes of NARs that go to and come from each peer.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
@@ -13,7 +14,16 @@ pub(crate) struct Traffic(Mutex<BTreeMap<NodeId, PeerTraffic>>);
 #[derive(Default)]
 struct PeerTraffic {
     bytes: Transferred,
-    sent_at: Option<Instant>,
+    /// The first and the latest piece of its last download from this node.
+    download: Option<Range<Instant>>,
+}
+
+impl PeerTraffic {
+    fn downloads_since(&self, now: Instant) -> Option<Instant> {
+        let download = self.download.as_ref()?;
+        let is_running = now.saturating_duration_since(download.end) < RECIPIENT_FOR;
+        is_running.then_some(download.start)
+    }
 }
 
 /// Bytes of chunks sent to a peer and received from it.
@@ -27,7 +37,8 @@ impl Traffic {
     pub(crate) fn sent(&self, node: NodeId, bytes: u64) {
         self.update(node, |peer| {
             peer.bytes.sent += bytes;
-            peer.sent_at = Some(Instant::now());
+            let now = Instant::now();
+            peer.download = Some(peer.downloads_since(now).unwrap_or(now)..now);
         });
     }
 
@@ -40,15 +51,15 @@ impl Traffic {
         by_peer.get(node).map(|peer| peer.bytes).unwrap_or_default()
     }
 
-    /// The peers that are downloading from this node.
+    /// The peers that are downloading from this node, in the order in which they began.
     pub(crate) fn recipients(&self, now: Instant) -> Vec<NodeId> {
-        let is_recent = |at| now.saturating_duration_since(at) < RECIPIENT_FOR;
         let by_peer = self.0.lock();
-        by_peer
+        let mut recipients: Vec<_> = by_peer
             .iter()
-            .filter(|(_, peer)| peer.sent_at.is_some_and(is_recent))
-            .map(|(node, _)| *node)
-            .collect()
+            .filter_map(|(node, peer)| Some((peer.downloads_since(now)?, *node)))
+            .collect();
+        recipients.sort_unstable();
+        recipients.into_iter().map(|(_, node)| node).collect()
     }
 
     /// Totals over all peers.

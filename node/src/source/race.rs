@@ -93,7 +93,7 @@ impl Signers {
         if !is_at_members(path) || !self.is_of_upstream(cache, &path.info) {
             return None;
         }
-        if path.nar.spec().file.is_some() && self.nearest(path) <= Tier::Wireless {
+        if path.nar.spec().file.is_some() && self.nearest(path).is_local() {
             return None;
         }
         self.sides(cache, path, Arc::clone(&self.upstreams)).await
@@ -109,7 +109,7 @@ impl Signers {
             return None;
         }
         let nearest = self.nearest(path);
-        let distance = if nearest <= Tier::Wireless {
+        let distance = if nearest.is_local() {
             Distance::Near
         } else {
             Distance::Far
@@ -119,7 +119,7 @@ impl Signers {
             .entry((signer.public_url().cloned(), distance))
             .or_insert_with(|| Arc::new(Mutex::new(Meter::new(distance, Instant::now()))));
         Some(Sides {
-            context: self.finder.context.clone(),
+            finder: Arc::clone(&self.finder),
             members: Arc::clone(&path.nar),
             signer,
             cache: Arc::clone(cache),

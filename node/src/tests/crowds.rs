@@ -1,10 +1,15 @@
 //! A holder that is busy fails no download, and a line that is dead begins none.
 
+use std::time::Duration;
+
 use attic_p2p::fetch::WAIT_MAX;
 use attic_p2p::wire::{CREDIT_WINDOW, ChunkRange, Priority};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
+use crate::cluster::network::request::CountRecipients;
 use crate::exchange::link::{Request, ResponseBody};
+use crate::tests::member::{Member, parted};
 use crate::tests::world::{Serving, noise};
 use crate::tests::{adversaries, holders};
 
@@ -13,6 +18,28 @@ async fn a_holder_whose_answer_is_queued_is_waited_for() {
     let (client, holders, wanted) =
         holders(b"late", vec![Serving::By(adversaries::is_crowded)]).await;
     assert!(client.fetch(&wanted).await.unwrap() == holders[0].frames(&wanted));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_holder_tells_each_recipient_its_place_in_the_crowd() {
+    let ([holder, first, second], _) = parted().await;
+    let place = async |asker: &Member| {
+        let cluster = asker.cluster();
+        let answer = cluster.context.call(holder.id(), CountRecipients).await;
+        answer.ok().map(|crowd| (crowd.others, crowd.ahead))
+    };
+    let downloading = async {
+        loop {
+            for recipient in [&first, &second] {
+                holder.cluster().exchange.traffic().sent(recipient.id(), 1);
+            }
+            if [place(&first).await, place(&second).await] == [Some((1, 0)), Some((1, 1))] {
+                break;
+            }
+        }
+    };
+    let told = timeout(Duration::from_secs(60), downloading).await;
+    assert!(told.is_ok(), "the places differ from the order of arrival");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,6 +28,11 @@ pub enum Tier {
 }
 
 impl Tier {
+    /// Whether this is a member on the same local network, by cable or by Wi-Fi.
+    pub fn is_local(self) -> bool {
+        self <= Tier::Wireless
+    }
+
     /// Whether this is a member from which a local network should fetch each byte only once.
     pub fn is_far(self) -> bool {
         !matches!(self, Tier::Lan | Tier::Origin)

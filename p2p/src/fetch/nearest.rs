@@ -77,7 +77,7 @@ impl Fetch {
     pub(super) fn is_overtaken(&self, node: &NodeId, tier: Tier) -> bool {
         let was_wired = matches!(self.sources.tier(node), Some(Tier::Lan | Tier::Crowded));
         was_wired
-            && tier > Tier::Wireless
+            && !tier.is_local()
             && self
                 .sources
                 .iter()

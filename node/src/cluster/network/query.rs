@@ -179,7 +179,15 @@ pub(crate) enum Reply {
     /// Whether the peer has lately taken a push.
     WatchPushes(bool),
     Pushing,
-    Recipients(u32),
+    Recipients(Recipients),
+}
+
+/// The neighbours that download from a peer, beside the sender of the query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recipients {
+    pub(crate) others: u32,
+    /// Those of them that began before the sender.
+    pub(crate) ahead: u32,
 }
 
 /// What a peer knows of the private caches that the sender of a query may read.
@@ -630,7 +638,13 @@ mod tests {
             (Reply::Keep(vec![Answer::Promised]), "130100"),
             (Reply::WatchPushes(true), "1801"),
             (Reply::Pushing, "19"),
-            (Reply::Recipients(9), "1a09"),
+            (
+                Reply::Recipients(Recipients {
+                    others: 9,
+                    ahead: 2,
+                }),
+                "1a0902",
+            ),
             (Reply::FromBucket(true), "1701"),
             (Reply::InBucket(vec![hash]), &format!("1601{two}")),
         ] {

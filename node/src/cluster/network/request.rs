@@ -16,7 +16,7 @@ use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{
     AttachmentRequest, FromBucket, KeepRequest, PeerAddresses, PrivateFacts, Pull, Pulled,
-    PushedBy, Query, Reply, SecretText, SignReply, SignRequest,
+    PushedBy, Query, Recipients, Reply, SecretText, SignReply, SignRequest,
 };
 
 pub(crate) trait Request {
@@ -387,9 +387,9 @@ request! {
 #[derive(Clone)]
 pub(crate) struct CountRecipients;
 request! {
-    CountRecipients => u32, PROMPT;
+    CountRecipients => Recipients, PROMPT;
     send CountRecipients => Query::Recipients;
-    receive Reply::Recipients(count) => count;
+    receive Reply::Recipients(recipients) => recipients;
 }
 
 fn records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {

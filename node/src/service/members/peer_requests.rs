@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::peer_exchange::{self, peers_for};
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::query::{Query, Recipients, Reply};
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::requests::countersign::countersign;
 use crate::service::Services;
@@ -156,14 +156,14 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
 }
 
 /// Far recipients are left out, since they do not share the asker's line.
-fn near_recipients_beside(cluster: &Cluster, asker: NodeId) -> u32 {
-    let is_near = |node: &NodeId| {
-        let tier = cluster.context.tier(node);
-        tier.is_some_and(|tier| tier <= Tier::Wireless)
-    };
-    let mut recipients = cluster.exchange.traffic().recipients(Instant::now());
-    recipients.retain(|node| *node != asker && is_near(node));
-    recipients.len() as u32
+fn near_recipients_beside(cluster: &Cluster, asker: NodeId) -> Recipients {
+    let is_near = |node: &NodeId| cluster.context.tier(node).is_some_and(Tier::is_local);
+    let mut nodes = cluster.exchange.traffic().recipients(Instant::now());
+    nodes.retain(|node| *node == asker || is_near(node));
+    Recipients {
+        others: nodes.iter().filter(|node| **node != asker).count() as u32,
+        ahead: nodes.iter().take_while(|node| **node != asker).count() as u32,
+    }
 }
 
 /// The asker's Nix is waiting.

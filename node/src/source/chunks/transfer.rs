@@ -278,7 +278,7 @@ impl ChunkSession {
             return true;
         };
         // The other holders are not asked for chunks, so their links never show their speed.
-        nearest > Tier::Wireless
+        !nearest.is_local()
             || holders
                 .filter(|(_, peer)| peer.tier == nearest)
                 .any(|(node, _)| self.context.exchange.is_slow(node))

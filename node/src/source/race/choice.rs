@@ -5,7 +5,8 @@
 //! Rates are compared only within a trial, where both sides have the same NARs and the same line.
 //!
 //! Near members may be slow only because a *crowd* of neighbours shares them. That crowd would share
-//! the line to the signer too, so the signer then counts with this node's part of its rate.
+//! the line to the signer too. So its nodes take turns with their trials, and the signer counts with
+//! one node's part of its rate.
 
 use std::ops::{Index, IndexMut};
 use std::time::{Duration, Instant};
@@ -91,11 +92,18 @@ pub(super) struct Meter {
     window: Tally,
     /// All windows since the last trial.
     total: Tally,
-    /// The length of the last trial. A shorter window would take a pause between two pieces for a stall.
+    /// The length of the last trial, times the crowd. A shorter window would take a pause between two
+    /// pieces for a stall.
     trial_time: Option<Duration>,
     /// How long the challenger of this trial has taken to its first byte.
     warm_up: Duration,
     is_warm: bool,
+    /// The nodes that download from the members, with this one.
+    crowd: u32,
+    /// Those of them that began earlier.
+    ahead: u32,
+    /// How long clients have waited since the crowd was counted.
+    count_age: Duration,
     /// Samples overlap, and each moment counts once.
     counted_until: Instant,
     sampled_at: Instant,
@@ -118,6 +126,9 @@ impl Meter {
             trial_time: None,
             warm_up: Duration::ZERO,
             is_warm: false,
+            crowd: 1,
+            ahead: 0,
+            count_age: Duration::ZERO,
             counted_until: now,
             sampled_at: now,
         }
@@ -150,37 +161,50 @@ impl Meter {
         }
         self.window.add(time, sample);
         self.total.add(time, sample);
+        self.count_age += time;
         if self.standing.is_in_trial {
             self.advance_trial();
-        } else if self.window.time >= self.trial_time.unwrap_or(PATIENCE) {
+        } else if self.window.time >= self.window_time() {
             self.standing.is_in_trial = self.needs_trial();
             self.is_warm = false;
             self.window = Tally::default();
         }
     }
 
-    /// Whether near members have lost the last trial, perhaps only for a crowd.
-    pub(super) fn depends_on_crowd(&self) -> bool {
-        let has_signer_won = !self.standing.is_in_trial && self.standing.leader == Side::Signer;
-        has_signer_won && self.distance == Distance::Near
+    fn window_time(&self) -> Duration {
+        self.trial_time.unwrap_or(PATIENCE)
     }
 
-    /// Judges that trial again, since `others` download from the members too.
-    pub(super) fn allow_for_crowd(&mut self, others: u32) {
-        if !self.depends_on_crowd() {
-            return;
+    /// Whether to count the crowd now. That is due twice in a window, and only for near members.
+    pub(super) fn begin_count(&mut self) -> bool {
+        let is_due = self.distance == Distance::Near && self.count_age >= self.window_time() / 2;
+        if is_due {
+            self.count_age = Duration::ZERO;
         }
-        let crowd = others.saturating_add(1).min(CROWD_MAX);
-        let mut rates = self.standing.rates;
-        rates[Side::Signer] /= f64::from(crowd);
-        // Each node's pieces are that much rarer, and so should its trials be.
-        self.judge(rates, self.trial_time.unwrap_or(PATIENCE) * crowd);
+        is_due
+    }
+
+    /// `others` download from the members too, and `ahead` of them began before this node.
+    pub(super) fn set_crowd(&mut self, others: u32, ahead: u32) {
+        self.crowd = others.saturating_add(1).min(CROWD_MAX);
+        self.ahead = ahead.min(self.crowd - 1);
+        // A busy member may answer only after the trial has begun.
+        if self.standing.is_in_trial && self.awaits_turn() {
+            self.standing.is_in_trial = false;
+            self.window = Tally::default();
+        }
+    }
+
+    /// A node that leaves for the signer makes room for the next, which then need not wait.
+    fn awaits_turn(&self) -> bool {
+        self.standing.leader == Side::Members && self.total.time < TURN * self.ahead
     }
 
     fn needs_trial(&self) -> bool {
         let Standing { leader, rates, .. } = self.standing;
         let rate = self.window.rate(leader);
-        if leader == Side::Members && rate >= RATE_AMPLE {
+        let is_ample = leader == Side::Members && rate * f64::from(self.crowd) >= RATE_AMPLE;
+        if is_ample || self.awaits_turn() {
             return false;
         }
         let Some(trial_time) = self.trial_time else {
@@ -208,11 +232,17 @@ impl Meter {
         // TCP's slow start takes about as many round trips as the handshakes did.
         let has_enough = Side::BOTH.iter().any(|side| nar_bytes[*side] >= TRIAL_LEN);
         if has_enough && time >= TRIAL_TIME_MIN.max(self.warm_up) {
-            self.judge(PerSide::from_fn(|side| self.window.rate(side)), time);
+            self.judge();
         }
     }
 
-    fn judge(&mut self, rates: PerSide<f64>, trial_time: Duration) {
+    fn judge(&mut self) {
+        let mut rates = PerSide::from_fn(|side| self.window.rate(side));
+        if self.crowd > 1 {
+            rates[Side::Signer] /= f64::from(self.crowd);
+            // In a crowd, a whole trial may fall between two pieces.
+            rates[Side::Members] = rates[Side::Members].max(self.total.rate(Side::Members));
+        }
         // Neighbours spare the site's line. Far members use it too, and their own besides.
         let favourite = match self.distance {
             Distance::Near => Side::Members,
@@ -228,7 +258,7 @@ impl Meter {
             is_in_trial: false,
             rates,
         };
-        self.trial_time = Some(trial_time.min(WINDOW_MAX));
+        self.trial_time = Some((self.window.time * self.crowd).min(WINDOW_MAX));
         self.window = Tally::default();
         self.total = Tally::default();
     }
@@ -297,6 +327,8 @@ const WARM_UP_MAX: Duration = Duration::from_secs(1);
 const WINDOW_MAX: Duration = Duration::from_secs(5);
 /// While the leader keeps its pace, trials take this fraction of the clients' waiting.
 const TRIALS_APART: u32 = 30;
+/// The wait for each node that is ahead in a crowd. Its trial takes about a tenth of this.
+const TURN: Duration = Duration::from_secs(5);
 /// Bounds what a member gains by a wrong count.
 const CROWD_MAX: u32 = 32;
 /// Rates within this factor are a tie.

@@ -229,10 +229,10 @@ impl RaceTask {
             let standing = meter.standing(sample.until);
             if standing.is_in_trial != was_in_trial {
                 tracing::debug!(?standing, "a trial begins or ends");
-                if meter.depends_on_crowd() {
-                    // It outlives this NAR, up to the deadline of its request.
-                    spawn(self.sides.count_crowd());
-                }
+            }
+            if meter.begin_count() {
+                // It outlives this NAR, up to the deadline of its request.
+                spawn(self.sides.count_crowd());
             }
         }
         sample.until

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_p2p::fetch::Tier;
 use attic_store::{NarHash, StorePathHash};
 use futures::StreamExt;
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::CountRecipients;
+use crate::cluster::requests::finder::Finder;
 use crate::download::remote::RemoteNar;
 use crate::source::RemotePath;
 use crate::source::race::choice::{Meter, Side, Situation, should_fetch};
@@ -18,7 +17,7 @@ use crate::source::upstream::Upstreams;
 use crate::source::upstream::transfer::Delegation;
 
 pub(crate) struct Sides {
-    pub(super) context: ClusterContext,
+    pub(super) finder: Arc<Finder>,
     pub(super) members: Arc<dyn RemoteNar>,
     pub(crate) signer: Arc<Upstreams>,
     pub(super) cache: Arc<Cache>,
@@ -46,25 +45,28 @@ impl Sides {
 
     /// Asks the nearest holders how many others download from them, and tells the meter.
     pub(super) fn count_crowd(&self) -> impl Future<Output = ()> + use<> {
-        let context = self.context.clone();
+        let finder = Arc::clone(&self.finder);
         let members = Arc::clone(&self.members);
         let meter = Arc::clone(&self.meter);
         async move {
-            let mut holders = context.source_tiers(&members.members());
-            holders.retain(|(_, tier)| *tier <= Tier::Wireless);
+            let mut holders = finder.context.source_tiers(&members.members());
+            holders.retain(|(_, tier)| tier.is_local());
             holders.sort_by_key(|(_, tier)| *tier);
             let asked: Vec<_> = holders
                 .iter()
                 .take(HOLDERS_ASKED_MAX)
                 .map(|(node, _)| *node)
                 .collect();
-            let mut answers = context.call_each(&asked, CountRecipients);
-            while let Some((_, others)) = answers.next().await {
-                if let Ok(others @ 1..) = others {
-                    meter.lock().allow_for_crowd(others);
+            let mut answers = finder.context.call_each(&asked, CountRecipients);
+            while let Some((_, answer)) = answers.next().await {
+                if let Ok(recipients) = answer
+                    && recipients.others > 0
+                {
+                    meter.lock().set_crowd(recipients.others, recipients.ahead);
                     return;
                 }
             }
+            meter.lock().set_crowd(0, 0);
         }
     }
 

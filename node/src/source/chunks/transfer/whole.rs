@@ -37,7 +37,7 @@ impl ChunkSession {
         let (node, tier) = holders
             .into_iter()
             .min_by_key(|(node, tier)| (*tier, weight(exchange.me().as_bytes(), node)))?;
-        if tier > Tier::Wireless || exchange.speed(&node)?.time_for(len) > TIME_MAX {
+        if !tier.is_local() || exchange.speed(&node)?.time_for(len) > TIME_MAX {
             return None;
         }
         let call = exchange.send(node, Request::Whole(self.nar.object()), &self.listener)?;

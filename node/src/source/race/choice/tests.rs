@@ -55,6 +55,8 @@ struct Fetch {
     handshake: u32,
     /// Neighbours that download from the members too.
     others: u32,
+    /// Those of them that began earlier.
+    ahead: u32,
 }
 
 impl Fetch {
@@ -67,6 +69,7 @@ impl Fetch {
             is_awaited: true,
             handshake: 0,
             others: 0,
+            ahead: 0,
         }
     }
 
@@ -94,8 +97,8 @@ impl Fetch {
             };
             self.now = sample.until;
             self.meter.add(&sample);
-            if situation.standing.is_in_trial {
-                self.meter.allow_for_crowd(self.others);
+            if self.meter.begin_count() {
+                self.meter.set_crowd(self.others, self.ahead);
             }
             all.add(Duration::ZERO, &sample);
         }
@@ -150,8 +153,42 @@ fn a_crowd_stays_with_near_members_unless_their_sum_is_slower_than_the_line() {
 }
 
 #[test]
+fn the_nodes_of_a_crowd_try_the_signer_in_turn() {
+    let third = || Fetch {
+        others: 9,
+        ahead: 2,
+        ..Fetch::new(Near)
+    };
+    let mut fetch = third();
+    assert_eq!(fetch.run(9, [1, 50]), 0.0);
+    fetch.run(3, [1, 50]);
+    assert_eq!(fetch.leader(), Signer);
+
+    let mut promoted = third();
+    assert_eq!(promoted.run(1, [1, 50]), 0.0);
+    promoted.ahead = 0;
+    promoted.run(2, [1, 50]);
+    assert_eq!(promoted.leader(), Signer);
+}
+
+#[test]
+fn a_late_count_ends_a_trial_that_is_out_of_turn() {
+    let mut fetch = Fetch::new(Near);
+    fetch.run(1, [0, 0]);
+    assert!(fetch.meter.standing(fetch.now).is_in_trial);
+    fetch.meter.set_crowd(9, 2);
+    assert!(!fetch.meter.standing(fetch.now).is_in_trial);
+    assert_eq!(fetch.leader(), Members);
+}
+
+#[test]
 fn the_signer_is_not_tried_while_there_is_little_to_gain() {
     assert_eq!(Fetch::new(Near).run(60, [200, 400]), 0.0);
+    let mut crowd = Fetch {
+        others: 9,
+        ..Fetch::new(Near)
+    };
+    assert_eq!(crowd.run(60, [20, 400]), 0.0);
     let mut ahead = Fetch {
         is_awaited: false,
         ..Fetch::new(Near)
