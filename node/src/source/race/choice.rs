@@ -102,8 +102,8 @@ pub(super) struct Meter {
     crowd: u32,
     /// Those of them that began earlier.
     ahead: u32,
-    /// How long clients have waited since the crowd was counted.
-    count_age: Duration,
+    /// How much longer clients wait before the crowd is counted. `None` while a count is running.
+    next_count: Option<Duration>,
     /// Samples overlap, and each moment counts once.
     counted_until: Instant,
     sampled_at: Instant,
@@ -128,7 +128,7 @@ impl Meter {
             is_warm: false,
             crowd: 1,
             ahead: 0,
-            count_age: Duration::ZERO,
+            next_count: Some(Duration::ZERO),
             counted_until: now,
             sampled_at: now,
         }
@@ -161,7 +161,7 @@ impl Meter {
         }
         self.window.add(time, sample);
         self.total.add(time, sample);
-        self.count_age += time;
+        self.next_count = self.next_count.map(|left| left.saturating_sub(time));
         if self.standing.is_in_trial {
             self.advance_trial();
         } else if self.window.time >= self.window_time() {
@@ -175,17 +175,18 @@ impl Meter {
         self.trial_time.unwrap_or(PATIENCE)
     }
 
-    /// Whether to count the crowd now. That is due twice in a window, and only for near members.
+    /// Whether to count the crowd now. If so, [`Meter::set_crowd`] must follow.
     pub(super) fn begin_count(&mut self) -> bool {
-        let is_due = self.distance == Distance::Near && self.count_age >= self.window_time() / 2;
+        let is_due = self.distance == Distance::Near && self.next_count == Some(Duration::ZERO);
         if is_due {
-            self.count_age = Duration::ZERO;
+            self.next_count = None;
         }
         is_due
     }
 
     /// `others` download from the members too, and `ahead` of them began before this node.
     pub(super) fn set_crowd(&mut self, others: u32, ahead: u32) {
+        self.next_count = Some(self.window_time() / 2);
         self.crowd = others.saturating_add(1).min(CROWD_MAX);
         self.ahead = ahead.min(self.crowd - 1);
         // A busy member may answer only after the trial has begun.

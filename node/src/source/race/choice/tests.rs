@@ -172,6 +172,18 @@ fn the_nodes_of_a_crowd_try_the_signer_in_turn() {
 }
 
 #[test]
+fn one_count_runs_at_a_time_and_far_members_get_none() {
+    assert!(!Fetch::new(Far).meter.begin_count());
+    let mut fetch = Fetch {
+        others: 9,
+        ..Fetch::new(Near)
+    };
+    assert!(fetch.meter.begin_count());
+    fetch.run(10, [1, 1]);
+    assert_eq!(fetch.meter.crowd, 1);
+}
+
+#[test]
 fn a_late_count_ends_a_trial_that_is_out_of_turn() {
     let mut fetch = Fetch::new(Near);
     fetch.run(1, [0, 0]);
