@@ -70,9 +70,16 @@ impl Machine {
     }
 
     /// Replaces its Nix, client and daemon, by the one in this folder of `~/.cache/attic-node-nix`.
+    /// If it has units in `lib/systemd/system`, they replace Debian's: Lix 2.95 cannot run under those.
     pub fn use_nix(&self, version: &str) {
         self.root_ok(&format!(
-            "ln -sf /opt/{version}/bin/nix /usr/bin/nix; systemctl try-restart nix-daemon"
+            "ln -sf /opt/{version}/bin/nix /usr/bin/nix
+            if [ -d /opt/{version}/lib/systemd/system ]; then
+              systemctl disable --now nix-daemon.service nix-daemon.socket
+              cp /opt/{version}/lib/systemd/system/* /etc/systemd/system
+              systemctl enable --now nix-daemon.socket
+            fi
+            systemctl try-restart nix-daemon"
         ));
     }
 
