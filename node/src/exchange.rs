@@ -17,6 +17,7 @@ use attic_store::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use crate::exchange::crowd::Crowd;
 use crate::exchange::link::{Call, Link, LinkParts, Listener, MEMORY_UNIT, Request};
 use crate::exchange::stream::LinkError;
 use crate::exchange::traffic::Traffic;
@@ -25,6 +26,7 @@ use crate::sys::log::chain;
 use crate::sys::task::Tasks;
 
 pub(crate) mod announced;
+pub(crate) mod crowd;
 pub(crate) mod link;
 mod rate_limit;
 pub(crate) mod stream;
@@ -42,6 +44,7 @@ struct Inner {
     me: NodeId,
     parts: Arc<LinkParts>,
     peers: Mutex<PeerTable>,
+    crowd: Crowd,
     /// When the table last got the state of the links.
     observed_at: Mutex<Duration>,
     streams: Mutex<BTreeMap<NodeId, StreamSlot>>,
@@ -100,6 +103,7 @@ impl Exchange {
             }),
             observed_at: Mutex::default(),
             peers: Mutex::default(),
+            crowd: Crowd::default(),
             streams: Mutex::default(),
             bans: Default::default(),
             tasks: Mutex::default(),
@@ -179,6 +183,10 @@ impl Exchange {
 
     pub(crate) fn traffic(&self) -> &Traffic {
         &self.0.parts.traffic
+    }
+
+    pub(crate) fn crowd(&self) -> &Crowd {
+        &self.0.crowd
     }
 
     /// Whether the link to a peer is so slow that deltas save time.

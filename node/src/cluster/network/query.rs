@@ -97,7 +97,7 @@ pub(crate) enum Query {
     WatchPushes,
     /// The sender is taking pushes.
     Pushing,
-    /// Asks how many other neighbours are downloading from the peer. Older versions do not answer.
+    /// The sender fetches publicly signed paths, and asks which neighbours do too. Older versions do not answer.
     Recipients,
 }
 
@@ -182,7 +182,7 @@ pub(crate) enum Reply {
     Recipients(Recipients),
 }
 
-/// The neighbours that download from a peer, beside the sender of the query.
+/// The neighbours that fetch publicly signed paths from a peer, beside the sender of the query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Recipients {
     pub(crate) others: u32,

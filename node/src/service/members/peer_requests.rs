@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::copies::Answer;
-use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::signed::Signed;
 use tokio::time::timeout;
@@ -133,7 +132,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
             cluster.finder.notices.receive(from);
             Some(Reply::Pushing)
         }
-        Query::Recipients => Some(Reply::Recipients(near_recipients_beside(cluster, from))),
+        Query::Recipients => Some(Reply::Recipients(place_in_crowd(cluster, from))),
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(countersign(&cluster.context, from, cache, &hashes)),
         Query::Damaged(packs) => {
@@ -155,14 +154,11 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
     }
 }
 
-/// Far recipients are left out, since they do not share the asker's line.
-fn near_recipients_beside(cluster: &Cluster, asker: NodeId) -> Recipients {
-    let is_near = |node: &NodeId| cluster.context.tier(node).is_some_and(Tier::is_local);
-    let mut nodes = cluster.exchange.traffic().recipients(Instant::now());
-    nodes.retain(|node| *node == asker || is_near(node));
+fn place_in_crowd(cluster: &Cluster, asker: NodeId) -> Recipients {
+    let (others, ahead) = cluster.exchange.crowd().enter(asker, Instant::now());
     Recipients {
-        others: nodes.iter().filter(|node| **node != asker).count() as u32,
-        ahead: nodes.iter().take_while(|node| **node != asker).count() as u32,
+        others: others as u32,
+        ahead: ahead as u32,
     }
 }
 

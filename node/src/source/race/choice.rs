@@ -98,12 +98,12 @@ pub(super) struct Meter {
     /// How long the challenger of this trial has taken to its first byte.
     warm_up: Duration,
     is_warm: bool,
-    /// The nodes that download from the members, with this one.
+    /// The nodes that fetch such paths from the members, with this one.
     crowd: u32,
     /// Those of them that began earlier.
     ahead: u32,
-    /// How much longer clients wait before the crowd is counted. `None` while a count is running.
-    next_count: Option<Duration>,
+    /// `None` while a count of the crowd is running.
+    count_due_at: Option<Instant>,
     /// Samples overlap, and each moment counts once.
     counted_until: Instant,
     sampled_at: Instant,
@@ -128,7 +128,7 @@ impl Meter {
             is_warm: false,
             crowd: 1,
             ahead: 0,
-            next_count: Some(Duration::ZERO),
+            count_due_at: Some(now),
             counted_until: now,
             sampled_at: now,
         }
@@ -161,32 +161,29 @@ impl Meter {
         }
         self.window.add(time, sample);
         self.total.add(time, sample);
-        self.next_count = self.next_count.map(|left| left.saturating_sub(time));
         if self.standing.is_in_trial {
             self.advance_trial();
-        } else if self.window.time >= self.window_time() {
+        } else if self.window.time >= self.trial_time.unwrap_or(PATIENCE) {
             self.standing.is_in_trial = self.needs_trial();
             self.is_warm = false;
             self.window = Tally::default();
         }
     }
 
-    fn window_time(&self) -> Duration {
-        self.trial_time.unwrap_or(PATIENCE)
-    }
-
-    /// Whether to count the crowd now. If so, [`Meter::set_crowd`] must follow.
+    /// Whether to count the crowd now, which makes this node a part of it. If so, [`Meter::set_crowd`] must follow.
     pub(super) fn begin_count(&mut self) -> bool {
-        let is_due = self.distance == Distance::Near && self.next_count == Some(Duration::ZERO);
-        if is_due {
-            self.next_count = None;
+        let uses_members = self.standing.leader == Side::Members || self.standing.is_in_trial;
+        let is_due = self.count_due_at.is_some_and(|at| at <= self.sampled_at);
+        let begins = self.distance == Distance::Near && uses_members && is_due;
+        if begins {
+            self.count_due_at = None;
         }
-        is_due
+        begins
     }
 
     /// `others` download from the members too, and `ahead` of them began before this node.
     pub(super) fn set_crowd(&mut self, others: u32, ahead: u32) {
-        self.next_count = Some(self.window_time() / 2);
+        self.count_due_at = Some(self.sampled_at + COUNT_EVERY);
         self.crowd = others.saturating_add(1).min(CROWD_MAX);
         self.ahead = ahead.min(self.crowd - 1);
         // A busy member may answer only after the trial has begun.
@@ -204,7 +201,7 @@ impl Meter {
     fn needs_trial(&self) -> bool {
         let Standing { leader, rates, .. } = self.standing;
         let rate = self.window.rate(leader);
-        let is_ample = leader == Side::Members && rate * f64::from(self.crowd) >= RATE_AMPLE;
+        let is_ample = leader == Side::Members && rate >= RATE_AMPLE;
         if is_ample || self.awaits_turn() {
             return false;
         }
@@ -328,6 +325,8 @@ const WARM_UP_MAX: Duration = Duration::from_secs(1);
 const WINDOW_MAX: Duration = Duration::from_secs(5);
 /// While the leader keeps its pace, trials take this fraction of the clients' waiting.
 const TRIALS_APART: u32 = 30;
+/// The first trial needs a count that is younger than its patience.
+const COUNT_EVERY: Duration = Duration::from_millis(200);
 /// The wait for each node that is ahead in a crowd. Its trial takes about a tenth of this.
 const TURN: Duration = Duration::from_secs(5);
 /// Bounds what a member gains by a wrong count.

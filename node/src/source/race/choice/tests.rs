@@ -172,8 +172,14 @@ fn the_nodes_of_a_crowd_try_the_signer_in_turn() {
 }
 
 #[test]
-fn one_count_runs_at_a_time_and_far_members_get_none() {
+fn one_count_runs_at_a_time_and_only_while_near_members_deliver() {
     assert!(!Fetch::new(Far).meter.begin_count());
+    let mut gone = Fetch::new(Near);
+    gone.run(2, [1, 50]);
+    gone.others = 9;
+    gone.run(2, [1, 50]);
+    assert_eq!(gone.meter.crowd, 1);
+
     let mut fetch = Fetch {
         others: 9,
         ..Fetch::new(Near)
@@ -196,11 +202,6 @@ fn a_late_count_ends_a_trial_that_is_out_of_turn() {
 #[test]
 fn the_signer_is_not_tried_while_there_is_little_to_gain() {
     assert_eq!(Fetch::new(Near).run(60, [200, 400]), 0.0);
-    let mut crowd = Fetch {
-        others: 9,
-        ..Fetch::new(Near)
-    };
-    assert_eq!(crowd.run(60, [20, 400]), 0.0);
     let mut ahead = Fetch {
         is_awaited: false,
         ..Fetch::new(Near)
