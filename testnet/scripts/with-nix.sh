@@ -29,7 +29,8 @@ export ATTIC_NODE_TEST_NIX
 
 if [ "$ATTIC_NODE_TEST_NIX" = system ]; then
   version=$(nix --version)
-elif version=$("$versions/$ATTIC_NODE_TEST_NIX/bin/nix" --version); then
+elif [ -x "$versions/$ATTIC_NODE_TEST_NIX/bin/nix" ]; then
+  version=$("$versions/$ATTIC_NODE_TEST_NIX/bin/nix" --version)
   root=$(mktemp -d /var/tmp/attic-nix.XXXX)
   trap '"${as_root[@]}" rm -rf --one-file-system "$root"' EXIT
   export ATTIC_NODE_TEST_NIX_ROOT=$root
@@ -46,6 +47,7 @@ elif version=$("$versions/$ATTIC_NODE_TEST_NIX/bin/nix" --version); then
   "${in_corpus[@]}" "$versions/$ATTIC_NODE_TEST_NIX/bin/nix-store" --store "$root" --init
 else
   echo "with-nix: ATTIC_NODE_TEST_NIX must be \"system\", or the name of a folder in $versions" >&2
+  echo "hint: $scripts/newer-nix.sh installs trixie and sid there" >&2
   exit 2
 fi
 
