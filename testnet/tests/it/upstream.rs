@@ -3,6 +3,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
 use testnet::cluster::Cluster;
@@ -161,24 +162,40 @@ fn an_upstream_for_a_missing_cache_is_reported() {
     assert!(!check.stderr.contains(checked), "{check}");
 }
 
-#[test]
-fn the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
-    let (upstream, path) = upstream_with("mirror-second-node", 5 << 20, "xz");
-    let proxy = FaultProxy::clean(upstream.address());
-    let config = config(&[(&proxy, &*upstream.key.public)]);
+/// Two nodes, of which the first has fetched `path` from `upstream`, and the second knows that.
+fn after_first_fetch(upstream: &StaticCache, proxy: &FaultProxy, path: &str) -> Cluster {
+    let config = config(&[(proxy, &*upstream.key.public)]);
     let cluster = Cluster::on_loopback(2, &config).join_all();
-    let first = nix(&cluster[0], &[&upstream]);
-    first.realise(&[&path]).succeeds();
-    assert_eq!(proxy.requests("/nar/").len(), 1);
+    nix(&cluster[0], &[upstream]).realise(&[path]).succeeds();
+    assert_downloads(proxy, 1);
     // Until the announcement arrives, the second node would use the upstream too.
-    let target = format!("/main/{}.narinfo", hash_part(&path));
+    let target = format!("/main/{}.narinfo", hash_part(path));
     until("the second node to receive the record", || {
         let narinfo = cluster[1].get(&target);
         narinfo.text().contains("Compression: zstd")
     });
-    let second = nix(&cluster[1], &[&upstream]);
-    fetch_verified(&second, &[&path]);
+    cluster
+}
+
+#[test]
+fn the_second_node_of_a_cluster_asks_the_upstream_for_no_compressed_nar() {
+    let (upstream, path) = upstream_with("mirror-second-node", 5 << 20, "xz");
+    let proxy = FaultProxy::clean(upstream.address());
+    let cluster = after_first_fetch(&upstream, &proxy, &path);
+    cluster[1].read_whole(&path);
     assert_downloads(&proxy, 1);
+}
+
+/// The local Nix gets the plain NAR. For that, a node also tries the upstream if its neighbour is busy.
+#[test]
+fn the_nix_of_the_second_node_needs_no_byte_from_the_upstream() {
+    let (upstream, path) = upstream_with("mirror-second-nix", 5 << 20, "xz");
+    let has_sent = AtomicBool::new(false);
+    let proxy = FaultProxy::new(upstream.address(), move |head| {
+        Fault::Hold.when(is_nar(head) && has_sent.swap(true, Ordering::Relaxed))
+    });
+    let cluster = after_first_fetch(&upstream, &proxy, &path);
+    fetch_verified(&nix(&cluster[1], &[&upstream]), &[&path]);
 }
 
 /// Nix caches NAR URLs for a month. A restarted node must look them up again.
