@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::NodeId;
 use parking_lot::Mutex;
 
-/// Each with the time of its latest query, in the order of arrival.
+/// The neighbours in the order of their arrival, each with the time of its latest query.
 #[derive(Default)]
 pub(crate) struct Crowd(Mutex<Vec<(NodeId, Instant)>>);
 

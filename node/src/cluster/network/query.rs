@@ -186,7 +186,7 @@ pub(crate) enum Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Recipients {
     pub(crate) others: u32,
-    /// Those of them that began before the sender.
+    /// The number of neighbours that began before the sender.
     pub(crate) ahead: u32,
 }
 

@@ -98,9 +98,9 @@ pub(super) struct Meter {
     /// How long the challenger of this trial has taken to its first byte.
     warm_up: Duration,
     is_warm: bool,
-    /// The nodes that fetch such paths from the members, with this one.
+    /// The number of nodes that fetch publicly signed paths from the members, including this one.
     crowd: u32,
-    /// Those of them that began earlier.
+    /// The number of nodes in the crowd that began before this one.
     ahead: u32,
     /// `None` while a count of the crowd is running.
     count_due_at: Option<Instant>,

@@ -55,7 +55,7 @@ struct Fetch {
     handshake: u32,
     /// Neighbours that download from the members too.
     others: u32,
-    /// Those of them that began earlier.
+    /// Neighbours that began before this node.
     ahead: u32,
 }
 
