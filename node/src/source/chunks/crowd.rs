@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::exchange::announced::AnnouncedNar;
 use crate::sys::recent::{Recent, recent};
 
-/// The holders that have lately reported a crowd of requesters, for any NAR.
+/// The holders that have lately had a crowd, for any NAR.
 pub(super) struct Crowds(Mutex<Recent<NodeId, ()>>);
 
 impl Crowds {

@@ -507,7 +507,7 @@ impl ChunkSession {
                 insert_all(&mut have, sections);
                 return peer.set_have(Have::Partial(have));
             }
-            (ResponseBody::Others(nodes), _) => return self.note_others(node, nodes),
+            (ResponseBody::Others(nodes), _) => return self.add_downloaders(nodes),
             // The next search for sources queries this peer again.
             (
                 ResponseBody::Gone

@@ -16,6 +16,9 @@ use crate::source::chunks::transfer::ChunkSession;
 impl ChunkSession {
     /// Asks each possible source which sections it has (a `Have` query): holders, and peers that may be downloading.
     pub(super) fn find_peers(&mut self) {
+        for holder in self.crowded_holders() {
+            self.context.crowds.note(holder);
+        }
         let mut holders = self.context.holders.of(&self.nar);
         self.context.crowds.mark(&self.nar, &mut holders);
         self.nearest = holders
@@ -34,7 +37,9 @@ impl ChunkSession {
         for node in self.context.holders.readers(&self.nar, &holders) {
             self.query_neighbour(node);
         }
-        self.add_downloaders(self.downloaders.clone());
+        for node in self.downloaders.clone() {
+            self.query_downloader(node);
+        }
         self.query_bucket_again();
         self.seek_delegate();
     }
@@ -89,14 +94,23 @@ impl ChunkSession {
 
     /// Queries peers that fetch the same NAR, and keeps them for a retry after a disconnect.
     pub(super) fn add_downloaders(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        let known = self.downloaders.len();
         for node in nodes {
             if self.downloaders.len() < PEERS_MAX {
                 self.downloaders.insert(node);
             }
-            self.query_neighbour(node);
-            if let Some(peer) = self.peers.get_mut(&node) {
-                peer.mark_as_downloader();
-            }
+            self.query_downloader(node);
+        }
+        let has_grown = self.downloaders.len() > known;
+        if has_grown && self.nearest == Some(Tier::Lan) && !self.crowded_holders().is_empty() {
+            self.find_peers();
+        }
+    }
+
+    fn query_downloader(&mut self, node: NodeId) {
+        self.query_neighbour(node);
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.mark_as_downloader();
         }
     }
 
@@ -111,25 +125,24 @@ impl ChunkSession {
         }
     }
 
-    /// `node` reports that `others` fetch the NAR from it too. If the wired ones outnumber the wired holders, `node` is
-    /// noted as crowded: for a few seconds, small NARs come from neighbours first.
-    pub(super) fn note_others(&mut self, node: NodeId, others: Vec<NodeId>) {
+    /// The wired holders, if the other wired downloaders outnumber them.
+    ///
+    /// A holder names only those that came before this node, so the peers that ask this node count too.
+    fn crowded_holders(&self) -> Vec<NodeId> {
         let is_wired = |node: &NodeId| self.context.holders.tier(node) == Some(Tier::Lan);
-        let holders: Vec<&NodeId> = self
+        let crowd = self.downloaders.iter().copied().filter(is_wired).count();
+        let holders: Vec<NodeId> = self
             .peers
             .iter()
-            .filter(|(node, peer)| peer.is_holder && is_wired(node))
-            .map(|(node, _)| node)
+            .filter(|(node, peer)| peer.is_holder && !self.downloaders.contains(node))
+            .map(|(node, _)| *node)
+            .filter(is_wired)
             .collect();
-        if holders.contains(&&node)
-            && others.iter().filter(|node| is_wired(node)).count() > holders.len()
-        {
-            self.context.crowds.note(node);
-            if self.nearest != Some(Tier::Crowded) {
-                self.find_peers();
-            }
+        if crowd > holders.len() {
+            holders
+        } else {
+            Vec::new()
         }
-        self.add_downloaders(others);
     }
 
     /// Sends a `Have` query, unless one is open to this peer.

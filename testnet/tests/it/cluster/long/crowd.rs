@@ -34,6 +34,7 @@ fn five_concurrent_fetchers_exchange_chunks() {
     assert!(traded >= 2 * LEN, "the others sent {traded}");
 }
 
+/// The first fetchers have to notice the crowd too, and all of them until the end.
 #[test]
 fn a_crowd_passes_small_nars_on() {
     let mut cluster = Cluster::joined_with_config(6, ONE_COPY);
@@ -47,7 +48,7 @@ fn a_crowd_passes_small_nars_on() {
 
     in_parallel(1..6, |node| realise(&cluster, node, &paths));
     let (sent, _) = moved(&cluster, 0);
-    assert!(sent < 15_000_000, "the holder sent {sent} of 30 MB");
+    assert!(sent < 12_000_000, "the holder sent {sent} of 30 MB");
 }
 
 #[test]
