@@ -6,14 +6,23 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 /// The neighbours in the order of their arrival, each with the time of its latest query.
 #[derive(Default)]
 pub(crate) struct Crowd(Mutex<Vec<(NodeId, Instant)>>);
 
+/// One neighbour's place in a crowd. By default it is alone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CrowdPlace {
+    pub(crate) others: u32,
+    /// How many of the others came before it.
+    pub(crate) ahead: u32,
+}
+
 impl Crowd {
-    /// Adds a neighbour, or keeps its place. Returns how many others there are, and how many came before it.
-    pub(crate) fn enter(&self, node: NodeId, now: Instant) -> (usize, usize) {
+    /// Adds a neighbour, or keeps its place.
+    pub(crate) fn enter(&self, node: NodeId, now: Instant) -> CrowdPlace {
         let mut nodes = self.0.lock();
         nodes.retain(|(other, asked_at)| {
             *other == node || now.saturating_duration_since(*asked_at) < PLACE_KEPT_FOR
@@ -24,7 +33,10 @@ impl Crowd {
             Some(place) => nodes[place] = (node, now),
             None => nodes.push((node, now)),
         }
-        (nodes.len() - 1, ahead)
+        CrowdPlace {
+            others: nodes.len() as u32 - 1,
+            ahead: ahead as u32,
+        }
     }
 }
 
@@ -39,11 +51,12 @@ mod tests {
     fn a_neighbour_keeps_its_place_until_it_stops_asking() {
         let [first, second] = [2, 1].map(|byte| NodeId::from_bytes([byte; 32]));
         let crowd = Crowd::default();
+        let place = |others, ahead| CrowdPlace { others, ahead };
         let begun = Instant::now();
-        assert_eq!(crowd.enter(first, begun), (0, 0));
-        assert_eq!(crowd.enter(second, begun), (1, 1));
-        assert_eq!(crowd.enter(first, begun), (1, 0));
-        assert_eq!(crowd.enter(second, begun + PLACE_KEPT_FOR), (0, 0));
-        assert_eq!(crowd.enter(first, begun + PLACE_KEPT_FOR), (1, 1));
+        assert_eq!(crowd.enter(first, begun), place(0, 0));
+        assert_eq!(crowd.enter(second, begun), place(1, 1));
+        assert_eq!(crowd.enter(first, begun), place(1, 0));
+        assert_eq!(crowd.enter(second, begun + PLACE_KEPT_FOR), place(0, 0));
+        assert_eq!(crowd.enter(first, begun + PLACE_KEPT_FOR), place(1, 1));
     }
 }

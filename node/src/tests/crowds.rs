@@ -7,7 +7,7 @@ use attic_p2p::wire::{CREDIT_WINDOW, ChunkRange, Priority};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::cluster::network::request::CountRecipients;
+use crate::cluster::network::request::EnterCrowd;
 use crate::exchange::link::{Request, ResponseBody};
 use crate::tests::member::{Member, parted};
 use crate::tests::world::{Serving, noise};
@@ -21,11 +21,11 @@ async fn a_holder_whose_answer_is_queued_is_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_tells_each_recipient_its_place_in_the_crowd() {
+async fn a_holder_tells_each_neighbour_its_place_in_the_crowd() {
     let ([holder, first, second], _) = parted().await;
     let place = async |asker: &Member| {
         let cluster = asker.cluster();
-        let answer = cluster.context.call(holder.id(), CountRecipients).await;
+        let answer = cluster.context.call(holder.id(), EnterCrowd).await;
         answer.ok().map(|crowd| (crowd.others, crowd.ahead))
     };
     let asking = async {

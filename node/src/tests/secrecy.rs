@@ -512,8 +512,8 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
 }
 
 /// Queries whose answers may differ. `Sync` brings the encrypted records, whose number, size, time
-/// and author security.md lists. `Clock` is the time, and `Recipients` counts the neighbours that have sent it.
-const QUERIES_THAT_DIFFER: [&str; 3] = ["Sync", "Clock", "Recipients"];
+/// and author security.md lists. `Clock` is the time, and `EnterCrowd` counts the neighbours that have sent it.
+const QUERIES_THAT_DIFFER: [&str; 3] = ["Sync", "Clock", "EnterCrowd"];
 
 /// serde lists the variants of an enum when it meets an unknown one.
 fn variants<T: DeserializeOwned + std::fmt::Debug>() -> Vec<String> {

@@ -21,6 +21,7 @@ use crate::bucket::damage::PACKS_MAX;
 use crate::caches::audience::PrivateCache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_build::Build;
+use crate::exchange::crowd::CrowdPlace;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Query {
@@ -98,7 +99,7 @@ pub(crate) enum Query {
     /// The sender is taking pushes.
     Pushing,
     /// The sender fetches publicly signed paths, and asks which neighbours do too. Older versions do not answer.
-    Recipients,
+    EnterCrowd,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,15 +180,7 @@ pub(crate) enum Reply {
     /// Whether the peer has lately taken a push.
     WatchPushes(bool),
     Pushing,
-    Recipients(Recipients),
-}
-
-/// The neighbours that fetch publicly signed paths from a peer, beside the sender of the query.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Recipients {
-    pub(crate) others: u32,
-    /// The number of neighbours that began before the sender.
-    pub(crate) ahead: u32,
+    EnterCrowd(CrowdPlace),
 }
 
 /// What a peer knows of the private caches that the sender of a query may read.
@@ -574,7 +567,7 @@ mod tests {
         for (query, golden) in [
             (Query::WatchPushes, "1a".into()),
             (Query::Pushing, "1b".into()),
-            (Query::Recipients, "1c".into()),
+            (Query::EnterCrowd, "1c".into()),
             (from_bucket, format!("19{one}{three}{three}")),
             (in_bucket, format!("18{one}01{two}{}", &three[..16])),
             (Query::Blob { cache, key: ab() }, format!("0c{one}026162")),
@@ -639,7 +632,7 @@ mod tests {
             (Reply::WatchPushes(true), "1801"),
             (Reply::Pushing, "19"),
             (
-                Reply::Recipients(Recipients {
+                Reply::EnterCrowd(CrowdPlace {
                     others: 9,
                     ahead: 2,
                 }),

@@ -16,8 +16,9 @@ use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{
     AttachmentRequest, FromBucket, KeepRequest, PeerAddresses, PrivateFacts, Pull, Pulled,
-    PushedBy, Query, Recipients, Reply, SecretText, SignReply, SignRequest,
+    PushedBy, Query, Reply, SecretText, SignReply, SignRequest,
 };
+use crate::exchange::crowd::CrowdPlace;
 
 pub(crate) trait Request {
     type Response;
@@ -385,11 +386,11 @@ request! {
 }
 
 #[derive(Clone)]
-pub(crate) struct CountRecipients;
+pub(crate) struct EnterCrowd;
 request! {
-    CountRecipients => Recipients, PROMPT;
-    send CountRecipients => Query::Recipients;
-    receive Reply::Recipients(recipients) => recipients;
+    EnterCrowd => CrowdPlace, PROMPT;
+    send EnterCrowd => Query::EnterCrowd;
+    receive Reply::EnterCrowd(place) => place;
 }
 
 fn records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {

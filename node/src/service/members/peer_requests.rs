@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::peer_exchange::{self, peers_for};
-use crate::cluster::network::query::{Query, Recipients, Reply};
+use crate::cluster::network::query::{Query, Reply};
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::requests::countersign::countersign;
 use crate::service::Services;
@@ -132,7 +132,10 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
             cluster.finder.notices.receive(from);
             Some(Reply::Pushing)
         }
-        Query::Recipients => Some(Reply::Recipients(place_in_crowd(cluster, from))),
+        Query::EnterCrowd => {
+            let place = cluster.exchange.crowd().enter(from, Instant::now());
+            Some(Reply::EnterCrowd(place))
+        }
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(countersign(&cluster.context, from, cache, &hashes)),
         Query::Damaged(packs) => {
@@ -151,14 +154,6 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         | Query::Store(_)
         | Query::Sync(_)
         | Query::Verdict => None,
-    }
-}
-
-fn place_in_crowd(cluster: &Cluster, asker: NodeId) -> Recipients {
-    let (others, ahead) = cluster.exchange.crowd().enter(asker, Instant::now());
-    Recipients {
-        others: others as u32,
-        ahead: ahead as u32,
     }
 }
 

@@ -11,6 +11,8 @@
 use std::ops::{Index, IndexMut};
 use std::time::{Duration, Instant};
 
+use crate::exchange::crowd::CrowdPlace;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Side {
     #[default]
@@ -181,11 +183,10 @@ impl Meter {
         begins
     }
 
-    /// `others` download from the members too, and `ahead` of them began before this node.
-    pub(super) fn set_crowd(&mut self, others: u32, ahead: u32) {
+    pub(super) fn set_crowd(&mut self, place: CrowdPlace) {
         self.count_due_at = Some(self.sampled_at + COUNT_EVERY);
-        self.crowd = others.saturating_add(1).min(CROWD_MAX);
-        self.ahead = ahead.min(self.crowd - 1);
+        self.crowd = place.others.saturating_add(1).min(CROWD_MAX);
+        self.ahead = place.ahead.min(self.crowd - 1);
         // A busy member may answer only after the trial has begun.
         if self.standing.is_in_trial && self.awaits_turn() {
             self.standing.is_in_trial = false;

@@ -221,20 +221,7 @@ impl RaceTask {
             }
             false
         });
-        // Members that are not asked have not lost.
-        if !self.sides.spares_members {
-            let mut meter = self.sides.meter.lock();
-            let was_in_trial = meter.standing(sample.until).is_in_trial;
-            meter.add(&sample);
-            let standing = meter.standing(sample.until);
-            if standing.is_in_trial != was_in_trial {
-                tracing::debug!(?standing, "a trial begins or ends");
-            }
-            if meter.begin_count() {
-                // It outlives this NAR, up to the deadline of its request.
-                spawn(self.sides.count_crowd());
-            }
-        }
+        self.sides.measure(&sample);
         sample.until
     }
 }

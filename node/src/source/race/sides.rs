@@ -8,13 +8,15 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
-use crate::cluster::network::request::CountRecipients;
+use crate::cluster::network::request::EnterCrowd;
 use crate::cluster::requests::finder::Finder;
 use crate::download::remote::RemoteNar;
+use crate::exchange::crowd::CrowdPlace;
 use crate::source::RemotePath;
-use crate::source::race::choice::{Meter, Side, Situation, should_fetch};
+use crate::source::race::choice::{Meter, Sample, Side, Situation, should_fetch};
 use crate::source::upstream::Upstreams;
 use crate::source::upstream::transfer::Delegation;
+use crate::sys::task::spawn;
 
 pub(crate) struct Sides {
     pub(super) finder: Arc<Finder>,
@@ -43,8 +45,22 @@ impl Sides {
         !should_fetch(Side::Members, &self.situation())
     }
 
+    /// Gives the meter the progress of this NAR.
+    pub(super) fn measure(&self, sample: &Sample) {
+        // Members that are not asked have not lost.
+        if self.spares_members {
+            return;
+        }
+        let mut meter = self.meter.lock();
+        update(&mut meter, |meter| meter.add(sample));
+        if meter.begin_count() {
+            // It outlives this NAR, up to the deadline of its request.
+            spawn(self.count_crowd());
+        }
+    }
+
     /// Asks the nearest holders how many others download from them, and tells the meter.
-    pub(super) fn count_crowd(&self) -> impl Future<Output = ()> + use<> {
+    fn count_crowd(&self) -> impl Future<Output = ()> + use<> {
         let finder = Arc::clone(&self.finder);
         let members = Arc::clone(&self.members);
         let meter = Arc::clone(&self.meter);
@@ -57,16 +73,14 @@ impl Sides {
                 .take(HOLDERS_ASKED_MAX)
                 .map(|(node, _)| *node)
                 .collect();
-            let mut answers = finder.context.call_each(&asked, CountRecipients);
-            while let Some((_, answer)) = answers.next().await {
-                if let Ok(recipients) = answer
-                    && recipients.others > 0
-                {
-                    meter.lock().set_crowd(recipients.others, recipients.ahead);
-                    return;
-                }
+            let mut answers = finder.context.call_each(&asked, EnterCrowd);
+            let mut place = CrowdPlace::default();
+            while place.others == 0
+                && let Some((_, answer)) = answers.next().await
+            {
+                place = answer.unwrap_or_default();
             }
-            meter.lock().set_crowd(0, 0);
+            update(&mut meter.lock(), |meter| meter.set_crowd(place));
         }
     }
 
@@ -75,6 +89,17 @@ impl Sides {
         self.signer
             .build(&self.cache, self.path, &self.nar, self.delegation)
             .await
+    }
+}
+
+/// Changes a meter, and logs the start or end of a trial.
+fn update(meter: &mut Meter, change: impl FnOnce(&mut Meter)) {
+    let now = Instant::now();
+    let was_in_trial = meter.standing(now).is_in_trial;
+    change(meter);
+    let standing = meter.standing(now);
+    if standing.is_in_trial != was_in_trial {
+        tracing::debug!(?standing, "a trial begins or ends");
     }
 }
 

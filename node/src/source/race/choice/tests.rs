@@ -98,7 +98,10 @@ impl Fetch {
             self.now = sample.until;
             self.meter.add(&sample);
             if self.meter.begin_count() {
-                self.meter.set_crowd(self.others, self.ahead);
+                self.meter.set_crowd(CrowdPlace {
+                    others: self.others,
+                    ahead: self.ahead,
+                });
             }
             all.add(Duration::ZERO, &sample);
         }
@@ -194,7 +197,10 @@ fn a_late_count_ends_a_trial_that_is_out_of_turn() {
     let mut fetch = Fetch::new(Near);
     fetch.run(1, [0, 0]);
     assert!(fetch.meter.standing(fetch.now).is_in_trial);
-    fetch.meter.set_crowd(9, 2);
+    fetch.meter.set_crowd(CrowdPlace {
+        others: 9,
+        ahead: 2,
+    });
     assert!(!fetch.meter.standing(fetch.now).is_in_trial);
     assert_eq!(fetch.leader(), Members);
 }
