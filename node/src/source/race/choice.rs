@@ -165,10 +165,19 @@ impl Meter {
         self.total.add(time, sample);
         if self.standing.is_in_trial {
             self.advance_trial();
-        } else if self.window.time >= self.trial_time.unwrap_or(PATIENCE) {
+        } else if self.window.time >= self.trial_time.unwrap_or(self.patience()) {
             self.standing.is_in_trial = self.needs_trial();
             self.is_warm = false;
             self.window = Tally::default();
+        }
+    }
+
+    /// Far members spare no line, so they are waited for only to see whether their deltas pay.
+    fn patience(&self) -> Duration {
+        if self.distance == Distance::Far && self.total.wire_bytes >= YIELD_KNOWN_LEN {
+            PATIENCE / 2
+        } else {
+            PATIENCE
         }
     }
 
@@ -317,6 +326,8 @@ const PATIENCE: Duration = Duration::from_millis(300);
 const PATIENCE_WITH_DELTAS: Duration = Duration::from_secs(3);
 /// NAR bytes for each transferred one. xz yields about four.
 const DELTA_YIELD: u64 = 24;
+/// Fewer transferred bytes may all be of tiny paths, which never come as deltas.
+const YIELD_KNOWN_LEN: u64 = 16 << 10;
 /// NAR bytes a second. xz decodes no faster.
 const RATE_AMPLE: f64 = 100e6;
 /// Four pieces from a Nix store, which count only when they are whole.
