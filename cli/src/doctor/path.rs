@@ -219,7 +219,7 @@ impl<'a> Search<'a> {
                 path.name(),
                 served.from
             );
-            let remedy = "See `attic-node status` and `attic-node peers`, or push it again.";
+            let remedy = "Its source may have just gone offline: see `attic-node status` and `attic-node peers`. If not, push it again.";
             return Ok((Vec::new(), vec![Error.of(title, chain(&error), remedy)]));
         }
         derivation = derivation.or_else(|| served.info.deriver.clone());
@@ -613,7 +613,7 @@ fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
             .map(|name| format!("{name} could not be asked"));
         let distinct: BTreeSet<_> = closed.chain(unasked).collect();
         let doubts = Vec::from_iter(distinct).join("; ");
-        let mut remedy = "Somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.".to_owned();
+        let mut remedy = "Unless Nix finds it in another cache, such as cache.nixos.org, somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.".to_owned();
         if diagnoses
             .iter()
             .any(|diagnosis| !diagnosis.unasked.is_empty())

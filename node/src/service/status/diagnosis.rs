@@ -269,9 +269,14 @@ async fn describe_signer(served: &mut Served, sides: &Sides) {
     served.other_source = Some(if sides.prefers_signer() {
         let members = std::mem::replace(&mut served.from, signer.to_owned());
         served.left_to = url;
-        format!("{members} has it too, but is paused or has been no faster")
+        let why = if sides.spares_members {
+            "is paused or away"
+        } else {
+            "has been no faster"
+        };
+        format!("It could also come from {members}, which {why}")
     } else {
-        format!("{signer} has it too, and takes over if it is faster")
+        format!("It could also come from {signer}, which takes over if it is faster")
     });
 }
 

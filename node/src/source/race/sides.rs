@@ -25,7 +25,7 @@ pub(crate) struct Sides {
     pub(super) cache: Arc<Cache>,
     pub(super) path: StorePathHash,
     pub(super) nar: NarHash,
-    pub(super) spares_members: bool,
+    pub(crate) spares_members: bool,
     pub(super) delegation: Delegation,
     pub(super) meter: Arc<Mutex<Meter>>,
 }
