@@ -4,6 +4,7 @@
 use attic_node_core::api::name_pattern::{NamePattern, RegexLike};
 use attic_node_core::api::path_filter::{Exclusion, Match, PathFilter};
 use attic_node_core::config::size;
+use attic_node_core::nix_store::holds::facts::{Facts, Kind};
 use attic_store::StorePath;
 use clap::Args;
 use serde::{Deserialize, Serialize};
@@ -29,8 +30,8 @@ pub(crate) struct FilterArgs {
 /// For the commands that push whatever a machine builds.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct PackagesArgs {
-    /// Push a generated file, such as a dotfile, a profile or a system, only if a pushed package refers
-    /// to it
+    /// Share downloads, what is built from a `src`, and whatever those refer to; all else stays. A secret
+    /// inside a package or a download, or in a folder that a package copies, is published
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) packages_only: Option<bool>,
 }
@@ -120,6 +121,20 @@ pub(crate) fn explain(exclusion: &Exclusion, name: impl Fn(&StorePath) -> String
     match &exclusion.needs {
         Some(needed) => format!("it needs {}, which {cause}", name(needed)),
         None => format!("it {cause}"),
+    }
+}
+
+/// Why `--packages-only` leaves out a path that no package refers to.
+pub(crate) fn explain_no_package(facts: &Facts) -> String {
+    match facts.kind {
+        Kind::OtherBuild(_) if facts.is_empty => {
+            "it is no package, and was built with a private or quarantined path".to_owned()
+        }
+        Kind::OtherBuild(reason) => format!("it is no package, as {}", reason.describe()),
+        Kind::Shell => "it has the variables of a shell".to_owned(),
+        Kind::Source | Kind::Tree | Kind::Package | Kind::Download => {
+            "no package refers to it".to_owned()
+        }
     }
 }
 

@@ -28,6 +28,7 @@ use std::time::Duration;
 use attic_node_core::api::path_filter::QueueTarget;
 pub(crate) use attic_node_core::push_queue::INCOMING;
 use attic_node_core::push_queue::dropped::{DropCause, Dropped};
+use attic_node_core::push_queue::stayed;
 use attic_node_core::push_queue::{
     LOCK, PENDING, RECORD_FILES, Record, TAKEN, TARGET, visit_records,
 };
@@ -153,6 +154,12 @@ impl Queue {
     /// The same for a build that is left to another command.
     pub(crate) fn count_reserved(&self, build: &StorePath) {
         let _ = Dropped::add_reserved(&self.dir, build);
+    }
+
+    /// The same for builds that `--packages-only` keeps on this machine.
+    pub(crate) fn record_stayed<'a>(&self, builds: impl Iterator<Item = &'a StorePath>) {
+        let builds: Vec<&StorePath> = builds.collect();
+        let _ = stayed::add(&self.dir, &builds, unix_now());
     }
 
     pub(crate) fn set_target(&self, target: &QueueTarget) -> Result<(), QueueError> {

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use attic_store::{ChunkId, NarHash, PathInfo, StoreDir, StorePath, StorePathHash, TrustedKeys};
 use parking_lot::{Mutex, RwLock};
@@ -32,6 +33,7 @@ use crate::nix_store::switch::Switch;
 use crate::sys::clock::unix_now;
 
 pub(crate) mod archive;
+mod build_count;
 mod catalog;
 pub(crate) mod checked;
 pub(crate) mod daemon;
@@ -61,6 +63,8 @@ pub(crate) struct NixStore {
     checks: Checks,
     builds: SharedBuilds,
     inventory: RwLock<Arc<Inventory>>,
+    /// How many local builds of the inventory are known not to be withheld.
+    offered_builds: AtomicU64,
     scan: Mutex<Scan>,
     /// Only `unreadable` and `shut_out` are set.
     errors: Mutex<OfferStatus>,
@@ -78,6 +82,7 @@ impl NixStore {
             checks: Checks::open(data.damaged_store_paths()),
             builds: SharedBuilds::new(&data),
             inventory: RwLock::default(),
+            offered_builds: AtomicU64::new(0),
             scan: Mutex::default(),
             errors: Mutex::default(),
             config,
@@ -332,7 +337,7 @@ impl NixStore {
                 &self.catalog,
                 &self.rules(caches),
                 audience_of,
-                |path, scopes| {
+                |path, _, scopes| {
                     if scopes.contains(&readers) && wanted(&path) {
                         hashes.insert(*path.hash());
                     }
@@ -404,10 +409,13 @@ impl NixStore {
 
     pub(crate) fn status(&self, caches: &Caches) -> OfferStatus {
         let errors = self.is_on().then(|| self.errors.lock().clone());
+        let offered_builds = self.offered_builds.load(Ordering::Relaxed);
+        let inventory = self.inventory();
+        let builds = inventory.local_builds.len() as u64;
         OfferStatus {
             state: self.switch.state(),
             pause: self.switch.pause(),
-            paths: self.inventory().len() as u64,
+            paths: inventory.len() as u64 - builds.saturating_sub(offered_builds),
             damaged: self.checks.damaged(),
             builds: self.switch.builds(),
             cannot_sign: self.check_builds(caches).err(),
@@ -473,7 +481,7 @@ fn list(
     audience_of: impl FnMut(&StorePathHash, &[&str]) -> Audience,
 ) -> io::Result<BTreeSet<StorePath>> {
     let mut paths = BTreeSet::new();
-    each_offered(catalog, rules, audience_of, |path, _| {
+    each_offered(catalog, rules, audience_of, |path, _, _| {
         paths.insert(path);
     })?;
     if rules.local_builds.is_none() {

@@ -12,10 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use self::hold::{Hold, HoldCause, input_in_reason};
 
+mod daily_files;
 pub mod dropped;
 pub mod hold;
 pub mod reservations;
 pub mod roots;
+pub mod stayed;
 
 /// One line of the files.
 #[derive(Serialize, Deserialize)]

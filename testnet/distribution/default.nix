@@ -111,6 +111,32 @@ rec {
       ]
     );
 
+  # An editor's settings become byte code. The build looks like a package's, and its `src` is a dotfile.
+  compileSettings =
+    name: text:
+    mkDerivation {
+      inherit name;
+      src = writeText "${name}.txt" text;
+      command = "mkdir $out; gzip < $src > $out/settings.code";
+    };
+
+  # It holds a copy of each file, such as a host key, and refers to none.
+  mkRamdisk = name: files: runCommand name "cat ${toString (map (file: "${file}") files)} | gzip > $out";
+
+  # It refers to a whole system, and holds a copy of a folder.
+  mkImage =
+    name: contents: folder:
+    runCommand name "(tar -cz -C ${folder} .; echo ${contents}) > $out";
+
+  # Its result is empty, and its log shows the settings of the machine.
+  machineTest =
+    name: machine:
+    runCommand name "cat ${writeText "${name}-driver" "${machine}"}; echo compiling $out; mkdir $out";
+
+  applyPatch =
+    name: src: line:
+    runLocally name "cp -r --no-preserve=mode $src $out; echo ${line} >> $out/main.txt" { inherit src; };
+
   compiler = mkDerivation { name = "compiler"; };
 
   libtext = mkDerivation {

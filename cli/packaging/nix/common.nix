@@ -124,7 +124,7 @@ in
       type = types.bool;
       default = false;
       example = true;
-      description = "Whether `push` leaves out generated files, such as dotfiles, units and whole systems, unless a pushed package refers to them. Shared builds then do so too. Otherwise the cache's readers can read home and system configurations.";
+      description = "Whether `push` sends only downloads, what is built from a `src`, and whatever those refer to. Shared builds then do so too. Otherwise the cache's readers can read home and system configurations.";
     };
 
     pushExclude = mkOption {

@@ -96,9 +96,10 @@ Set up an office:
   sudo attic-node invite --write main --uses 10
   # on each laptop, with the ticket that invite has printed
   sudo attic-node install TICKET --share-store --push main --packages-only --build-once --size-cap 50GiB
-Members then learn which programs the others have, and can read the packages
-that they build, with the sources that those refer to. Anybody who can use Nix
-on one member can run code on all the others.";
+A laptop shares downloads, what it builds from a `src`, and whatever those
+refer to. A secret inside a package or a download, or in a folder that a
+package copies, is published. Members learn which programs the others have,
+and anybody who can use Nix on one member can run code on all the others.";
 
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[ListedVerb])] = &[

@@ -302,6 +302,11 @@ fn note_filter(ui: &Ui, args: &InstallArgs, setup: &Setup) {
         ui.hint(format_args!(
             "to keep them here, run `sudo attic-node install --push {cache} --packages-only`"
         ));
+    } else if args.push.is_some() {
+        ui.note(
+            "A laptop shares downloads, what it builds from a `src`, and whatever those refer to.",
+        );
+        ui.note("A secret inside a package or a download, or in a folder that a package copies, is published.");
     }
     if !setup.push_filter.is_empty() {
         let options = setup.push_filter.to_words().join(" ");

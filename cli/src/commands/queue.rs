@@ -233,7 +233,7 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &Pushed) ->
         let name = path.name();
         let command = ui.command(flush_without(name, &args.run, send));
         ui.hint(format_args!(
-            "if {name} can never be pushed, this drops it: {command}"
+            "if {name} can never be pushed, this drops all queued paths of that name: {command}"
         ));
     }
     match (wanted, missed) {

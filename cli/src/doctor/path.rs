@@ -27,7 +27,7 @@ use crate::machine::unit::{push_filter, pusher_cache};
 use crate::nix::effect::Settings;
 use crate::nix::program::{nix_command, stdout_of};
 use crate::nix::{Extent, LocalPath, LocalStore};
-use crate::path_filter::explain;
+use crate::path_filter::{explain, explain_no_package};
 use crate::show::own_builds;
 
 /// The node as Nix sees it, and as this user may question it.
@@ -199,6 +199,9 @@ impl<'a> Search<'a> {
                     return Ok((vec![place], problems));
                 }
                 let queued = self.only_here(path, Error).await;
+                if let Some(notice) = self.stays_here(path, &diagnoses, queued.is_some())? {
+                    return Ok((Vec::new(), vec![notice]));
+                }
                 if let Some(problem) = self.excluded_from_push(path).await?.or(queued) {
                     problems.push(problem);
                 } else if let Some(problem) = self.not_offered_now(path.name(), &diagnoses).await {
@@ -371,17 +374,43 @@ impl<'a> Search<'a> {
         ))
     }
 
+    /// A notice if `--packages-only` keeps a build on this machine, which is what its owner has asked for.
+    fn stays_here(
+        &self,
+        path: &StorePath,
+        diagnoses: &[Diagnosis],
+        is_queued: bool,
+    ) -> Result<Option<Problem>> {
+        let packages_only = push_filter().packages_only
+            || (self.client.is_of_machine()
+                && diagnoses.iter().any(|diagnosis| diagnosis.packages_only));
+        if !packages_only || !is_here(path) {
+            return Ok(None);
+        }
+        let Some(facts) = shell::facts_if_no_package(path)? else {
+            return Ok(None);
+        };
+        // An empty output is sent although it is no package.
+        if facts.is_empty && is_queued {
+            return Ok(None);
+        }
+        let cache = pusher_cache().or_else(|| Some(self.caches.first()?.name.clone()));
+        let cache = cache.map_or_else(|| "CACHE".to_owned(), |name| name.to_string());
+        Ok(Some(Notice.of(
+            format!("{} stays on this machine", path.name()),
+            format!("--packages-only leaves it out: {}", explain_no_package(&facts)),
+            format!(
+                "It may hold passwords. If all readers of the cache may see it and all that it refers to, run `attic-node push {cache} {}`.",
+                full(path)
+            ),
+        )))
+    }
+
     /// Whether the filter of `install --push` keeps a path of this machine out of the cache.
     async fn excluded_from_push(&self, path: &StorePath) -> Result<Option<Problem>> {
         let title = format!("This machine has {}, but does not push it", path.name());
         let remedy = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";
-        let options = push_filter();
-        if options.packages_only && is_here(path) && shell::is_generated(path)? {
-            let why = "--packages-only leaves out generated files: local builds, and small text that is made from no source tree or download";
-            let remedy = "It may hold passwords. If all readers of the cache may see it, push it with `attic-node push CACHE PATH`.";
-            return Ok(Some(Error.of(title, why, remedy)));
-        }
-        let filter = options.to_filter();
+        let filter = push_filter().to_filter();
         if filter.is_empty() || !is_here(path) {
             return Ok(None);
         }
@@ -727,7 +756,7 @@ pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)>
             "add the key to `nix-store.public-keys`",
         ),
         StoreOffer::Excluded => (
-            "it is excluded, a shell or a generated file, or belongs to a private cache, or was built with a private or quarantined path"
+            "it is excluded or no package, or belongs to a private cache, or was built with a private or quarantined path"
                 .to_owned(),
             "change `nix-store.exclude`",
         ),

@@ -1,11 +1,11 @@
-//! Recognises shells and generated files, which unattended pushes leave out. Blocking.
+//! Recognises shells and other builds that are no packages, which unattended pushes leave out. Blocking.
 
 use std::collections::BTreeSet;
 
 use attic_node_core::nix_store::derivation::{allows_substitutes, inputs, is_shell};
-use attic_node_core::nix_store::holds::facts::Kind;
+use attic_node_core::nix_store::holds::facts::{Facts, Kind};
 use attic_node_core::nix_store::holds::kind::Classifier;
-use attic_node_core::nix_store::input_store::InputStore;
+use attic_node_core::nix_store::input_store::{InputStore, ValidPath};
 use attic_store::StorePath;
 
 use crate::nix::{Extent, LocalStore, NixError};
@@ -25,7 +25,11 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
         for (input, names) in inputs(&text) {
             let input = StorePath::parse_full(&store.store_dir, input).ok()?;
             let text = store.derivation(&input)?;
-            if !matches!(classifier.of_unbuilt(&text), Kind::Generated | Kind::Shell) {
+            let is_tool = match classifier.of_derivation(&text) {
+                Kind::OtherBuild(reason) => reason.is_uncertain(),
+                kind => kind != Kind::Shell,
+            };
+            if is_tool {
                 let names: Vec<String> = names.into_iter().map(str::to_owned).collect();
                 tools.extend(
                     store
@@ -42,12 +46,16 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
     Some(tools.into_iter().collect())
 }
 
-/// Whether this machine has the path, and `--packages-only` would leave it out.
-pub(super) fn is_generated(path: &StorePath) -> Result<bool, NixError> {
+/// The facts of a build of this machine that is no package. `None` for any other path.
+pub(super) fn facts_if_no_package(path: &StorePath) -> Result<Option<Facts>, NixError> {
     let store = LocalStore::system();
-    let found = store
-        .query(&BTreeSet::from([path.clone()]), Extent::Paths)?
-        .paths
-        .pop();
-    Ok(found.is_some_and(|local| Classifier::new(&store).of_path(local.into()) == Kind::Generated))
+    let mut found = store.query(&BTreeSet::from([path.clone()]), Extent::Paths)?;
+    let Some(valid) = found.paths.pop().map(ValidPath::from) else {
+        return Ok(None);
+    };
+    if valid.built_at().is_none() {
+        return Ok(None);
+    }
+    let facts = Classifier::new(&store).facts_of(valid);
+    Ok(matches!(facts.kind, Kind::OtherBuild(_) | Kind::Shell).then_some(facts))
 }

@@ -1,8 +1,10 @@
 //! Build logs as the local Nix keeps them.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use attic_store::store_path::StorePath;
@@ -13,7 +15,11 @@ use thiserror::Error;
 ///
 /// **Source**: `LocalFSStore::getBuildLogExact` in Nix's `local-fs-store.cc`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BuildLogs(PathBuf);
+pub struct BuildLogs {
+    dir: PathBuf,
+    /// The derivations whose logs count as absent.
+    withheld: Arc<BTreeSet<StorePath>>,
+}
 
 #[derive(Debug, Error)]
 pub(crate) enum BuildLogError {
@@ -26,7 +32,18 @@ pub(crate) enum BuildLogError {
 impl BuildLogs {
     /// The build logs in `dir`.
     pub fn at(dir: impl Into<PathBuf>) -> BuildLogs {
-        BuildLogs(dir.into())
+        BuildLogs {
+            dir: dir.into(),
+            withheld: Arc::default(),
+        }
+    }
+
+    /// The same logs, except those of these derivations.
+    pub(crate) fn without(self, derivations: BTreeSet<StorePath>) -> BuildLogs {
+        BuildLogs {
+            withheld: Arc::new(derivations),
+            ..self
+        }
     }
 
     /// The log of a derivation as one zstd frame; `None` when it was not built here. Blocks on the
@@ -58,9 +75,12 @@ impl BuildLogs {
     /// The file, and whether it is compressed. Nix shards logs by the first two characters of the
     /// hash; very old logs are not sharded.
     fn find(&self, derivation: &StorePath) -> Option<(PathBuf, bool)> {
+        if self.withheld.contains(derivation) {
+            return None;
+        }
         let name = derivation.to_string();
         let (start, rest) = name.split_at_checked(2)?;
-        let dir = self.0.join("drvs");
+        let dir = self.dir.join("drvs");
         let spread = dir.join(start);
         let places = [
             (spread.join(rest), false),

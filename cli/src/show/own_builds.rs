@@ -14,6 +14,12 @@ pub(crate) fn line_of_member(builds: &OwnBuilds) -> String {
     line_for(builds, "there")
 }
 
+/// The builds that `--packages-only` has kept on this machine.
+pub(crate) fn stayed_line(builds: u64) -> String {
+    let builds = count(builds, "build");
+    format!("{builds} in the last week, by --packages-only; `attic-node doctor PATH` says why")
+}
+
 fn line_for(builds: &OwnBuilds, place: &str) -> String {
     if builds.paths() == 0 {
         return "all that were pushed are with the team".to_owned();

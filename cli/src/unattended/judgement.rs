@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PushSession;
 use attic_node_core::api::path_filter::Exclusion;
-use attic_node_core::nix_store::holds::facts::Kind;
+use attic_node_core::nix_store::holds::facts::{Kind, NoPackageReason};
 use attic_node_core::nix_store::holds::gather::Gatherer;
 use attic_node_core::nix_store::holds::inputs::Input;
 use attic_node_core::nix_store::holds::rules::{Decision, Omission, Verdict, reach};
 use attic_node_core::push_queue::hold::{Hold, HoldCause};
 use attic_store::{CacheName, StoreDir, StorePath};
 
-use crate::path_filter::explain;
+use crate::path_filter::{explain, explain_no_package};
 use crate::push::plan::Planned;
 
 /// The places of the batch's closure are those in `planned`.
@@ -34,6 +34,14 @@ impl Judgement {
         self.decisions[place].verdict == Verdict::Send && self.at(place).facts.is_missing
     }
 
+    /// The derivations of the paths that are no packages. Their logs may show secrets.
+    pub(super) fn derivations_of_other_builds(&self) -> BTreeSet<StorePath> {
+        (0..self.planned.len())
+            .filter(|place| matches!(self.at(*place).facts.kind, Kind::OtherBuild(_)))
+            .filter_map(|place| self.planned[place].path.info.deriver.clone())
+            .collect()
+    }
+
     /// The paths that keep others out unless an upstream has them: private ones, and the absent inputs
     /// that keep those from being tooling.
     pub(super) fn doubts(&self) -> BTreeSet<usize> {
@@ -46,7 +54,16 @@ impl Judgement {
                 } | Verdict::LeaveOut(Omission::UsesPrivate(_))
             )
         });
-        let is_generated = |place: usize| self.at(place).facts.kind == Kind::Generated;
+        // A private script or profile may be private only by its inputs.
+        let is_generated = |place: usize| {
+            let facts = &self.at(place).facts;
+            match facts.kind {
+                Kind::OtherBuild(reason) => {
+                    reason == NoPackageReason::PrefersLocal || facts.is_small_text
+                }
+                _ => false,
+            }
+        };
         let mut doubts = BTreeSet::new();
         for part in self.parts(kept_out, |place| {
             !self.is_private_input(place) || is_generated(place)
@@ -159,20 +176,16 @@ impl Judgement {
         let Input { path, facts, .. } = self.at(place);
         Some(match omission {
             Omission::Excluded => explain(&self.exclusions[path], StorePath::to_string),
-            Omission::Shell if facts.kind == Kind::Shell => {
-                "it has the variables of a shell".to_owned()
-            }
+            Omission::Shell if facts.kind == Kind::Shell => explain_no_package(facts),
             Omission::Shell => "it refers to a shell".to_owned(),
             Omission::Tree(tree) => format!(
                 "it records a shell that refers to {}, a source directory of this machine",
                 self.at(tree).path
             ),
-            Omission::Generated => {
-                "it is a generated file, and goes only with a package that refers to it".to_owned()
-            }
-            Omission::OfShell => "it is generated for a shell".to_owned(),
+            Omission::NoPackage => explain_no_package(facts),
+            Omission::OfShell => "it is no package, and a shell names it".to_owned(),
             Omission::UsesPrivate(tool) => format!(
-                "it is a generated file that uses the private {}",
+                "it is no package, and uses the private {}",
                 self.at(tool).path
             ),
             Omission::Private => "it belongs to a private cache".to_owned(),

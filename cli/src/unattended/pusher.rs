@@ -69,6 +69,8 @@ pub(crate) struct Unsent {
     pub(crate) gone: BTreeSet<StorePath>,
     /// Paths that another command pushes. It may leave a shell out, so none is listed.
     pub(crate) reserved: Vec<StorePath>,
+    /// Paths that `--packages-only` keeps on this machine. They count as `excluded` too.
+    pub(crate) stayed: Vec<StorePath>,
     /// How many other paths of the batch are left out.
     pub(crate) excluded: u64,
     /// The failed paths that are held back, with their bad inputs.
@@ -257,6 +259,10 @@ impl<'a> BatchPusher<'a> {
             cache, args, store, ..
         } = &self.judge;
         let mut options = args.options(store);
+        if args.filter.packages_only {
+            let withheld = judgement.derivations_of_other_builds();
+            options.logs = options.logs.map(|logs| logs.without(withheld));
+        }
         for (path, entry) in batch {
             let timed = entry.build_seconds.map(|seconds| (path.clone(), seconds));
             options.build_seconds.extend(timed);
@@ -338,6 +344,12 @@ impl<'a> BatchPusher<'a> {
             } else if let Some(reason) = judgement.explain_omission(place) {
                 unsent.excluded += u64::from(judgement.at(place).facts.is_queued);
                 excluded.push((info.clone(), reason));
+                if self.judge.args.filter.packages_only
+                    && let Verdict::LeaveOut(Omission::NoPackage | Omission::Shell) =
+                        decision.verdict
+                {
+                    unsent.stayed.push(info.path.clone());
+                }
             } else if decision.verdict == Verdict::LeaveOut(Omission::Reserved)
                 && judgement.at(place).facts.kind != Kind::Shell
             {

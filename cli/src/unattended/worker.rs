@@ -201,7 +201,14 @@ fn settle(
         .filter(|(_, entry)| entry.is_build())
         .map(|(path, _)| path.clone())
         .collect();
-    if let Outcome::Pushed(Unsent { gone, reserved, .. }) = &outcome {
+    if let Outcome::Pushed(Unsent {
+        gone,
+        reserved,
+        stayed,
+        ..
+    }) = &outcome
+    {
+        queue.record_stayed(stayed.iter().filter(|path| builds.contains(path)));
         queue.count_dropped(DropCause::Collected, gone.intersection(&builds).count());
         for build in reserved.iter().filter(|path| builds.contains(path)) {
             queue.count_reserved(build);

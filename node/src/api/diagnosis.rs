@@ -34,7 +34,10 @@ pub struct Diagnosis {
     pub quarantined: bool,
     /// Whether this machine's Nix store offers the path.
     pub own_store: StoreOffer,
-    /// The same for each connected member, by its name.
+    /// Whether this machine pushes with `--packages-only`, or has left the path out because of that.
+    #[serde(default)]
+    pub packages_only: bool,
+    /// The offer of each connected member, by its name.
     pub stores: Vec<(String, StoreOffer)>,
     /// The members that could not be asked.
     pub unasked: Vec<String>,

@@ -79,6 +79,9 @@ pub struct Status {
     /// The builds that were dropped from the queue in the last seven days.
     #[serde(default)]
     pub dropped_builds: Dropped,
+    /// How many builds of the last seven days `--packages-only` has kept on this machine.
+    #[serde(default)]
+    pub stayed_builds: u64,
 }
 
 /// Health of an upstream as seen by this node. Counts are since startup.

@@ -1,5 +1,7 @@
 //! Reads the text of a derivation.
 
+use serde_json::Value;
+
 /// The output paths of a derivation that were known before the build.
 pub fn outputs(derivation: &str) -> Vec<String> {
     let paths = output_fields(derivation)
@@ -61,15 +63,49 @@ pub(super) fn download(derivation: &str) -> Option<&str> {
     (!path.is_empty() && !hash.is_empty()).then_some(path)
 }
 
-/// Whether it has a path in `src` or `srcs`, which `stdenv` unpacks.
-pub(super) fn has_src(derivation: &str) -> bool {
-    let starts = [
-        r#"("src","/"#,
-        r#"("srcs","/"#,
-        r#"\"src\":\"/"#,
-        r#"\"srcs\":[\"/"#,
-    ];
-    starts.iter().any(|start| derivation.contains(start))
+/// The paths in `src` and `srcs`, which `stdenv` unpacks.
+pub(super) fn src_values(derivation: &str) -> Vec<String> {
+    let structured: Option<Value> =
+        variable(derivation, "__json").and_then(|json| serde_json::from_str(&json).ok());
+    let mut values = Vec::new();
+    for name in ["src", "srcs"] {
+        let value = match &structured {
+            Some(attributes) => attributes.get(name).cloned(),
+            None => variable(derivation, name).map(Value::String),
+        };
+        match value {
+            Some(Value::String(path)) if name == "src" => values.push(path),
+            Some(Value::String(list)) => values.extend(list.split_whitespace().map(str::to_owned)),
+            Some(Value::Array(list)) => {
+                values.extend(list.iter().filter_map(Value::as_str).map(str::to_owned));
+            }
+            Some(_) | None => {}
+        }
+    }
+    values.retain(|value| !value.is_empty());
+    values
+}
+
+/// The value of one of the builder's variables, which are the last list.
+///
+/// **Source**: `printString` in Nix's `derivations.cc`. It escapes quotation marks, so no value can
+/// pass for the start of a variable.
+fn variable(derivation: &str, name: &str) -> Option<String> {
+    let (_, rest) = derivation.rsplit_once(&format!(r#"("{name}",""#))?;
+    let mut characters = rest.chars();
+    let mut value = String::new();
+    loop {
+        value.push(match characters.next()? {
+            '"' => return Some(value),
+            '\\' => match characters.next()? {
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                escaped => escaped,
+            },
+            plain => plain,
+        });
+    }
 }
 
 /// Whether it has `preferLocalBuild`, or `allowSubstitutes = false`.
@@ -185,6 +221,27 @@ mod tests {
         ] {
             let text = format!(r#"Derive([("out","/a","","")],[],[],"s","b",[],[{variables}])"#);
             assert_eq!((is_shell(&text), prefers_local(&text)), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_the_derivations_own_src_and_srcs_are_read() {
+        for (variables, expected) in [
+            (r#"("src","/a/my code")"#, "/a/my code"),
+            (r#"("src",""),("srcs","/a /b\n/c")"#, "/a|/b|/c"),
+            (
+                r#"("__json","{\"a\":\"\\\"\",\"src\":\"/a\",\"srcs\":[\"/b\"]}")"#,
+                "/a|/b",
+            ),
+            (
+                r#"("__json","{\"plugin\":{\"src\":\"/a\"},\"src\":null}")"#,
+                "",
+            ),
+            (r#"("settings","{\"src\":\"/a\"}")"#, ""),
+            (r#"("text","(\"src\",\"/a\")")"#, ""),
+        ] {
+            let text = format!(r#"Derive([("out","/o","","")],[],[],"s","b",[],[{variables}])"#);
+            assert_eq!(src_values(&text).join("|"), expected, "{text}");
         }
     }
 

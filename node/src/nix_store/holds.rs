@@ -6,7 +6,8 @@
 //! | [`rules`] | decides from the [`facts`]; pure |
 //! | [`gather`] | gathers the facts, for the command line and for the node |
 //! | [`inputs`] | finds the paths that builds were made with |
-//! | [`kind`] | tells packages from shells, generated files and sources |
+//! | [`kind`] | tells packages from shells, sources and other builds |
+//! | `package` | decides whether a derivation builds from source code |
 //! | [`rebuilt`] | tells a new build from quarantined contents |
 //! | [`local_builds`] | gives the gatherer the node's answers, for builds of its own machine |
 
@@ -15,5 +16,6 @@ pub mod gather;
 pub mod inputs;
 pub mod kind;
 pub mod local_builds;
+mod package;
 pub mod rebuilt;
 pub mod rules;

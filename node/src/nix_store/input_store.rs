@@ -73,8 +73,9 @@ impl ValidPath {
         StorePathHash::from_bytes(hash) == *path.hash()
     }
 
-    /// The output of a remote builder is not ultimate, but has no signature either.
-    pub(super) fn built_at(&self) -> Option<u64> {
+    /// When it was built, unless Nix has fetched it. The output of a remote builder is not ultimate,
+    /// but has no signature either.
+    pub fn built_at(&self) -> Option<u64> {
         let is_built = self.registration.is_ultimate || self.info.signatures.is_empty();
         is_built.then(|| self.registration.at.unwrap_or(u64::MAX))
     }

@@ -10,6 +10,7 @@ use crate::caches::audience::Audience;
 use crate::caches::privacy::Knowledge;
 use crate::caches::private_history::short_hash;
 use crate::nix_store::catalog::{Catalog, Visited};
+use crate::nix_store::entry::CatalogEntry;
 use crate::nix_store::filter::PathSet;
 use crate::nix_store::rules::{Rules, Scope};
 
@@ -19,6 +20,8 @@ pub(crate) struct Inventory {
     sets: BTreeMap<Scope, (PathSet, Arc<[u64]>)>,
     /// Sorted by [`StorePath::family`], and in each family from old to new.
     paths: Vec<(u64, StorePathHash)>,
+    /// The paths among these that are withheld unless the service would push them.
+    pub(super) local_builds: BTreeSet<StorePathHash>,
 }
 
 impl Inventory {
@@ -32,6 +35,7 @@ impl Inventory {
     ) -> io::Result<Inventory> {
         let mut keys = BTreeMap::<Scope, Vec<u64>>::new();
         let mut paths = Vec::new();
+        let mut local_builds = BTreeSet::new();
         let mut restricted = BTreeSet::new();
         let audience_of = |hash: &StorePathHash, signers: &[&str]| {
             let audience = knowledge.of_signers(hash, signers, || catalog.info(hash));
@@ -40,7 +44,10 @@ impl Inventory {
             }
             audience
         };
-        each_offered(catalog, rules, audience_of, |path, scopes| {
+        each_offered(catalog, rules, audience_of, |path, entry, scopes| {
+            if rules.is_local_build(entry) && scopes.iter().eq(&rules.local_builds) {
+                local_builds.insert(*path.hash());
+            }
             for scope in scopes {
                 keys.entry(*scope)
                     .or_default()
@@ -66,7 +73,11 @@ impl Inventory {
             Some((scope, set))
         });
         let sets = sets.collect();
-        Ok(Inventory { sets, paths })
+        Ok(Inventory {
+            sets,
+            paths,
+            local_builds,
+        })
     }
 
     pub(crate) fn may_have(&self, hash: &StorePathHash) -> bool {
@@ -97,13 +108,13 @@ pub(super) fn each_offered(
     catalog: &Catalog,
     rules: &Rules,
     mut audience_of: impl FnMut(&StorePathHash, &[&str]) -> Audience,
-    mut visit: impl FnMut(StorePath, &BTreeSet<Scope>),
+    mut visit: impl FnMut(StorePath, &CatalogEntry, &BTreeSet<Scope>),
 ) -> io::Result<()> {
     catalog.each(&mut |entry| {
         let Some((path, scopes)) = rules.apply(entry, &mut audience_of) else {
             return Visited::Revisit;
         };
-        visit(path, &scopes);
+        visit(path, entry, &scopes);
         // Another signature may offer a path to more members.
         if scopes.contains(&Scope::AllMembers) {
             Visited::Final

@@ -14,7 +14,7 @@ impl NixStore {
         self.is_on() || self.config.pause_when.is_some()
     }
 
-    /// Costs four `stat` calls while nothing has changed.
+    /// Costs a few system calls while nothing has changed.
     pub(crate) fn refresh(&self, caches: &Caches) {
         let mut scan = self.scan.lock();
         self.checks.tidy(&self.catalog);
@@ -30,6 +30,7 @@ impl NixStore {
         if !scan.is_paused() {
             self.renew_inventory(&mut scan, caches);
         }
+        self.count_offered_builds(&mut scan.build_count, caches);
         self.catalog.tidy_session();
     }
 
@@ -58,6 +59,7 @@ impl NixStore {
         let renewed = before.renewed(&self.catalog, &inputs.rules, &knowledge);
         self.errors.lock().unreadable = renewed.as_ref().err().map(ToString::to_string);
         if let Ok(renewed) = renewed {
+            scan.build_count.set_builds(&renewed.local_builds);
             *self.inventory.write() = Arc::new(renewed);
             scan.seen = Some(Seen {
                 inputs,

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::caches::privacy::PrivacyVersion;
+use crate::nix_store::build_count::BuildCount;
 use crate::nix_store::catalog::Version;
 use crate::nix_store::rules::Rules;
 
@@ -11,6 +12,7 @@ pub(super) struct Scan {
     pub(super) seen: Option<Seen>,
     pub(super) paused_until: Option<Instant>,
     pub(super) probed_at: Option<Instant>,
+    pub(super) build_count: BuildCount,
 }
 
 impl Scan {

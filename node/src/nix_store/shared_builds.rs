@@ -26,17 +26,29 @@ pub(super) struct SharedBuilds {
 /// The builds that were found to have no bad input. A member asks several times for one transfer.
 #[derive(Default)]
 struct Judged {
-    version: Option<Version>,
+    version: Option<InputsVersion>,
     /// Each with the time of its registration, since Nix may build it again from other inputs.
     clean: BTreeSet<(StorePathHash, u64)>,
 }
 
 /// Differs after a change that may make an input bad.
 #[derive(PartialEq)]
-struct Version {
+pub(super) struct InputsVersion {
     cache: CacheId,
     privacy: PrivacyVersion,
     quarantine_times: Vec<u64>,
+}
+
+impl InputsVersion {
+    pub(super) fn of(knowledge: &Knowledge, cache: CacheId) -> InputsVersion {
+        let cluster = knowledge.cluster.as_ref();
+        InputsVersion {
+            cache,
+            privacy: knowledge.version.clone(),
+            quarantine_times: cluster
+                .map_or_else(Vec::new, |cluster| cluster.quarantine_times(cache)),
+        }
+    }
 }
 
 impl SharedBuilds {
@@ -47,8 +59,8 @@ impl SharedBuilds {
         }
     }
 
-    /// Whether a build is a shell, or a generated file that goes only with a referrer and has none that
-    /// `is_offered`. True also if the store cannot be read.
+    /// Whether a build is a shell, or goes only with a referrer and has none that `is_offered`. True
+    /// also if the store cannot be read.
     pub(super) fn is_left_out(
         &self,
         catalog: &Catalog,
@@ -73,7 +85,7 @@ impl SharedBuilds {
                 Verdict::Send if details.entry.path == build.entry.path || is_offered(&details) => {
                     return Ok(true);
                 }
-                Verdict::LeaveOut(Omission::Generated | Omission::OfShell) => {
+                Verdict::LeaveOut(Omission::NoPackage | Omission::OfShell) => {
                     for referrer in catalog.referrers(&BTreeSet::from([path]))? {
                         if seen.insert(*referrer.hash()) {
                             todo.extend(catalog.find(referrer.hash())?);
@@ -97,21 +109,15 @@ impl SharedBuilds {
         let Some(id) = cache.settings.shared_as else {
             return false;
         };
-        let cluster = knowledge.cluster.as_ref();
-        let quarantine_times =
-            cluster.map_or_else(Vec::new, |cluster| cluster.quarantine_times(id));
-        if !knowledge.has_private_caches() && quarantine_times.is_empty() {
+        let version = InputsVersion::of(knowledge, id);
+        if !knowledge.has_private_caches() && version.quarantine_times.is_empty() {
             return false;
         }
         let Some(valid) = build.to_valid() else {
             return true;
         };
         let key = (*valid.info.path.hash(), build.registered_at);
-        let version = Some(Version {
-            cache: id,
-            privacy: knowledge.version.clone(),
-            quarantine_times,
-        });
+        let version = Some(version);
         {
             let judged = self.judged.lock();
             if judged.version == version && judged.clean.contains(&key) {

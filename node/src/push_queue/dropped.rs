@@ -12,6 +12,8 @@ use std::path::Path;
 use attic_store::{StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
+use crate::push_queue::daily_files::{self, DAY, DAYS_KEPT};
+
 /// The numbers of builds that were dropped in the last seven days.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -57,19 +59,8 @@ impl Dropped {
                 dropped.reserved += 1;
             }
         }
-        for file in fs::read_dir(queue.join(DIR))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let Ok(day) = file.file_name().to_string_lossy().parse::<u64>() else {
-                continue;
-            };
-            if day.abs_diff(now / DAY) > DAYS_KEPT {
-                let _ = fs::remove_file(file.path());
-                continue;
-            }
-            let marks = fs::read(file.path()).unwrap_or_default();
+        for file in daily_files::recent(&queue.join(DIR), now) {
+            let marks = fs::read(file).unwrap_or_default();
             let count =
                 |cause: DropCause| marks.iter().filter(|mark| **mark == cause as u8).count() as u64;
             dropped.collected += count(DropCause::Collected);
@@ -92,18 +83,13 @@ impl Dropped {
         if builds == 0 {
             return Ok(());
         }
-        let dir = queue.join(DIR);
-        fs::create_dir_all(&dir)?;
-        let day = dir.join((now / DAY).to_string());
-        let mut file = File::options().create(true).append(true).open(day)?;
+        let mut file = daily_files::open_todays(&queue.join(DIR), now)?;
         file.write_all(&vec![cause as u8; builds])
     }
 }
 
 const DIR: &str = "dropped";
 const RESERVED: &str = "reserved";
-const DAY: u64 = 86_400;
-const DAYS_KEPT: u64 = 7;
 
 #[cfg(test)]
 mod tests {

@@ -158,7 +158,7 @@ fn the_recipe_for_an_office_is_the_same_everywhere() {
     let tutorial = read("docs/tutorial.md");
     let trust = tutorial
         .split("**")
-        .find(|text| text.starts_with("Members then"))
+        .find(|text| text.starts_with("A laptop shares"))
         .unwrap();
     let help = unwrapped(&attic_node_cli::command().render_help().to_string());
     for text in [help, read("README.md"), read("node/src/http/page/setup.js")] {

@@ -23,6 +23,10 @@ pub(super) fn print(ui: &Ui, snapshot: &Snapshot) -> Result<()> {
     if let Some(builds) = &status.own_builds {
         ui.field("Own builds", show::own_builds::line(builds))?;
     }
+    if status.stayed_builds > 0 {
+        let line = show::own_builds::stayed_line(status.stayed_builds);
+        ui.field("Stayed here", line)?;
+    }
     sharing::print(ui, &status.nix_store)?;
     show::builds::print(ui, snapshot.builds_once, &status.builds)?;
     ui.field("Next collection", snapshot.collection())?;

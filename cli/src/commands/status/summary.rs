@@ -22,6 +22,10 @@ pub(super) fn of<'a>(ui: &Ui, snapshot: &'a Snapshot) -> Summary<'a> {
     if let Some(builds) = &status.own_builds {
         facts.push(("Own builds", show::own_builds::line(builds)));
     }
+    if status.stayed_builds > 0 {
+        let line = show::own_builds::stayed_line(status.stayed_builds);
+        facts.push(("Stayed here", line));
+    }
     facts.extend(
         status
             .savings

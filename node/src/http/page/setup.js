@@ -86,7 +86,7 @@ const office = () => card("Set up an office",
   prose("The other machines get each new build, and the packages that cache.nixos.org has signed. " +
     "Builds are there while their laptop is off, and expire after 30 days without use."),
   snippet(RECIPE),
-  prose("Members then learn which programs the others have, and can read the packages that they build, with the sources that those refer to. Anybody who can use Nix on one member can run code on all the others."));
+  prose("A laptop shares downloads, what it builds from a `src`, and whatever those refer to. A secret inside a package or a download, or in a folder that a package copies, is published. Members learn which programs the others have, and anybody who can use Nix on one member can run code on all the others."));
 
 /**
  * A tenant's cache is offered only to her, and on its own page.

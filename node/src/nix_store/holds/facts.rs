@@ -31,11 +31,13 @@ pub struct Facts {
     pub inputs: Vec<usize>,
     /// The sort of path.
     pub kind: Kind,
+    /// Whether it consists of at most 128 KiB of text and links.
+    pub is_small_text: bool,
+    /// Whether it is an empty file or directory without references, as the result of a test is.
+    pub is_empty: bool,
     /// Whether it is tooling if its inputs allow: a little text, whose inputs are all known.
     pub may_be_tooling: bool,
-    /// Whether its derivation has `preferLocalBuild`, or `allowSubstitutes = false`.
-    pub prefers_local: bool,
-    /// Whether the derivation of a shell names it, perhaps through generated files.
+    /// Whether the derivation of a shell names it, perhaps through other builds that are no packages.
     pub is_of_shell: bool,
     /// Whether it has a signature. A source without one has never left this machine.
     pub is_signed: bool,
@@ -64,7 +66,7 @@ pub struct Facts {
 /// The sorts of paths that have rules of their own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
-    /// Any other path.
+    /// A build whose `src` or `srcs` is source code, and that Nix does not prefer to run locally.
     #[default]
     Package,
     /// A file that evaluation has added.
@@ -73,11 +75,45 @@ pub enum Kind {
     Tree,
     /// The output of a derivation with a fixed hash.
     Download,
-    /// A dotfile, a unit, a profile or a whole system: a build that Nix prefers to run locally, or a
-    /// little text that was made from no tree or download.
-    Generated,
     /// The variables of a shell, as `nix develop` records them or `mkShell` builds them.
     Shell,
+    /// Any other build, such as a dotfile, a wrapper, a system or an image.
+    OtherBuild(NoPackageReason),
+}
+
+/// Why a build is no package.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoPackageReason {
+    /// Its derivation has `preferLocalBuild`, or `allowSubstitutes = false`.
+    PrefersLocal,
+    /// Its derivation has neither `src` nor `srcs`.
+    NoSrc,
+    /// Its `src` is a single local file, a package, or was not made from a tree or download.
+    SrcIsNotSourceCode,
+    /// Its `src` is a build that this store lacks.
+    MissingSrc,
+    /// This store lacks its derivation, as that of a remote builder does.
+    MissingDerivation,
+}
+
+impl NoPackageReason {
+    /// Whether a machine that has the derivation and its `src` might find a package.
+    pub fn is_uncertain(self) -> bool {
+        matches!(self, Self::MissingSrc | Self::MissingDerivation)
+    }
+
+    /// The reason as a clause about the build.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::PrefersLocal => {
+                "its derivation has `preferLocalBuild` or `allowSubstitutes = false`"
+            }
+            Self::NoSrc => "its derivation has no `src`",
+            Self::SrcIsNotSourceCode => "its `src` is neither a source directory nor a download",
+            Self::MissingSrc => "its `src` is not in this Nix store",
+            Self::MissingDerivation => "its derivation is not in this Nix store",
+        }
+    }
 }
 
 /// The node's verdict on a path.

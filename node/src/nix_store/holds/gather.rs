@@ -106,7 +106,7 @@ impl Gatherer {
             .values()
             .flat_map(|entry| entry.held_for.keys())
             .collect();
-        let mut classifier = Classifier::new(store);
+        let mut classifier = Classifier::for_inputs(store, &self.inputs);
         for (place, input) in self.inputs.all.iter_mut().enumerate() {
             let valid = input.valid.as_ref();
             input.facts.is_signed = valid.is_some_and(|valid| !valid.info.signatures.is_empty());
@@ -155,7 +155,7 @@ impl Gatherer {
         let closure = &mut self.inputs.all[..self.closure_len];
         let derivations = closure
             .iter()
-            .filter(|input| input.facts.kind == Kind::Generated && input.facts.is_queued)
+            .filter(|input| input.facts.stays_with_shell() && input.facts.is_queued)
             .flat_map(Input::derivations)
             .filter(|derivation| store.location(derivation).exists());
         let named = classifier.named_by_shells(derivations.cloned().collect())?;

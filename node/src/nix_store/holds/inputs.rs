@@ -38,7 +38,7 @@ pub struct Inputs {
     /// By path, and by whether the contents are known.
     places: BTreeMap<(StorePath, bool), usize>,
     /// All paths that the store was asked about.
-    known: BTreeMap<StorePath, Option<Arc<ValidPath>>>,
+    pub(super) known: BTreeMap<StorePath, Option<Arc<ValidPath>>>,
     /// The outputs of the derivations that were read as inputs, by their names.
     outputs: BTreeMap<StorePath, BTreeMap<String, StorePath>>,
     /// Stands in for the derivation of a build that is held back, once Nix has collected that.

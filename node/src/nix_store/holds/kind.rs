@@ -6,67 +6,80 @@ use std::{fs, io};
 
 use attic_store::{PathInfo, StorePath};
 
-use crate::nix_store::derivation::{download, has_src, inputs, is_shell, prefers_local, sources};
-use crate::nix_store::holds::facts::Kind;
+use crate::nix_store::derivation::{download, inputs, is_shell, prefers_local};
+use crate::nix_store::holds::facts::{Facts, Kind, NoPackageReason};
 use crate::nix_store::holds::inputs::{Input, Inputs};
+use crate::nix_store::holds::package::{PackageCheck, is_directory};
 use crate::nix_store::input_store::{InputStore, ValidPath};
 
 /// Looks at the paths of one store.
 pub struct Classifier<'a, S> {
     store: &'a S,
-    /// For each derivation that was read as an input, its output if that is a download.
-    downloads: BTreeMap<StorePath, Option<StorePath>>,
+    packages: PackageCheck<'a, S>,
 }
 
 impl<'a, S: InputStore> Classifier<'a, S> {
     /// Reads nothing yet.
     pub fn new(store: &'a S) -> Self {
+        Classifier::for_inputs(store, &Inputs::default())
+    }
+
+    /// Does not ask the store again about the paths that `inputs` has loaded.
+    pub(super) fn for_inputs(store: &'a S, inputs: &Inputs) -> Self {
         Classifier {
             store,
-            downloads: BTreeMap::new(),
+            packages: PackageCheck::new(store, inputs.known.clone()),
         }
     }
 
     /// Sets the kind of a path, and the facts that depend on its files.
     pub(super) fn classify(&mut self, input: &mut Input) {
         let text = input.derivation_text(self.store);
-        let is_local = text.as_deref().is_some_and(prefers_local);
-        let is_text = match input.valid.as_deref() {
+        let valid = input.valid.as_deref();
+        let is_text = match valid {
             Some(valid) => self.is_small_text(&valid.info),
             // Nix has collected it. A hold from before that shows that it was no tooling.
-            None => is_local && !input.facts.was_held_for,
+            None => text.as_deref().is_some_and(prefers_local) && !input.facts.was_held_for,
         };
-        let kind = match (input.valid.as_deref(), &text) {
+        let kind = match (valid, &text) {
             (Some(valid), _) if self.has_build_variables(&valid.info) => Kind::Shell,
-            (valid, Some(text)) => self.by_attributes(text, is_text, |path| {
-                valid.is_some_and(|valid| valid.info.references.contains(path))
-            }),
-            (Some(valid), None) => self.by_files(valid, is_text),
-            (None, None) => Kind::Package,
+            (_, Some(text)) => self.of_derivation(text),
+            (Some(valid), None) => self.without_derivation(valid),
+            (None, None) => Kind::OtherBuild(NoPackageReason::MissingDerivation),
         };
         input.facts.kind = kind;
-        input.facts.prefers_local = is_local;
+        input.facts.is_small_text = is_text;
+        input.facts.is_empty = valid.is_some_and(|valid| self.is_empty(&valid.info));
         input.facts.may_be_tooling = match kind {
             Kind::Source => is_text,
-            Kind::Package | Kind::Generated => is_text && input.are_inputs_known,
+            Kind::Package | Kind::OtherBuild(_) => is_text && input.are_inputs_known,
             Kind::Tree | Kind::Download | Kind::Shell => false,
         };
     }
 
-    /// The kind of a valid path.
-    pub fn of_path(&mut self, valid: ValidPath) -> Kind {
-        let input = &mut Inputs::of(vec![valid]).all[0];
-        self.classify(input);
-        input.facts.kind
+    /// The kind of a valid path, and the facts that depend on its files.
+    pub fn facts_of(&mut self, valid: ValidPath) -> Facts {
+        let mut input = Inputs::of(vec![valid]).all.swap_remove(0);
+        self.classify(&mut input);
+        input.facts
     }
 
-    /// The kind of a derivation's outputs, if they turn out to be a little text that names all inputs.
-    pub fn of_unbuilt(&mut self, derivation: &str) -> Kind {
-        self.by_attributes(derivation, true, |_| true)
+    /// The kind of all outputs of a derivation, whether they are built or not.
+    pub fn of_derivation(&mut self, derivation: &str) -> Kind {
+        if is_shell(derivation) {
+            return Kind::Shell;
+        }
+        if download(derivation).is_some() {
+            return Kind::Download;
+        }
+        match self.packages.check(derivation) {
+            Ok(()) => Kind::Package,
+            Err(reason) => Kind::OtherBuild(reason),
+        }
     }
 
-    /// The derivations among these that a shell names, perhaps through generated files. Nix writes the
-    /// derivation of a shell before it builds the inputs, which may be pushed long before the shell.
+    /// The derivations among these that a shell names, perhaps through builds that are no packages. Nix
+    /// writes the derivation of a shell before it builds the inputs, which may be pushed long before the shell.
     pub(super) fn named_by_shells(
         &mut self,
         derivations: BTreeSet<StorePath>,
@@ -81,13 +94,17 @@ impl<'a, S: InputStore> Classifier<'a, S> {
             round.clear();
             for user in users {
                 let text = self.store.derivation(&user).unwrap_or_default();
-                match self.of_unbuilt(&text) {
+                match self.of_derivation(&text) {
                     Kind::Shell => todo.extend(self.input_derivations(&text)),
-                    Kind::Generated => {
+                    Kind::OtherBuild(reason) if !reason.is_uncertain() => {
                         inputs_of.insert(user.clone(), self.input_derivations(&text));
                         round.insert(user);
                     }
-                    Kind::Package | Kind::Download | Kind::Source | Kind::Tree => {}
+                    Kind::OtherBuild(_)
+                    | Kind::Package
+                    | Kind::Download
+                    | Kind::Source
+                    | Kind::Tree => {}
                 }
             }
         }
@@ -99,64 +116,18 @@ impl<'a, S: InputStore> Classifier<'a, S> {
         Ok(&named & &derivations)
     }
 
-    fn by_attributes(
-        &mut self,
-        derivation: &str,
-        is_text: bool,
-        refers_to: impl Fn(&StorePath) -> bool,
-    ) -> Kind {
-        if is_shell(derivation) {
-            Kind::Shell
-        } else if download(derivation).is_some() {
-            Kind::Download
-        } else if prefers_local(derivation)
-            || (is_text && !self.has_source_code(derivation, refers_to))
-        {
-            Kind::Generated
-        } else {
-            Kind::Package
-        }
-    }
-
-    /// For a source, and for a build whose derivation this store lacks, as that of a remote builder does.
-    fn by_files(&self, valid: &ValidPath, is_text: bool) -> Kind {
-        let is_directory = self.is_directory(&valid.info.path);
+    /// For a source, and for a build whose derivation this store lacks. A download cannot be told from
+    /// the output of a content-addressed derivation then.
+    fn without_derivation(&self, valid: &ValidPath) -> Kind {
+        let is_directory = is_directory(&self.store.location(&valid.info.path));
         let is_addressed = valid.is_content_addressed(&self.store.store_dir());
         match &valid.info.deriver {
             None if is_addressed && is_directory => Kind::Tree,
             None if is_addressed => Kind::Source,
             // Other paths of this name are directories.
             Some(deriver) if deriver.name().ends_with("-env.drv") && !is_directory => Kind::Shell,
-            Some(_) if valid.info.ca.is_some() && valid.info.references.is_empty() => {
-                Kind::Download
-            }
-            _ if is_text => Kind::Generated,
-            _ => Kind::Package,
+            _ => Kind::OtherBuild(NoPackageReason::MissingDerivation),
         }
-    }
-
-    /// Whether a tree or a download is among its direct inputs. One that the output `refers_to` counts
-    /// only beside a `src`, since a dotfile may name a theme, and a script the working tree.
-    fn has_source_code(
-        &mut self,
-        derivation: &str,
-        refers_to: impl Fn(&StorePath) -> bool,
-    ) -> bool {
-        let has_src = has_src(derivation);
-        let counts = |path: &StorePath| has_src || !refers_to(path);
-        let mut sources = sources(derivation).filter_map(|path| self.parse(path));
-        if sources.any(|path| counts(&path) && self.is_directory(&path)) {
-            return true;
-        }
-        let store = self.store;
-        let read = |input: &StorePath| {
-            let text = store.derivation(input)?;
-            StorePath::parse_full(&store.store_dir(), download(&text)?).ok()
-        };
-        self.input_derivations(derivation).into_iter().any(|input| {
-            let download = self.downloads.entry(input).or_insert_with_key(read);
-            download.as_ref().is_some_and(counts)
-        })
     }
 
     /// Whether it is a file into which its build has written its own variables, as `mkShell` and its
@@ -179,18 +150,15 @@ impl<'a, S: InputStore> Classifier<'a, S> {
             })
     }
 
-    /// A NarSize of 0 stands for an output that Nix has yet to build, and which may be one.
     fn is_small_text(&self, info: &PathInfo) -> bool {
-        match info.nar_size {
-            0 => true,
-            1..=TEXT_LEN_MAX => has_only_text(&self.store.location(&info.path)).unwrap_or(false),
-            _ => false,
-        }
+        is_built_and_at_most(info, TEXT_LEN_MAX)
+            && has_only_text(&self.store.location(&info.path)).unwrap_or(false)
     }
 
-    fn is_directory(&self, path: &StorePath) -> bool {
-        let metadata = self.store.location(path).symlink_metadata();
-        metadata.is_ok_and(|metadata| metadata.is_dir())
+    fn is_empty(&self, info: &PathInfo) -> bool {
+        is_built_and_at_most(info, EMPTY_LEN_MAX)
+            && info.references.is_empty()
+            && has_no_contents(&self.store.location(&info.path)).unwrap_or(false)
     }
 
     fn input_derivations(&self, derivation: &str) -> Vec<StorePath> {
@@ -201,6 +169,19 @@ impl<'a, S: InputStore> Classifier<'a, S> {
     fn parse(&self, path: &str) -> Option<StorePath> {
         StorePath::parse_full(&self.store.store_dir(), path).ok()
     }
+}
+
+/// A NarSize of 0 stands for an output that Nix has yet to build. Its files say nothing so far.
+fn is_built_and_at_most(info: &PathInfo, nar_size_max: u64) -> bool {
+    (1..=nar_size_max).contains(&info.nar_size)
+}
+
+fn has_no_contents(path: &Path) -> io::Result<bool> {
+    let metadata = path.symlink_metadata()?;
+    if metadata.is_dir() {
+        return Ok(fs::read_dir(path)?.next().is_none());
+    }
+    Ok(metadata.is_file() && metadata.len() == 0)
 }
 
 /// A symbolic link counts as text, and is not followed.
@@ -230,6 +211,8 @@ fn is_text(bytes: &[u8]) -> bool {
 
 /// Of the NAR. Twice the size of `stdenv`'s setup script.
 const TEXT_LEN_MAX: u64 = 128 << 10;
+/// The NAR of an empty file that is executable.
+const EMPTY_LEN_MAX: u64 = 144;
 /// Linux gives a process about 2 MiB of variables.
 const SHELL_LEN_MAX: u64 = 4 << 20;
 

@@ -109,11 +109,16 @@ pub fn queue_target(queue: &Path) -> Option<QueueTarget> {
     serde_json::from_slice(&fs::read(queue.join(TARGET)).ok()?).ok()
 }
 
+/// Whether the last worker of a queue had `--packages-only`.
+pub(crate) fn is_packages_only(queue: &Path) -> bool {
+    queue_target(queue).is_some_and(|target| target.packages_only)
+}
+
 fn push_of(queue: &Path) -> Push {
     Push {
         pusher: Pusher::Queue,
         is_public: true,
-        packages_only: queue_target(queue).is_some_and(|target| target.packages_only),
+        packages_only: is_packages_only(queue),
     }
 }
 

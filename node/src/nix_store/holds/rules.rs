@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::nix_store::holds::facts::{Facts, Kind, Privacy, Push, Pusher, Quarantined};
+use crate::nix_store::holds::facts::{
+    Facts, Kind, NoPackageReason, Privacy, Push, Pusher, Quarantined,
+};
 use crate::push_queue::hold::HoldCause;
 
 #[cfg(test)]
@@ -52,11 +54,11 @@ pub enum Omission {
     Shell,
     /// In a job, it is or needs a shell that refers to the [`Kind::Tree`] at this place.
     Tree(usize),
-    /// It is generated, [`Push::packages_only`] is set, and no sent path refers to it.
-    Generated,
-    /// It is generated for a shell, and no sent path refers to it.
+    /// It is no package, [`Push::packages_only`] is set, and no sent path refers to it.
+    NoPackage,
+    /// It is no package, a shell names it, and no sent path refers to it.
     OfShell,
-    /// It is generated, and uses the private path at this place.
+    /// It is a script or a profile that uses the private path at this place.
     UsesPrivate(usize),
     /// It belongs to a private cache, and no other path needs it.
     Private,
@@ -273,37 +275,57 @@ impl Graph<'_> {
     /// For each path, why it is sent only with one that refers to it.
     fn omissions_unless_needed(&self) -> Vec<Option<Omission>> {
         let paths = self.paths;
-        let pusher = self.push.pusher;
+        let Push {
+            pusher,
+            packages_only,
+            ..
+        } = self.push;
         let shells = (0..paths.len())
             .filter(|place| paths[*place].kind == Kind::Shell || paths[*place].is_of_shell);
         let of_shells = reach(shells, |place| {
             let references = paths[place].references.iter();
-            references.filter(|next| paths[**next].kind == Kind::Generated)
+            references.filter(|next| paths[**next].stays_with_shell())
         });
         let omission = |(place, path): (usize, &Facts)| match path.kind {
             Kind::Package | Kind::Download | Kind::Shell => None,
             Kind::Source | Kind::Tree => {
                 // `watch-store` sees a source before the shell that names it.
                 let is_meant = path.is_queued && (pusher != Pusher::StoreWatcher || path.is_signed);
-                (!is_meant).then_some(Omission::Unneeded)
+                if is_meant {
+                    packages_only.then_some(Omission::NoPackage)
+                } else {
+                    Some(Omission::Unneeded)
+                }
             }
-            Kind::Generated if pusher == Pusher::Job => None,
-            Kind::Generated if self.push.packages_only => Some(Omission::Generated),
-            Kind::Generated if of_shells.contains(&place) => Some(Omission::OfShell),
-            Kind::Generated => self.private_tool_of(place).map(Omission::UsesPrivate),
+            Kind::OtherBuild(_) if pusher == Pusher::Job => None,
+            Kind::OtherBuild(_) if packages_only => {
+                // The result of a test reveals nothing, and spares others the test.
+                let is_sent = path.is_empty && !self.is_held_back(place);
+                (!is_sent).then_some(Omission::NoPackage)
+            }
+            Kind::OtherBuild(_) if of_shells.contains(&place) => Some(Omission::OfShell),
+            Kind::OtherBuild(_) => self.private_tool_of(place).map(Omission::UsesPrivate),
         };
         paths.iter().enumerate().map(omission).collect()
     }
 
-    /// The private path that a generated file uses. A profile keeps no reference to a package of which
-    /// it links nothing.
+    fn is_held_back(&self, place: usize) -> bool {
+        matches!(self.decisions[place].verdict, Verdict::HoldBack { .. })
+    }
+
+    /// The private path that a script or a profile uses. A profile keeps no reference to a package of
+    /// which it links nothing.
     fn private_tool_of(&self, place: usize) -> Option<usize> {
+        let path = &self.paths[place];
+        let prefers_local = path.kind == Kind::OtherBuild(NoPackageReason::PrefersLocal);
         match self.decisions[place].verdict {
             Verdict::HoldBack {
                 cause: HoldCause::Private,
                 needed,
                 is_input,
-            } if needed != place && (!is_input || self.paths[place].prefers_local) => Some(needed),
+            } if needed != place && (prefers_local || (path.is_small_text && !is_input)) => {
+                Some(needed)
+            }
             _ => None,
         }
     }
@@ -325,6 +347,15 @@ impl Graph<'_> {
 }
 
 impl Facts {
+    /// Whether the path is left out if only a shell names it. A remote builder cannot tell a shell's
+    /// files from its tools, and goes by their contents.
+    pub(super) fn stays_with_shell(&self) -> bool {
+        match self.kind {
+            Kind::OtherBuild(reason) => !reason.is_uncertain() || self.is_small_text,
+            Kind::Package | Kind::Source | Kind::Tree | Kind::Download | Kind::Shell => false,
+        }
+    }
+
     /// Why the path itself must not be sent.
     fn cause(&self, push: Push) -> Option<HoldCause> {
         if self.is_harmful() {

@@ -20,11 +20,12 @@ use crate::cluster::paths::sole::{SAMPLE_LEN, SoleCopies};
 use crate::nix_conf::installed::{RECORD, is_push_off};
 use crate::nix_conf::system_conf_dir;
 use crate::nix_store::holds::local_builds;
-use crate::push_queue::{QueueEntry, QueueHealth, roots};
+use crate::push_queue::{QueueEntry, QueueHealth, roots, stayed};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::hindrance::Hindrance;
 use crate::service::push::servers::Findings;
+use crate::sys::clock::unix_now;
 
 type Queued<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
 
@@ -159,6 +160,16 @@ pub(crate) fn queue(services: &Services) -> Arc<QueueHealth> {
         && !roots::has_worker(&dir)
         && is_push_off(RECORD.as_ref(), &system_conf_dir().join("nix.conf"), &dir);
     if is_left_over { Arc::default() } else { queue }
+}
+
+/// Counts the recent builds that `--packages-only` has left out, and that no push has sent since.
+pub(crate) fn count_stayed(services: &Services) -> u64 {
+    let local = &services.local;
+    let mut builds = stayed::read(&local.data.queue(), unix_now());
+    for cache in local.caches.snapshot().values() {
+        builds.retain(|build| !matches!(local.store.path(&cache.name, build), Ok(Some(_))));
+    }
+    builds.len() as u64
 }
 
 /// `None` until a worker has run.

@@ -16,12 +16,15 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::metrics::Origin;
+use crate::nix_store::holds::local_builds::is_packages_only;
+use crate::push_queue::stayed;
 use crate::resolve::OwnPaths;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::own_builds;
 use crate::service::push::servers::PATIENCE;
 use crate::source::race::sides::Sides;
+use crate::sys::clock::unix_now;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
@@ -79,6 +82,16 @@ pub(crate) async fn diagnose(
         own_store,
         ..Diagnosis::default()
     };
+    if diagnosis.served.is_none() {
+        let queue = services.local.data.queue();
+        // Only the admin may learn what was built here.
+        let is_admin = *caller == Caller::Admin;
+        diagnosis.packages_only = blocking(move || {
+            is_packages_only(&queue)
+                || (is_admin && stayed::read(&queue, unix_now()).contains(&hash))
+        })
+        .await;
+    }
     if diagnosis.served.is_none()
         && let Some((shared, cluster)) = services.shared(&cache)
     {

@@ -26,6 +26,7 @@ use crate::metrics::rss_bytes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::keyless::leaking_members;
+use crate::service::push::own_builds::count_stayed;
 use crate::service::push::servers::PATIENCE;
 use crate::service::state::probes::{BUCKET_TIMEOUT, Freshness};
 use crate::service::status::health;
@@ -88,6 +89,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         now: Some(unix_now()),
         own_builds,
         dropped_builds: stalls.dropped,
+        stayed_builds: services.blocking(|services| count_stayed(services)).await,
     };
     status.problems = health::problems(&status, &peers, &gc, unix_now());
     status

@@ -89,6 +89,12 @@ pub(super) fn text_file(name: &str, text: &str) -> String {
     )
 }
 
+/// An empty file with a fixed hash.
+pub(super) fn download(name: &str) -> String {
+    let attributes = r#"outputHashAlgo = "sha256"; outputHash = builtins.hashString "sha256" "";"#;
+    with(&derivation(name, ": > $out"), attributes)
+}
+
 pub(super) fn library() -> String {
     package("library", "/bin/date +%N > $out")
 }

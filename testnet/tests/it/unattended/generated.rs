@@ -3,7 +3,7 @@
 use super::builder::{Builder, library, package, text_file};
 use crate::workstation::derivation;
 
-/// Has an editor with a file of its own, a program without sources, three dotfiles, and `more`.
+/// Has an editor with a file of its own, a program without a `src`, three dotfiles, and `more`.
 fn build_home(builder: &Builder, more: &str) {
     builder.run("echo secret > netrc").succeeds();
     let editor = package(
@@ -23,8 +23,8 @@ fn build_home(builder: &Builder, more: &str) {
 #[test]
 fn only_packages_and_the_files_that_they_refer_to_are_sent() {
     for (before, option, expected) in [
-        (":", "--packages-only", "defaults editor program"),
-        ("rm /nix/store/*.drv", "--packages-only", "program"),
+        (":", "--packages-only", "defaults editor"),
+        ("rm /nix/store/*.drv", "--packages-only", ""),
         (
             ":",
             "",
@@ -44,7 +44,7 @@ fn only_packages_and_the_files_that_they_refer_to_are_sent() {
 #[test]
 fn a_private_tool_in_a_home_generation_is_no_failure() {
     for (option, expected) in [
-        ("--packages-only", "defaults editor program"),
+        ("--packages-only", "defaults editor"),
         ("", "defaults editor mail program prompt"),
     ] {
         let builder = Builder::new();

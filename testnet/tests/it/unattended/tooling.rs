@@ -4,14 +4,8 @@ use testnet::nginx::Nginx;
 use testnet::nix::KeyPair;
 use testnet::node::TestNode;
 
-use super::builder::{Builder, library, linked, package, text_file, with};
+use super::builder::{Builder, download, library, linked, package, text_file, with};
 use crate::workstation::derivation;
-
-/// An empty file with a fixed hash.
-fn download(name: &str) -> String {
-    let attributes = r#"outputHashAlgo = "sha256"; outputHash = builtins.hashString "sha256" "";"#;
-    with(&derivation(name, ": > $out"), attributes)
-}
 
 #[test]
 fn tooling_is_no_private_input_even_after_a_collection() {

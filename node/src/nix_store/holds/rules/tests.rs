@@ -233,14 +233,14 @@ fn a_laptop_sends_only_the_packages_of_a_shell() {
 }
 
 #[test]
-fn with_packages_only_a_generated_file_goes_only_with_a_sent_package() {
+fn with_packages_only_any_other_path_goes_only_with_a_sent_package() {
     let push = Push {
         packages_only: true,
         ..push_by(Queue)
     };
     let home = "home queued generated >rc >key >editor; rc queued generated; key source; editor";
     for (situation, expected) in [
-        (home, "home Generated, rc Generated, editor sent"),
+        (home, "home NoPackage, rc NoPackage, editor sent"),
         (
             "app queued >rc; rc queued generated >data; data tree",
             "app sent, rc sent, data sent",
@@ -252,14 +252,69 @@ fn with_packages_only_a_generated_file_goes_only_with_a_sent_package() {
         ),
         (
             "home queued generated cached >key; key source",
-            "home Generated",
+            "home NoPackage",
         ),
         ("home queued generated reserved >app; app", "home Reserved"),
-        ("tarball queued download local", "tarball sent"),
+        ("tarball queued download", "tarball sent"),
+        (
+            "image queued no-src >system; system local >editor; editor",
+            "image NoPackage, editor sent",
+        ),
+        ("app queued remote", "app NoPackage"),
+        ("src queued tree", "src NoPackage"),
+        (
+            "stub queued no-src >script; script script held",
+            "stub NoPackage",
+        ),
     ] {
         assert_eq!(outcome(push, situation), expected, "{situation}");
     }
     check(&[(Queue, home, "home sent, rc sent, key sent, editor sent")]);
+}
+
+#[test]
+fn with_packages_only_an_empty_output_is_sent_unless_it_would_be_held_back() {
+    let push = Push {
+        packages_only: true,
+        ..push_by(Queue)
+    };
+    for (situation, expected) in [
+        (
+            "test queued no-src empty +driver; driver local",
+            "test sent",
+        ),
+        ("test queued no-src empty +lib; lib held", "test NoPackage"),
+        (
+            "test queued no-src empty +lib; lib quarantined",
+            "test NoPackage",
+        ),
+        ("test queued no-src empty excluded", "test Excluded"),
+        ("check queued empty +lib; lib held", "check Private(+lib)"),
+    ] {
+        assert_eq!(outcome(push, situation), expected, "{situation}");
+    }
+}
+
+#[test]
+fn without_packages_only_any_build_is_pushed_unless_only_a_shell_names_it() {
+    check(&[
+        (Queue, "image queued no-src", "image sent"),
+        (
+            Queue,
+            "image queued no-src >lib; lib held",
+            "image Private(lib), lib Private(lib)",
+        ),
+        (
+            Queue,
+            "env queued shell >wrapper; wrapper queued no-src",
+            "env Shell, wrapper OfShell",
+        ),
+        (
+            Queue,
+            "env queued shell >rc >linter; rc queued remote text; linter queued remote",
+            "env Shell, rc OfShell, linter sent",
+        ),
+    ]);
 }
 
 #[test]
@@ -415,13 +470,19 @@ fn facts(words: &[&str], names: &[&str]) -> Facts {
             "source" => facts.kind = Kind::Source,
             "tree" => facts.kind = Kind::Tree,
             "download" => facts.kind = Kind::Download,
-            "generated" => facts.kind = Kind::Generated,
-            "script" => {
-                facts.kind = Kind::Generated;
+            "no-src" => facts.kind = Kind::OtherBuild(NoPackageReason::NoSrc),
+            "local" => facts.kind = Kind::OtherBuild(NoPackageReason::PrefersLocal),
+            "remote" => facts.kind = Kind::OtherBuild(NoPackageReason::MissingDerivation),
+            "generated" | "script" => {
+                facts.kind = Kind::OtherBuild(NoPackageReason::NoSrc);
+                facts.is_small_text = true;
+                facts.may_be_tooling = *word == "script";
+            }
+            "text" => {
+                facts.is_small_text = true;
                 facts.may_be_tooling = true;
             }
-            "text" => facts.may_be_tooling = true,
-            "local" => facts.prefers_local = true,
+            "empty" => facts.is_empty = true,
             "of-shell" => facts.is_of_shell = true,
             "fetched" => facts.is_signed = true,
             "shell" => facts.kind = Kind::Shell,

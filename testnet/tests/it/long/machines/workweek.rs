@@ -17,12 +17,13 @@ use crate::docs::{recipe, repository};
 fn main_gets_all_public_builds_of_a_team_and_nothing_else() {
     let team = Team::new();
     let mut record = Record::default();
-    let steps: [Step; 8] = [
+    let steps: [Step; 9] = [
         a_build,
         a_shell,
         edits,
         a_private_project_before_and_after_a_public_one,
         a_home_generation,
+        an_image_and_its_test,
         a_public_job,
         an_update_of_stdenv,
         a_collection,
@@ -99,6 +100,20 @@ fn a_private_project_before_and_after_a_public_one(team: &Team, record: &mut Rec
 fn a_home_generation(team: &Team, record: &mut Record) {
     record.run(&team.ben, "nix-build home");
     record.expect(team, "a home generation", &["editor"]);
+}
+
+/// The test is shared, although the system that it has tested is not.
+fn an_image_and_its_test(team: &Team, record: &mut Record) {
+    record.run(&team.anna, "nix-build app -A image");
+    record.expect(team, "an image with a ramdisk", &[]);
+    record.run(&team.anna, "nix-build app -A hostTest");
+    record.expect(team, "a machine test", &["host-test"]);
+    record.run(
+        &team.ben,
+        "echo the third version > app/main.txt; rm -f app/flake.lock",
+    );
+    record.run(&team.ben, "nix-build app -A hostTest");
+    record.expect(team, "the same test elsewhere", &[]);
 }
 
 fn a_public_job(team: &Team, record: &mut Record) {

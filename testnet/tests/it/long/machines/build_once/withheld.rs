@@ -60,7 +60,7 @@ fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
 }
 
 #[test]
-fn with_packages_only_a_generated_file_is_neither_awaited_nor_shared() {
+fn with_packages_only_a_build_without_src_is_neither_awaited_nor_shared() {
     let mut lab = Lab::new();
     let options = "--push main --packages-only --share-store --share-builds --exclude editor";
     let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], options);
@@ -76,8 +76,12 @@ fn with_packages_only_a_generated_file_is_neither_awaited_nor_shared() {
     let dotfile = build(&derivation("dotfile", "echo secret > $out"));
     let shell = build(&derivation("shell", "export > $out"));
     let defaults = derivation("defaults", "echo > $out");
-    let script = format!("echo ${{{defaults}}} | /bin/cat /bin/true - > $out");
-    await_path(&ben, &build(&derivation("editor", &script)));
+    anna.root_ok("mkdir /srv/tree");
+    let editor = derivation("editor", &format!("echo ${{{defaults}}} > $out"));
+    await_path(
+        &ben,
+        &build(&editor.replacen("{ ", "{ src = /srv/tree; ", 1)),
+    );
     await_path(&ben, &build(&defaults));
     let is_served = |path: &str| {
         let hash = &path["/nix/store/".len()..][..32];
@@ -89,13 +93,19 @@ fn with_packages_only_a_generated_file_is_neither_awaited_nor_shared() {
     let again = anna.root_ok("attic-node install --no-push; attic-node install --push main");
     assert!(!again.stderr.contains("become readable"));
     assert!(!is_served(&dotfile) && !is_served(&shell));
-    anna.root(&format!("attic-node doctor {dotfile}"))
-        .prints("--packages-only leaves out");
+    anna.user(&format!("attic-node doctor {dotfile}"))
+        .succeeds()
+        .prints("its derivation has no `src`")
+        .prints(&format!("attic-node push main {dotfile}"));
     let listed = printed(anna.root("attic-node share on --dry-run"));
     assert!(
         listed.contains("-defaults") && !listed.contains(&dotfile),
         "{listed}"
     );
+    until("the count of shared paths to be that of the list", || {
+        let status = anna.root_ok("attic-node share status --json").json();
+        status["paths"] == listed.lines().count()
+    });
 
     anna.root_ok("attic-node install --push main --packages-only=false")
         .prints("become readable");

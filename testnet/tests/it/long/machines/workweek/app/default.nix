@@ -9,7 +9,7 @@ with import distribution { inherit system release; };
 rec {
   parser = mkDerivation {
     name = "parser";
-    src = ./tools;
+    src = applyPatch "parser-patched" ./tools "a patch";
     outputs = [
       "out"
       "dev"
@@ -63,4 +63,14 @@ rec {
     app
     parser.man
   ];
+
+  ramdisk = mkRamdisk "ramdisk" [ (writeText "host-key" "secret") ];
+
+  # The working tree has the ignored `.env`.
+  image = mkImage "image" (buildEnv "image-contents" [
+    host
+    ramdisk
+  ]) ./.;
+
+  hostTest = machineTest "host-test" host;
 }

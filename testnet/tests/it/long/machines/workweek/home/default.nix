@@ -4,6 +4,7 @@ mkHome
   [
     (writeText "mail-accounts" "password = secret")
     (runCommand "prompt" "echo secret > $out")
+    (compileSettings "editor-settings" "token = secret")
     ./netrc
   ]
   [

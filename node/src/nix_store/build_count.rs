@@ -1,0 +1,73 @@
+//! Counts the local builds that members can really get. Blocking.
+//!
+//! The inventory has all local builds, and each is judged only when a member asks for it. To judge all
+//! takes seconds, so the count keeps its results, and takes a little time after each refresh.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use attic_store::StorePathHash;
+
+use crate::caches::Caches;
+use crate::nix_store::NixStore;
+use crate::nix_store::holds::local_builds::is_packages_only;
+use crate::nix_store::shared_builds::InputsVersion;
+
+#[derive(Default)]
+pub(super) struct BuildCount {
+    /// The circumstances of the results, with `--packages-only`.
+    version: Option<(InputsVersion, bool)>,
+    is_offered: BTreeMap<StorePathHash, bool>,
+    unjudged: BTreeSet<StorePathHash>,
+}
+
+impl BuildCount {
+    /// Takes the builds of a new inventory. A deleted one may have been the referrer or the `src` of
+    /// another, so all are judged again then.
+    pub(super) fn set_builds(&mut self, builds: &BTreeSet<StorePathHash>) {
+        if self.is_offered.keys().any(|build| !builds.contains(build)) {
+            self.is_offered.clear();
+        }
+        self.unjudged = builds.clone();
+        self.unjudged
+            .retain(|build| !self.is_offered.contains_key(build));
+    }
+}
+
+impl NixStore {
+    /// Judges some more builds. The others do not count yet.
+    pub(super) fn count_offered_builds(&self, count: &mut BuildCount, caches: &Caches) {
+        if let Some(cache) = self.builds_cache(caches)
+            && let Some(id) = cache.settings.shared_as
+        {
+            let inputs = InputsVersion::of(&self.privacy.now(), id);
+            let version = Some((inputs, is_packages_only(&self.builds.queue)));
+            if count.version != version {
+                count.version = version;
+                let judged = std::mem::take(&mut count.is_offered);
+                count.unjudged.extend(judged.into_keys());
+            }
+            let _search = self.catalog.search();
+            let started = Instant::now();
+            while started.elapsed() < STEP_MAX
+                && let Some(build) = count.unjudged.pop_first()
+            {
+                let info = self.offered(caches, &cache, &build);
+                count.is_offered.insert(build, info.is_some());
+                // A withheld build is offered as soon as an offered one refers to it.
+                for reference in info.iter().flat_map(|info| &info.references) {
+                    if count.is_offered.get(reference.hash()) == Some(&false) {
+                        count.unjudged.insert(*reference.hash());
+                    }
+                }
+            }
+        }
+        let offered = count.is_offered.values().filter(|offered| **offered);
+        self.offered_builds
+            .store(offered.count() as u64, Ordering::Relaxed);
+    }
+}
+
+/// A new build has to wait this long at most for the next inventory.
+const STEP_MAX: Duration = Duration::from_millis(100);

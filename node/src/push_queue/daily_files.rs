@@ -1,0 +1,31 @@
+//! A directory with a file for each of the last seven days, named by the days since 1970. Blocking.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// Opens today's file for appending, so that writers need no lock.
+pub(super) fn open_todays(dir: &Path, now: u64) -> io::Result<File> {
+    fs::create_dir_all(dir)?;
+    let file = dir.join((now / DAY).to_string());
+    File::options().create(true).append(true).open(file)
+}
+
+/// Lists the files of the last seven days, and deletes the older ones.
+pub(super) fn recent(dir: &Path, now: u64) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for file in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let Ok(day) = file.file_name().to_string_lossy().parse::<u64>() else {
+            continue;
+        };
+        if day.abs_diff(now / DAY) > DAYS_KEPT {
+            let _ = fs::remove_file(file.path());
+        } else {
+            files.push(file.path());
+        }
+    }
+    files
+}
+
+pub(super) const DAY: u64 = 86_400;
+pub(super) const DAYS_KEPT: u64 = 7;

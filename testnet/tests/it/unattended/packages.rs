@@ -1,0 +1,228 @@
+//! With `--packages-only`, the derivation decides whether a build leaves the machine.
+
+use std::fs;
+
+use super::builder::{Builder, download, library, package, text_file, with};
+use crate::docs::repository;
+use crate::workstation::derivation;
+
+const FLUSH: &str = "attic-node queue flush main --packages-only";
+const LOCAL: &str = "preferLocalBuild = true;";
+
+/// Has the tree `code`, with a file and a subfolder.
+fn with_tree() -> Builder {
+    let builder = Builder::new();
+    builder
+        .run("mkdir -p code/sub; echo a > code/main.c")
+        .succeeds();
+    builder
+}
+
+/// A build whose output is no text.
+fn compiled(name: &str, attributes: &str) -> String {
+    let script = "/bin/head -c 64 /bin/true > $out";
+    with(&derivation(name, script), attributes)
+}
+
+/// A build whose output is a directory with one file.
+fn folder(name: &str, text: &str, attributes: &str) -> String {
+    let script = format!("/bin/mkdir $out; echo {text} > $out/file");
+    with(&derivation(name, &script), attributes)
+}
+
+/// Builds one output for each row, and returns the names of those that are then in `main`.
+fn pushed_of(builder: &Builder, rows: &[(&str, String)]) -> Vec<String> {
+    let builds: Vec<String> = rows
+        .iter()
+        .map(|(name, attributes)| format!("({})", compiled(name, attributes)))
+        .collect();
+    builder.build(&format!("[ {} ]", builds.join(" ")));
+    builder.run(FLUSH).succeeds();
+    let mut names = builder.names_in_main();
+    names.retain(|name| rows.iter().any(|(row, _)| row == name));
+    names
+}
+
+#[test]
+fn a_build_from_source_code_is_sent() {
+    let archive = download("code.tar");
+    let patched = folder("patched", "a", &format!("src = ./code; {LOCAL}"));
+    let rows = [
+        ("download", format!("src = {archive};")),
+        ("patched-code", format!("src = {patched};")),
+        ("several", format!("srcs = [ ./code ({archive}) ];")),
+        (
+            "stub-of-tree",
+            format!("src = {};", folder("stub", "a", "tree = ./code;")),
+        ),
+        ("subfolder", r#"src = "${./code}/sub";"#.to_owned()),
+        ("tree", "src = ./code;".to_owned()),
+        (
+            "unpacked-archive",
+            format!(
+                "src = {};",
+                folder("unpacked", "a", &format!("archive = {archive};"))
+            ),
+        ),
+    ];
+    let names: Vec<&str> = rows.iter().map(|(name, _)| *name).collect();
+    assert_eq!(pushed_of(&with_tree(), &rows), names);
+}
+
+#[test]
+fn any_other_build_stays_whatever_its_output_is() {
+    let dotfile = text_file("dotfile", "secret");
+    let src = |build: String| format!("src = {build};");
+    let rows = [
+        ("no-src", String::new()),
+        ("reads-tree", "folder = ./code;".to_owned()),
+        ("local", format!("src = ./code; {LOCAL}")),
+        (
+            "no-substitutes",
+            "src = ./code; allowSubstitutes = false;".to_owned(),
+        ),
+        ("local-file", "src = ./code/main.c;".to_owned()),
+        ("file-in-tree", r#"src = "${./code}/main.c";"#.to_owned()),
+        ("settings", src(dotfile.clone())),
+        ("mixed", format!("srcs = [ ./code ({dotfile}) ];")),
+        ("settings-folder", src(folder("rc", "secret", LOCAL))),
+        ("themed", src(folder("rc", "secret ${./code}", LOCAL))),
+        ("template", src(compiled("filled", "folder = ./code;"))),
+        ("wrapper", src(folder("program", "a", "src = ./code;"))),
+        (
+            "json",
+            "text = builtins.toJSON { src = ./code; };".to_owned(),
+        ),
+    ];
+    assert_eq!(pushed_of(&with_tree(), &rows), [""; 0]);
+}
+
+#[test]
+fn all_outputs_of_a_package_with_structured_attributes_are_sent() {
+    let builder = with_tree();
+    let script = r". ./.attrs.sh; echo a > \${outputs[out]}; echo b > \${outputs[dev]}";
+    let library = derivation("library", script).replace("/bin/sh", "/bin/bash");
+    let attributes = r#"__structuredAttrs = true; outputs = [ "out" "dev" ]; src = ./code;"#;
+    builder.build(&with(&library, attributes));
+    builder.run(FLUSH).succeeds();
+    assert_eq!(builder.names_in_main(), ["library", "library-dev"]);
+}
+
+#[test]
+fn a_build_stays_once_its_built_src_is_collected() {
+    let builder = with_tree();
+    let patched = folder("patched", "a", &format!("src = ./code; {LOCAL}"));
+    builder.build(&compiled("app", &format!("src = {patched};")));
+    let src = builder.path_of(&patched);
+    builder
+        .run(&format!(
+            "rm -f $ATTIC_NODE_DATA_DIR/queue/roots/*-patched; nix-store --delete --ignore-liveness {src}; {FLUSH}"
+        ))
+        .succeeds()
+        .prints("its `src` is not in this Nix store");
+    assert_eq!(builder.names_in_main(), [""; 0]);
+}
+
+#[test]
+fn an_empty_result_is_sent_without_its_log_unless_an_input_is_private() {
+    let builder = Builder::new();
+    builder.push("team", &builder.build(&library()));
+    let private = format!("library = {};", library());
+    let builds = [
+        derivation("directory", "echo secret; /bin/mkdir $out"),
+        derivation("file", "echo secret; : > $out"),
+        derivation("link", "/bin/ln -s secret $out"),
+        derivation("named", "/bin/mkdir $out; : > $out/secret"),
+        with(&derivation("private", "/bin/mkdir $out"), &private),
+        package("package", "echo compiling; echo > $out"),
+    ];
+    let paths = builds.map(|build| builder.build(&build));
+    builder.run(FLUSH).succeeds();
+    assert_eq!(builder.names_in_main(), ["directory", "file", "package"]);
+    builder.flush().succeeds().prints("Nothing is queued");
+    let has_log = |path: &str| {
+        let url = builder.node.url("main");
+        let script =
+            format!("curl -fs {url}/log/$(basename $(nix-store --query --deriver {path}))");
+        builder.run(&script).status.success()
+    };
+    assert!(has_log(&paths[5]));
+    assert!(!has_log(&paths[0]) && !has_log(&paths[1]));
+}
+
+#[test]
+fn status_counts_and_doctor_explains_a_build_until_it_is_pushed() {
+    let builder = Builder::new();
+    builder.run("attic-node use main").succeeds();
+    let defaults = text_file("defaults", "a");
+    builder.build(&defaults);
+    let dotfile = builder.build(&text_file("dotfile", "secret"));
+    builder.run(FLUSH).succeeds();
+    assert_eq!(builder.node.status().stayed_builds, 2);
+
+    builder.build(&package("editor", &format!("echo ${{{defaults}}} > $out")));
+    builder.run(FLUSH).succeeds();
+    builder
+        .run("attic-node status")
+        .succeeds()
+        .prints("This node is healthy")
+        .prints("1 build in the last week");
+
+    let explained = builder.run(&format!("attic-node doctor {dotfile}"));
+    let explained = explained.succeeds().prints("`preferLocalBuild`").stdout;
+    let (_, advice) = explained.split_once("run `").unwrap();
+    builder.run(advice.split('`').next().unwrap()).succeeds();
+    assert!(builder.is_public(&dotfile));
+    assert_eq!(builder.node.status().stayed_builds, 0);
+}
+
+#[test]
+fn the_upgrade_steps_find_published_builds_that_are_no_packages() {
+    let builder = with_tree();
+    builder.node.run_ok(&["cluster", "init"]);
+    let settings = format!("src = {};", text_file("dotfile", "secret"));
+    let initrd = builder.build(&compiled("initrd", ""));
+    builder.build(&compiled("settings", &settings));
+    builder.build(&compiled("app", "src = ./code;"));
+    builder.build(&download("code.tar"));
+    builder.flush().succeeds();
+    builder
+        .run(&format!("rm $(nix-store --query --deriver {initrd})"))
+        .succeeds();
+    let page = fs::read_to_string(repository("docs/operations/upgrade.md")).unwrap();
+    let (_, script) = page.split_once("```sh").unwrap();
+    let (script, _) = script.split_once("```").unwrap();
+    let found = builder.run(script).succeeds().into_lines().join(" ");
+    builder
+        .run(&format!("attic-node rm main {found}"))
+        .succeeds();
+    assert_eq!(builder.names_in_main(), ["app", "code.tar"]);
+}
+
+#[test]
+fn a_remote_build_is_pushed_by_the_machine_that_asked_for_it() {
+    let laptop = with_tree();
+    let remote = Builder::new();
+    let home = remote.station.file("").display().to_string();
+    let data = remote.node.data_dir().display();
+    // For the host `localhost`, Nix runs this program without ssh.
+    let serve = format!(
+        "#!/bin/sh\nexec env -i PATH=\"$PATH\" HOME={home} NIX_CONF_DIR={home}/etc ATTIC_NODE_DATA_DIR={data} \
+         unshare --mount sh -c 'mount --bind {home}/nix /nix; exec nix-store \"$@\"' - \"$@\"\n"
+    );
+    fs::write(laptop.station.file("serve"), serve).unwrap();
+    let patched = folder("patched", "a", "tree = ./code;");
+    let app = compiled("app", &format!("src = {patched};"));
+    laptop
+        .run(&format!(
+            "chmod +x serve; nix-build --max-jobs 0 --builders ssh://localhost?remote-program=$PWD/serve -E '{app}'"
+        ))
+        .succeeds();
+    remote
+        .run(FLUSH)
+        .succeeds()
+        .prints("its derivation is not in this Nix store");
+    assert_eq!(remote.names_in_main(), [""; 0]);
+    laptop.run(FLUSH).succeeds();
+    assert_eq!(laptop.names_in_main(), ["app"]);
+}
