@@ -10,8 +10,8 @@
 //!    client waits for that.
 //!
 //! A *pass-through* does without the spool and the third step: its blocks stay in memory until its
-//! one reader has taken them. It serves NARs for which there is no room, and large ones that are
-//! not kept.
+//! one reader has taken them. It serves NARs for which there is no room, and large ones from
+//! members that are not kept.
 //!
 //! The node of a CI job [keeps only on request](Downloads::set_of_job). It uses the spool like
 //! any other, which is faster than a pass-through, and skips the third step.
@@ -134,7 +134,10 @@ impl Downloads {
         nar: Arc<dyn RemoteNar>,
     ) -> Result<Handle, DownloadError> {
         let spec = nar.spec();
-        let needs_spool = spec.keep_as.is_some() || spec.holdback == Holdback::Everything;
+        // An upstream's file cannot be resumed, so a client that asks again has to join its download.
+        let needs_spool = spec.keep_as.is_some()
+            || spec.holdback == Holdback::Everything
+            || spec.key.origin == Origin::Upstream;
         if needs_spool && self.has_room(&spec).await {
             self.start_spooled(nar, Purpose::Client)
         } else {

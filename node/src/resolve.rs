@@ -1,7 +1,7 @@
 //! Decides which [`Source`] supplies a path that this node lacks: for a narinfo, a NAR or a repair.
 //!
 //! The order is in [`Resolver::sources`]. A narinfo is looked up in several sources at once, as Nix
-//! waits for every miss. A NAR is tried in one after the other. A path that members have
+//! waits for every miss. A NAR is tried in one after the other. A path that the cluster has
 //! may [`race`](crate::source::race) against the cache that has signed it.
 //!
 //! A busy node lets a client wait for its turn, and then answers [`ResolvedNar::Busy`]. It never
@@ -451,8 +451,7 @@ async fn read_race<T>(
 ) -> Option<ResolvedNar<T>> {
     let mut reader = Box::new(RaceReader::new(race, range));
     match timeout_at(wait_until, reader.start()).await {
-        Ok(Ok(true)) => Some(ResolvedNar::Remote(selected, Some(NarReader::Race(reader)))),
-        Ok(Ok(false)) => read(nar, reader.into_members()?, selected).await,
+        Ok(Ok(())) => Some(ResolvedNar::Remote(selected, Some(NarReader::Race(reader)))),
         Ok(Err(error)) => {
             log_unavailable(nar, &error);
             None

@@ -9,8 +9,8 @@
 //!   replication.
 //! - A peer that queries an object is fetching it, and receives the list of other fetchers so that
 //!   they can exchange chunks. The list goes only to authorised peers that query that object.
-//! - Data read but not yet sent to a peer is bounded by [`UNSENT_MAX`]. Unconsumed data is bounded
-//!   by the peer's credit.
+//! - Data read but not yet sent to a peer is bounded by [`UNSENT_MAX`], and by a second allowance for
+//!   reads from a bucket. Unconsumed data is bounded by the peer's credit.
 //!
 //! Times are durations since any fixed moment.
 
@@ -122,6 +122,7 @@ struct ReadUnderWay {
     req: RequestNumber,
     chunk: u32,
     len: u64,
+    is_remote: bool,
 }
 
 impl Provider {
@@ -357,6 +358,7 @@ impl Provider {
             req,
             object: lookup.object,
             layout: copy.layout,
+            is_remote: copy.is_remote,
             priority: Priority::Client,
             expires: now + WAIT_MAX,
             manifest: Bytes::new(),
@@ -402,6 +404,9 @@ impl Provider {
         let req = read.req;
         let chunk = read.chunk;
         let requester = self.requester(peer);
+        if read.is_remote {
+            requester.remote_read_done(read.len);
+        }
         let Some(last) = requester.read_done(req) else {
             return requester.refund(read.len);
         };
@@ -494,6 +499,7 @@ impl Provider {
                     object,
                     chunk,
                     base,
+                    is_remote,
                 } => {
                     let task = self.new_task();
                     let read = ReadUnderWay {
@@ -501,6 +507,7 @@ impl Provider {
                         req,
                         chunk,
                         len,
+                        is_remote,
                     };
                     self.reads.insert(task, read);
                     let offer = base.map(|(base, region)| DeltaOffer { peer, base, region });

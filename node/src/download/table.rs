@@ -134,7 +134,8 @@ impl Table {
         if verified.is_ok() {
             stats.completed += 1;
         } else {
-            stats.failed += 1;
+            // The loser of a race is cancelled, which says nothing about its source.
+            stats.failed += u64::from(!matches!(verified, Err(DownloadError::Cancelled)));
             self.remove(download);
         }
     }

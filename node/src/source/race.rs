@@ -1,4 +1,4 @@
-//! A path that members have may also come from its *signer*: the upstream or the
+//! A path that members or the bucket have may also come from its *signer*: the upstream or the
 //! [public cache](crate::source::public_caches) that has signed it. Whichever is faster delivers.
 //!
 //! [`choice`] measures both sides and decides. A [`Race`](running::Race) follows that with an ordinary
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::fetch::Tier;
+use attic_p2p::ids::CacheId;
 use attic_store::{NarHash, PathInfo, PublicKey, StorePathHash};
 use parking_lot::Mutex;
 use url::Url;
@@ -71,7 +72,7 @@ impl Signers {
         cache: &Arc<Cache>,
         path: &RemotePath,
     ) -> Option<Sides> {
-        if !is_at_members(path) {
+        if !is_in_cluster(path) {
             return None;
         }
         if self.is_of_upstream(cache, &path.info) {
@@ -90,7 +91,7 @@ impl Signers {
         cache: &Arc<Cache>,
         path: &RemotePath,
     ) -> Option<Sides> {
-        if !is_at_members(path) || !self.is_of_upstream(cache, &path.info) {
+        if !is_in_cluster(path) || !self.is_of_upstream(cache, &path.info) {
             return None;
         }
         if path.nar.spec().file.is_some() && self.nearest(path).is_local() {
@@ -121,6 +122,7 @@ impl Signers {
         Some(Sides {
             finder: Arc::clone(&self.finder),
             members: Arc::clone(&path.nar),
+            is_in_bucket: path.origin == Origin::S3,
             signer,
             cache: Arc::clone(cache),
             path: *path.info.path.hash(),
@@ -135,8 +137,11 @@ impl Signers {
         })
     }
 
-    /// An absent holder counts as paused.
+    /// An absent holder counts as paused. The bucket is far, also if a neighbour reads it for this node.
     fn nearest(&self, path: &RemotePath) -> Tier {
+        if path.origin == Origin::S3 {
+            return Tier::Origin;
+        }
         let tiers = self.finder.context.source_tiers(&path.nar.members());
         tiers
             .into_iter()
@@ -151,7 +156,7 @@ impl Signers {
 
     /// A client on this machine has got the narinfo of a path.
     pub(crate) fn narinfo_served(&self, cache: &Cache, path: &RemotePath) {
-        if !is_at_members(path) {
+        if !is_in_cluster(path) {
             return;
         }
         let keys = self.public_caches.keys_of(&path.info);
@@ -188,6 +193,9 @@ impl Signers {
             }
         };
         let signer = self.public_caches.with_key(cache, keys).await?;
+        if self.is_hash_barred(cache, hash).await {
+            return None;
+        }
         let path = signer
             .build(cache, hash, &query.nar, Delegation::Forbidden)
             .await?;
@@ -195,6 +203,15 @@ impl Signers {
             return None;
         }
         Some(path)
+    }
+
+    /// Like `is_barred`, as far as the hash tells. It keeps a request from naming the path.
+    async fn is_hash_barred(&self, cache: &Cache, hash: StorePathHash) -> bool {
+        let Some(id) = cache.settings.shared_as else {
+            return true;
+        };
+        let finder = Arc::clone(&self.finder);
+        blocking(move || is_withdrawn(&finder, id, &hash)).await
     }
 
     /// Whether the path is removed, quarantined or private. Its signer knows nothing of that.
@@ -205,17 +222,20 @@ impl Signers {
         let finder = Arc::clone(&self.finder);
         let info = info.clone();
         blocking(move || {
-            let context = &finder.context;
-            finder.is_hidden(id, info.path.hash())
-                || is_barred_from_stores(&context.view, id, info.path.hash())
-                || context.local.privacy.now().of_path(&info).excludes(id)
+            is_withdrawn(&finder, id, info.path.hash())
+                || finder.context.local.privacy.now().of_path(&info).excludes(id)
         })
         .await
     }
 }
 
-fn is_at_members(path: &RemotePath) -> bool {
-    matches!(path.origin, Origin::Peer | Origin::NixStore)
+/// Whether the path is removed or quarantined. Blocks.
+fn is_withdrawn(finder: &Finder, cache: CacheId, hash: &StorePathHash) -> bool {
+    finder.is_hidden(cache, hash) || is_barred_from_stores(&finder.context.view, cache, hash)
+}
+
+fn is_in_cluster(path: &RemotePath) -> bool {
+    matches!(path.origin, Origin::Peer | Origin::NixStore | Origin::S3)
 }
 
 /// Nix's `narinfo-cache-positive-ttl`.

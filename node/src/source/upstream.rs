@@ -140,6 +140,9 @@ impl Upstreams {
         let mut lookups = Lookups::new(&local.config, [(config, UpstreamMetrics::default())]);
         // No narinfo waits for these lookups, so a slow answer is no reason for a pause.
         lookups.deadline = PUBLIC_TIMEOUT;
+        for upstream in &mut lookups.upstreams {
+            upstream.delays_lookups = false;
+        }
         lookups.closing = self.lookups.closing.clone();
         let lookups = Arc::new(lookups);
         Upstreams {
@@ -163,6 +166,12 @@ impl Upstreams {
             return None;
         }
         Some(&self.lookups.upstreams.first()?.root)
+    }
+
+    /// Whether the last request to one of the upstreams has failed, so that a miss proves nothing.
+    pub(super) fn is_failing(&self) -> bool {
+        let mut upstreams = self.lookups.upstreams.iter();
+        upstreams.any(|upstream| upstream.health().is_failing())
     }
 
     /// Why the last request to a public cache has failed, if it has.

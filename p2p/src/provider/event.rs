@@ -21,6 +21,8 @@ pub struct LocalCopy {
     pub have: Have,
     /// The encoded manifest.
     pub manifest: Bytes,
+    /// Whether its chunks are read over the network, from a bucket. Such reads take long, and may hang.
+    pub is_remote: bool,
 }
 
 /// A peer's offer to take one chunk as a delta.

@@ -19,8 +19,10 @@ pub(super) struct Requester {
     pub(super) responses: VecDeque<Response>,
     /// Requests whose object is being looked up.
     pub(super) looked_up: usize,
-    /// Bytes read or being read, and not yet sent.
+    /// Bytes that are read, or being read from the disk, and not yet sent.
     pub(super) unsent: u64,
+    /// Bytes being read from a bucket. They count apart, so that they delay no read from the disk.
+    reading_remote: u64,
     /// Bytes sent since the peer got its slot.
     pub(super) sent_in_turn: u64,
     pub(super) turn_began: Duration,
@@ -46,6 +48,8 @@ pub(super) struct Response {
     pub(super) req: RequestNumber,
     pub(super) object: Object,
     pub(super) layout: Arc<Layout>,
+    /// See [`LocalCopy::is_remote`](super::LocalCopy::is_remote).
+    pub(super) is_remote: bool,
     pub(super) priority: Priority,
     pub(super) expires: Duration,
     pub(super) manifest: Bytes,
@@ -66,6 +70,7 @@ pub(super) enum Piece {
         object: Object,
         chunk: u32,
         base: Option<(BaseName, Region)>,
+        is_remote: bool,
     },
 }
 
@@ -75,6 +80,7 @@ impl Default for Requester {
             responses: VecDeque::new(),
             looked_up: 0,
             unsent: 0,
+            reading_remote: 0,
             sent_in_turn: 0,
             turn_began: Duration::ZERO,
             credit: CREDIT_WINDOW.into(),
@@ -114,12 +120,19 @@ impl Requester {
             return None;
         }
         let ready = |response: &Response| {
-            response.priority == priority && response.expires > now && response.has_more()
+            response.priority == priority
+                && response.expires > now
+                && response.has_more()
+                && (!response.is_remote || self.reading_remote < READING_REMOTE_MAX)
         };
         let at = self.responses.iter().position(ready)?;
         let response = &mut self.responses[at];
         let (piece, len) = response.next(self.credit)?;
-        self.unsent += len;
+        if let Piece::Chunk { is_remote: true, .. } = piece {
+            self.reading_remote += len;
+        } else {
+            self.unsent += len;
+        }
         if let Piece::Chunk { .. } = piece {
             self.credit -= len;
         }
@@ -127,6 +140,12 @@ impl Requester {
             self.responses.remove(at);
         }
         Some((piece, len))
+    }
+
+    /// A read from a bucket has ended, and its bytes count like all others from now on.
+    pub(super) fn remote_read_done(&mut self, len: u64) {
+        self.reading_remote -= len;
+        self.unsent += len;
     }
 
     /// Records a finished read. Returns whether it was the request's last, or `None` if the request
@@ -191,6 +210,7 @@ impl Response {
             object: self.object,
             chunk,
             base: self.next_region(),
+            is_remote: self.is_remote,
         };
         Some((piece, len))
     }
@@ -203,5 +223,7 @@ impl Response {
 
 /// Maximum bytes read but not yet sent to one peer. May be exceeded by one chunk.
 pub const UNSENT_MAX: u64 = 512 << 10;
+/// The same for reads from a bucket, which come on top. Enough for 100 MB/s from 40 ms away.
+pub(super) const READING_REMOTE_MAX: u64 = 4 << 20;
 /// Longest piece of a manifest that is sent at a time.
 pub(super) const PART_LEN: usize = MANIFEST_PART_LEN_MAX / 4;

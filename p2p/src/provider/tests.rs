@@ -3,7 +3,7 @@ use std::sync::Arc;
 use attic_store::NarHash;
 use attic_store::delta::Region;
 
-use super::requester::PART_LEN;
+use super::requester::{PART_LEN, READING_REMOTE_MAX};
 use super::*;
 use crate::ids::ManifestId;
 use crate::wire::BaseName;
@@ -73,6 +73,7 @@ impl AutoProvider {
                 match action {
                     Action::LookUp { task, .. } => {
                         let copy = LocalCopy {
+is_remote: false,
                             layout: self.layout.clone(),
                             have: Have::Partial(SectionSet::empty(self.layout.sections())),
                             manifest: Bytes::from(vec![7; 600_000]),
@@ -158,6 +159,35 @@ fn unsent_bytes_are_bounded() {
     let bytes = u64::from(CHUNK_LEN);
     served.feed(Event::Sent { peer, bytes });
     assert_eq!(served.data(1).len(), bound + 1);
+}
+
+#[test]
+fn reads_from_a_bucket_run_ahead_and_delay_no_read_from_the_disk() {
+    let mut served = AutoProvider::new(100);
+    let get = Frame::Get {
+        req: 1,
+        object: object(),
+        ranges: vec![ChunkRange { first: 0, count: 100 }],
+        priority: Priority::Client,
+        deadline: WAIT_MAX,
+        base: None,
+    };
+    let peer = node(1);
+    let actions = served.provider.handle(served.now, Event::Frame { peer, frame: get });
+    let [Action::LookUp { task, .. }] = actions[..] else {
+        panic!("{actions:?}");
+    };
+    let copy = LocalCopy {
+        layout: Arc::clone(&served.layout),
+        have: Have::Complete,
+        manifest: Bytes::new(),
+        is_remote: true,
+    };
+    let hanging = served.provider.handle(served.now, Event::Found { task, copy });
+    assert_eq!(hanging.len() as u64, READING_REMOTE_MAX.div_ceil(CHUNK_LEN.into()));
+
+    served.request(1, 2, 0, 20, Priority::Client);
+    assert_eq!(served.data(1).len(), 20);
 }
 
 #[test]
@@ -317,6 +347,7 @@ impl ManualProvider {
     /// Completes a lookup and returns the sent frames.
     fn find(&mut self, task: TaskId, have: Have) -> Vec<Frame> {
         let copy = LocalCopy {
+is_remote: false,
             layout: Arc::new(Layout::new(vec![CHUNK_LEN; 3]).unwrap()),
             have,
             manifest: Bytes::from_static(b"m"),

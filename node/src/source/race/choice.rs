@@ -3,6 +3,7 @@
 //! One side is the *leader* and fetches all NARs, at first the members. Once clients have waited for
 //! a moment, both sides fetch in a short *trial*, and the one that yields more NAR bytes leads.
 //! Rates are compared only within a trial, where both sides have the same NARs and the same line.
+//! A side that fails or is silent is *absent*, and not slow: the trial stays open until it is back.
 //!
 //! Near members may be slow only because a *crowd* of neighbours shares them. That crowd would share
 //! the line to the signer too. So its nodes take turns with their trials, and the signer counts with
@@ -27,7 +28,10 @@ pub(super) struct Situation {
     pub(super) standing: Standing,
     /// Whether all holders are paused or away.
     pub(super) spares_members: bool,
+    /// Whether a side has failed, and has sent nothing since.
     pub(super) has_failed: PerSide<bool>,
+    /// Whether such a side may be tried again now.
+    pub(super) may_retry: PerSide<bool>,
     /// The bytes that a side still lacks, if it is fetching the NAR.
     pub(super) left: PerSide<Option<u64>>,
 }
@@ -50,8 +54,11 @@ pub(super) fn should_fetch(side: Side, situation: &Situation) -> bool {
         ..
     } = situation;
     let other = side.other();
-    if has_failed[side] || has_failed[other] {
+    if has_failed[other] {
         return !has_failed[side];
+    }
+    if has_failed[side] && !situation.may_retry[side] {
+        return false;
     }
     if situation.spares_members {
         return side == Side::Signer;
@@ -84,6 +91,8 @@ pub(super) struct Sample {
     /// The members' bytes, as they were transferred.
     pub(super) wire_bytes: u64,
     pub(super) is_awaited: bool,
+    /// Whether one of the sides was absent for this NAR.
+    pub(super) lacks_side: bool,
 }
 
 /// Measures one signer against the members at one distance.
@@ -154,6 +163,9 @@ impl Meter {
             *self = Meter::new(self.distance, sample.until);
         }
         self.sampled_at = sample.until;
+        if self.standing.is_in_trial && sample.lacks_side {
+            return;
+        }
         let mut time = Duration::ZERO;
         if sample.is_awaited || self.standing.is_in_trial {
             time = sample
@@ -221,7 +233,9 @@ impl Meter {
                 self.total.nar_bytes[Side::Members] > DELTA_YIELD * self.total.wire_bytes;
             return !deltas_pay || self.total.time >= PATIENCE_WITH_DELTAS;
         };
-        2.0 * rate <= rates[leader.other()] || self.total.time >= trial_time * TRIALS_APART
+        // The members may have finished each small NAR before the signer was seen to be absent.
+        let missed_trial = rates[Side::Signer] == 0.0 && self.total.time >= MISSED_TRIAL_AGAIN;
+        missed_trial || 2.0 * rate <= rates[leader.other()] || self.total.time >= trial_time * TRIALS_APART
     }
 
     fn advance_trial(&mut self) {
@@ -337,6 +351,7 @@ const WARM_UP_MAX: Duration = Duration::from_secs(1);
 const WINDOW_MAX: Duration = Duration::from_secs(5);
 /// While the leader keeps its pace, trials take this fraction of the clients' waiting.
 const TRIALS_APART: u32 = 30;
+const MISSED_TRIAL_AGAIN: Duration = Duration::from_secs(2);
 /// The first trial needs a count that is younger than its patience.
 const COUNT_EVERY: Duration = Duration::from_millis(200);
 /// The wait for each node that is ahead in a crowd. Its trial takes about a tenth of this.

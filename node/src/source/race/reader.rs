@@ -1,18 +1,24 @@
 //! Reads a range of a plain NAR from whichever side of a race has the next bytes first.
+//!
+//! A side that takes over begins at the first byte, and may need minutes to catch up. Nix gives a
+//! silent download up, so the reader keeps some bytes in reserve, and sends a few each second.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::OptionFuture;
+use tokio::time::timeout;
 
 use crate::download::error::DownloadError;
 use crate::download::reader::Reader;
 use crate::download::spec::NarEncoding;
 use crate::metrics::Origin;
 use crate::source::race::choice::{PerSide, Side};
-use crate::source::race::running::{Race, RaceState};
+use crate::source::race::running::Race;
 use crate::source::race::splice::Prefix;
 
 pub(crate) struct RaceReader {
@@ -20,8 +26,9 @@ pub(crate) struct RaceReader {
     range: Range<u64>,
     inputs: PerSide<Option<(Reader, Prefix)>>,
     sent: Prefix,
-    /// The block that `start` has waited for.
-    first: Option<(Origin, Bytes)>,
+    /// Bytes that are read and not yet returned, before those of `reserve`.
+    ready: VecDeque<(Origin, Bytes)>,
+    reserve: Option<(Origin, Bytes)>,
 }
 
 impl RaceReader {
@@ -32,39 +39,52 @@ impl RaceReader {
             range,
             inputs: PerSide::default(),
             sent: Prefix::default(),
-            first: None,
+            ready: VecDeque::new(),
+            reserve: None,
         }
     }
 
-    /// Waits for the first bytes. Returns false without them if only the members are left, which
-    /// have a time limit of their own.
-    pub(crate) async fn start(&mut self) -> Result<bool, DownloadError> {
-        let mut state = self.race.state.subscribe();
-        tokio::select! {
-            biased;
-            first = self.next() => self.first = first?,
-            _ = state.wait_for(RaceState::has_only_members) => return Ok(false),
-        }
-        Ok(true)
-    }
-
-    /// The reader of the members' download, unless that has failed.
-    pub(crate) fn into_members(mut self) -> Option<Reader> {
-        self.follow_race().ok()?;
-        self.inputs[Side::Members].take().map(|(reader, _)| reader)
+    /// Waits for the first bytes.
+    pub(crate) async fn start(&mut self) -> Result<(), DownloadError> {
+        self.fill().await
     }
 
     /// The next bytes and their origin; `None` at the end of the range. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
-        if let Some(first) = self.first.take() {
-            return Ok(Some(first));
-        }
-        self.race.is_awaited.store(true, Ordering::Relaxed);
-        let next = self.read().await;
-        self.race.is_awaited.store(false, Ordering::Relaxed);
-        next
+        self.fill().await?;
+        Ok(self.ready.pop_front())
     }
 
+    async fn fill(&mut self) -> Result<(), DownloadError> {
+        while self.ready.is_empty() {
+            self.race.is_awaited.store(true, Ordering::Relaxed);
+            let Ok(block) = timeout(TRICKLE_EVERY, self.read()).await else {
+                self.trickle();
+                continue;
+            };
+            self.race.is_awaited.store(false, Ordering::Relaxed);
+            self.ready.extend(self.reserve.take());
+            let Some((origin, mut bytes)) = block? else {
+                break;
+            };
+            if self.race.state.borrow().outcome.is_none() && bytes.len() > 1 {
+                let reserve = bytes.split_off(bytes.len() - RESERVE_LEN.min(bytes.len() / 2));
+                self.reserve = Some((origin, reserve));
+            }
+            self.ready.push_back((origin, bytes));
+        }
+        Ok(())
+    }
+
+    fn trickle(&mut self) {
+        if let Some((origin, reserve)) = &mut self.reserve
+            && reserve.len() > TRICKLE_LEN
+        {
+            self.ready.push_back((*origin, reserve.split_to(TRICKLE_LEN)));
+        }
+    }
+
+    /// Cancel safe.
     async fn read(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
         let mut state = self.race.state.subscribe();
         loop {
@@ -116,3 +136,9 @@ impl RaceReader {
         Ok(state.outcome.clone().transpose()?.is_some())
     }
 }
+
+/// Lasts for over two hours.
+const RESERVE_LEN: usize = 32 << 10;
+/// Nix takes less than one byte a second for a stall (`CURLOPT_LOW_SPEED_LIMIT` in its `filetransfer.cc`).
+const TRICKLE_LEN: usize = 4;
+const TRICKLE_EVERY: Duration = Duration::from_secs(1);

@@ -1,9 +1,13 @@
 //! Starts and stops the two downloads of one NAR, as [`should_fetch`] says.
+//!
+//! A side is given up only if it lacks the NAR or has sent wrong bytes. After any other failure it is
+//! tried again while the other side runs. The race fails when neither side is left.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use attic_store::Backoff;
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use tokio::sync::watch;
@@ -17,7 +21,7 @@ use crate::download::remote::RemoteNar;
 use crate::download::spec::Purpose;
 use crate::metrics::Origin;
 use crate::source::race::choice::{PerSide, Sample, Side, Situation, should_fetch};
-use crate::source::race::sides::Sides;
+use crate::source::race::sides::{SILENT_AFTER, Sides};
 use crate::sys::task::spawn;
 
 /// Keeps a NAR coming from one side or both, like a [`Handle`].
@@ -31,16 +35,9 @@ pub(crate) struct Race {
 #[derive(Default)]
 pub(super) struct RaceState {
     pub(super) lanes: PerSide<Option<Lane>>,
-    has_failed: PerSide<bool>,
     pub(super) has_client: bool,
     /// The side that has the verified NAR, or the error of the second one that failed.
     pub(super) outcome: Option<Result<Side, DownloadError>>,
-}
-
-impl RaceState {
-    pub(super) fn has_only_members(&self) -> bool {
-        self.has_failed[Side::Signer] && self.lanes[Side::Members].is_some()
-    }
 }
 
 /// The download of one side, and its bytes at the last sample.
@@ -48,6 +45,22 @@ pub(super) struct Lane {
     pub(super) handle: Handle,
     nar_bytes: u64,
     wire_bytes: u64,
+}
+
+/// The task's view of one side.
+#[derive(Default)]
+struct Attempts {
+    /// When the running attempt began, or last received bytes.
+    heard_at: Option<Instant>,
+    /// The last failure, until the side sends bytes again.
+    failure: Option<Failure>,
+    failures: u32,
+}
+
+#[derive(Clone, Copy)]
+enum Failure {
+    Final,
+    RetryAt(Instant),
 }
 
 impl Race {
@@ -102,13 +115,17 @@ struct RaceTask {
 impl RaceTask {
     async fn run(self) {
         let mut fetches: PerSide<Option<BoxFuture<_>>> = PerSide::default();
+        let mut attempts: PerSide<Attempts> = PerSide::default();
+        let mut has_last_chance = true;
         let mut sampled_at = Instant::now();
         let outcome = loop {
-            let situation = self.situation();
+            let situation = self.situation(&attempts);
             for side in Side::BOTH {
                 if should_fetch(side, &situation) {
                     fetches[side].get_or_insert_with(|| self.fetch(side).boxed());
+                    attempts[side].heard_at.get_or_insert(sampled_at);
                 } else if fetches[side].take().is_some() {
+                    attempts[side].heard_at = None;
                     self.stop(side);
                 }
             }
@@ -121,16 +138,27 @@ impl RaceTask {
                 Some(outcome) = signer => Some((Side::Signer, outcome)),
                 () = sleep(SAMPLE_EVERY) => None,
             };
-            sampled_at = self.sample(sampled_at);
+            sampled_at = self.sample(sampled_at, &mut attempts);
             match ended {
                 Some((side, Ok(()))) => {
                     self.stop(side.other());
                     break Ok(side);
                 }
-                Some((side, Err(error))) if situation.has_failed[side.other()] => break Err(error),
-                Some((side, Err(_))) => self
-                    .state
-                    .send_modify(|state| state.has_failed[side] = true),
+                Some((side, Err(failure))) => {
+                    let other = side.other();
+                    if attempts[other].failure.is_some() {
+                        // The other side may have recovered while it was not needed. Two sides that
+                        // fail slowly must not take turns for ever.
+                        if !has_last_chance || !self.may_retry(other, &attempts[other]) {
+                            break Err(failure.error);
+                        }
+                        has_last_chance = false;
+                        attempts[other].failure = None;
+                    }
+                    fetches[side] = None;
+                    self.stop(side);
+                    attempts[side].note_failure(&failure, sampled_at);
+                }
                 None => {}
             }
         };
@@ -138,23 +166,47 @@ impl RaceTask {
             .send_modify(|state| state.outcome = Some(outcome));
     }
 
-    fn situation(&self) -> Situation {
+    fn situation(&self, attempts: &PerSide<Attempts>) -> Situation {
         let at_start = self.sides.situation();
+        let may_retry = PerSide::from_fn(|side| self.may_retry(side, &attempts[side]));
         let state = self.state.borrow();
         let left = |lane: &Lane| lane.handle.spec.nar_size.saturating_sub(lane.nar_bytes);
         Situation {
-            has_failed: state.has_failed,
+            has_failed: PerSide::from_fn(|side| attempts[side].failure.is_some()),
+            may_retry,
             left: PerSide::from_fn(|side| state.lanes[side].as_ref().map(left)),
             ..at_start
         }
     }
 
-    async fn fetch(&self, side: Side) -> Result<(), DownloadError> {
+    /// Members are not tried before their link responds. The signer has a breaker of its own.
+    fn may_retry(&self, side: Side, attempts: &Attempts) -> bool {
+        let Some(Failure::RetryAt(at)) = attempts.failure else {
+            return false;
+        };
+        at <= Instant::now() && (side == Side::Signer || !self.sides.are_members_silent())
+    }
+
+    fn is_absent(&self, side: Side, attempts: &Attempts) -> bool {
+        let is_quiet = attempts
+            .heard_at
+            .is_some_and(|at| at.elapsed() >= SILENT_AFTER);
+        // A slow member's bytes count only as whole pieces, so its link has to be silent too.
+        let is_silent = is_quiet && (side == Side::Signer || self.sides.are_members_silent());
+        attempts.failure.is_some() || is_silent
+    }
+
+    async fn fetch(&self, side: Side) -> Result<(), FailedAttempt> {
         let nar = match side {
             Side::Members => Arc::clone(&self.sides.members),
             Side::Signer => match self.sides.at_signer().await {
                 Some(path) => path.nar,
-                None => return Err(DownloadError::unavailable("its signer does not offer it")),
+                None => {
+                    return Err(FailedAttempt {
+                        error: DownloadError::unavailable("its signer does not offer it"),
+                        is_final: !self.sides.signer.is_failing(),
+                    });
+                }
             },
         };
         let handle = self.open(Arc::clone(&nar)).await?;
@@ -172,7 +224,7 @@ impl RaceTask {
         if let Err(DownloadError::Unavailable(_)) = outcome {
             nar.report_unavailable();
         }
-        outcome
+        Ok(outcome?)
     }
 
     /// Without room in the spool, a download has to wait for its reader.
@@ -204,25 +256,61 @@ impl RaceTask {
     }
 
     /// Gives the meter the progress up to now, and returns that time.
-    fn sample(&self, since: Instant) -> Instant {
-        let mut sample = Sample {
-            since,
-            until: Instant::now(),
-            nar_bytes: PerSide::default(),
-            wire_bytes: 0,
-            is_awaited: self.is_awaited.load(Ordering::Relaxed),
-        };
+    fn sample(&self, since: Instant, attempts: &mut PerSide<Attempts>) -> Instant {
+        let until = Instant::now();
+        let mut progress: PerSide<(u64, u64)> = PerSide::default();
         self.state.send_if_modified(|state| {
-            if let Some(lane) = &mut state.lanes[Side::Members] {
-                (sample.nar_bytes[Side::Members], sample.wire_bytes) = lane.take_progress();
-            }
-            if let Some(lane) = &mut state.lanes[Side::Signer] {
-                (sample.nar_bytes[Side::Signer], _) = lane.take_progress();
+            for side in Side::BOTH {
+                if let Some(lane) = &mut state.lanes[side] {
+                    progress[side] = lane.take_progress();
+                }
             }
             false
         });
-        self.sides.measure(&sample);
-        sample.until
+        for side in Side::BOTH {
+            if progress[side] != (0, 0) {
+                attempts[side].heard_at = Some(until);
+                attempts[side].failure = None;
+            }
+        }
+        self.sides.measure(&Sample {
+            since,
+            until,
+            nar_bytes: PerSide::from_fn(|side| progress[side].0),
+            wire_bytes: progress[Side::Members].1,
+            is_awaited: self.is_awaited.load(Ordering::Relaxed),
+            lacks_side: Side::BOTH
+                .into_iter()
+                .any(|side| self.is_absent(side, &attempts[side])),
+        });
+        until
+    }
+}
+
+struct FailedAttempt {
+    error: DownloadError,
+    is_final: bool,
+}
+
+impl From<DownloadError> for FailedAttempt {
+    fn from(error: DownloadError) -> FailedAttempt {
+        use DownloadError::{Conflict, WrongManifest, WrongNar};
+        FailedAttempt {
+            is_final: matches!(error, WrongNar | WrongManifest | Conflict),
+            error,
+        }
+    }
+}
+
+impl Attempts {
+    fn note_failure(&mut self, failed: &FailedAttempt, now: Instant) {
+        self.heard_at = None;
+        self.failure = Some(if failed.is_final {
+            Failure::Final
+        } else {
+            Failure::RetryAt(now + RETRY_PAUSE.pause(self.failures))
+        });
+        self.failures += 1;
     }
 }
 
@@ -237,3 +325,7 @@ impl Lane {
 }
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(25);
+const RETRY_PAUSE: Backoff = Backoff {
+    first: Duration::from_millis(250),
+    max: Duration::from_secs(2),
+};

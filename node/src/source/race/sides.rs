@@ -1,7 +1,7 @@
 //! The two sources of one NAR.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use attic_store::{NarHash, StorePathHash};
 use futures::StreamExt;
@@ -21,6 +21,8 @@ use crate::sys::task::spawn;
 pub(crate) struct Sides {
     pub(super) finder: Arc<Finder>,
     pub(super) members: Arc<dyn RemoteNar>,
+    /// Whether the members' side reads the bucket, and so depends on no particular holder.
+    pub(super) is_in_bucket: bool,
     pub(crate) signer: Arc<Upstreams>,
     pub(super) cache: Arc<Cache>,
     pub(super) path: StorePathHash,
@@ -43,6 +45,16 @@ impl Sides {
     /// Whether the signer alone would fetch the NAR now.
     pub(crate) fn prefers_signer(&self) -> bool {
         !should_fetch(Side::Members, &self.situation())
+    }
+
+    /// Whether no holder is connected, or none has answered for [`SILENT_AFTER`].
+    pub(super) fn are_members_silent(&self) -> bool {
+        let network = &self.finder.context.network;
+        let holders = self.members.members();
+        !self.is_in_bucket
+            && holders
+                .into_iter()
+                .all(|holder| network.link(holder).is_silent(SILENT_AFTER))
     }
 
     /// Gives the meter the progress of this NAR.
@@ -104,3 +116,5 @@ fn update(meter: &mut Meter, change: impl FnOnce(&mut Meter)) {
 }
 
 const HOLDERS_ASKED_MAX: usize = 4;
+/// Shorter than the first trial with its wait, so that an outage is noticed before it decides one.
+pub(super) const SILENT_AFTER: Duration = Duration::from_millis(500);

@@ -33,6 +33,8 @@ pub(super) struct Upstream {
     pub(super) metrics: UpstreamMetrics,
     /// Whether an untrusted narinfo was already logged.
     pub(super) logged_untrusted: AtomicBool,
+    /// Whether clients wait for its narinfos. If not, a timeout costs nobody time, and starts no long pause.
+    pub(super) delays_lookups: bool,
 }
 
 impl Upstream {
@@ -67,6 +69,7 @@ impl Upstream {
             priority: AtomicI32::new(config.priority.unwrap_or(PRIORITY_UNKNOWN)),
             health: Mutex::default(),
             logged_untrusted: AtomicBool::new(false),
+            delays_lookups: true,
             config,
             metrics,
         }
@@ -114,7 +117,10 @@ impl Upstream {
         self.health().is_refused = error.is_refusal();
     }
 
-    pub(super) fn note(&self, kind: FailureKind, cause: String) {
+    pub(super) fn note(&self, mut kind: FailureKind, cause: String) {
+        if !self.delays_lookups {
+            kind = FailureKind::Immediate;
+        }
         self.metrics.errors.inc();
         let mut health = self.health();
         let was_open = health.is_open();

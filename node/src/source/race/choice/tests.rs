@@ -18,6 +18,10 @@ fn each_situation_has_its_sides() {
         has_failed: PerSide(sides),
         ..rest
     };
+    let retried = |rest| Situation {
+        may_retry: PerSide([true; 2]),
+        ..failed([false, true], rest)
+    };
     let left = |bytes: [u64; 2]| Situation {
         left: PerSide(bytes.map(Some)),
         ..outrun
@@ -30,6 +34,8 @@ fn each_situation_has_its_sides() {
         ("they are nearly done", left([10, 100]), &[Members, Signer]),
         ("a closed lid", failed([true, false], new), &[Signer]),
         ("no internet", failed([false, true], outrun), &[Members]),
+        ("the leader may be back", retried(outrun), &[Members, Signer]),
+        ("the loser is not needed", retried(new), &[Members]),
         ("a paused holder", paused, &[Signer]),
         (
             "only that is left",
@@ -53,6 +59,7 @@ struct Fetch {
     is_awaited: bool,
     /// Steps for which the signer is yet to send nothing.
     handshake: u32,
+    lacks_side: bool,
     /// Neighbours that download from the members too.
     others: u32,
     /// Neighbours that began before this node.
@@ -68,6 +75,7 @@ impl Fetch {
             ratio: 2,
             is_awaited: true,
             handshake: 0,
+            lacks_side: false,
             others: 0,
             ahead: 0,
         }
@@ -94,6 +102,7 @@ impl Fetch {
                 nar_bytes,
                 wire_bytes: nar_bytes[Members] / self.ratio,
                 is_awaited: self.is_awaited,
+                lacks_side: self.lacks_side,
             };
             self.now = sample.until;
             self.meter.add(&sample);
@@ -240,6 +249,7 @@ fn the_first_trial_comes_early_only_after_far_members_have_sent_plain_bytes() {
             nar_bytes: PerSide([nar_bytes, 0]),
             wire_bytes,
             is_awaited: true,
+            lacks_side: false,
         });
         assert_eq!(meter.standing(until).is_in_trial, is_early, "{name}");
     }
@@ -269,4 +279,28 @@ fn the_lead_changes_with_the_rates_and_is_forgotten_after_a_pause() {
     }
     fetch.now += 2 * REMEMBERED_FOR;
     assert_eq!(fetch.leader(), Members);
+}
+
+#[test]
+fn a_trial_stays_open_while_a_side_is_absent() {
+    for (outage, after, leader) in [([1, 0], [1, 10], Signer), ([0, 3], [30, 3], Members)] {
+        let mut fetch = Fetch {
+            lacks_side: true,
+            ..Fetch::new(Near)
+        };
+        fetch.run(20, outage);
+        assert!(fetch.meter.standing(fetch.now).is_in_trial);
+        fetch.lacks_side = false;
+        fetch.run(1, after);
+        assert!(!fetch.meter.standing(fetch.now).is_in_trial);
+        assert_eq!(fetch.leader(), leader, "{outage:?}");
+    }
+}
+
+#[test]
+fn a_signer_that_sent_nothing_in_a_trial_is_soon_tried_again() {
+    let mut fetch = Fetch::new(Near);
+    fetch.run(4, [1, 0]);
+    fetch.run(4, [1, 10]);
+    assert_eq!(fetch.leader(), Signer);
 }
