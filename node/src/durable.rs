@@ -24,6 +24,7 @@ mod missing_nars;
 mod missing_segments;
 mod packing;
 mod refill;
+mod rewrite;
 pub(crate) mod scrub;
 mod upload_size;
 pub(crate) mod wait;

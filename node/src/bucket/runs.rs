@@ -3,8 +3,29 @@
 use std::ops::Range;
 
 use attic_store::PackId;
+use attic_store::bucket::BucketError;
 use attic_store::bucket::pack::BucketPlace;
 use bytes::Bytes;
+
+use crate::bucket::SharedBucket;
+
+impl SharedBucket {
+    /// Reads the bytes of each item, unverified. Leaves out the items whose packs are gone.
+    pub(crate) async fn read_all<T>(
+        &self,
+        items: Vec<(T, BucketPlace)>,
+    ) -> Result<Vec<(T, Bytes)>, BucketError> {
+        let mut found = Vec::new();
+        for mut run in runs(items) {
+            if let Some(bytes) = self.read(&run.pack, run.range.clone()).await? {
+                for (item, place) in std::mem::take(&mut run.items) {
+                    found.push((item, run.cut(&bytes, &place)));
+                }
+            }
+        }
+        Ok(found)
+    }
+}
 
 #[derive(Clone)]
 pub(super) struct Run<T> {

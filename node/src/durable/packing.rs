@@ -68,7 +68,7 @@ impl Packing {
                         self.builder.add_chunk(&entry.id, entry.raw_len, &frame);
                         self.added(*entry.id.as_bytes()).await?
                     }
-                    (Chunk::Lost, _) => return Err(StoreError::Chunk(entry.id).into()),
+                    (Chunk::Missing(_), _) => return Err(StoreError::Chunk(entry.id).into()),
                 };
                 need(pack, entry.frame_len);
             }
@@ -87,8 +87,32 @@ impl Packing {
         Ok(needs)
     }
 
-    /// Looks for each chunk in this batch, then in the bucket, then in the store.
+    /// Finds each chunk. One that only a pack in `without` has is copied from there, so that a
+    /// rewrite needs no room on this node's disk.
     async fn read(&self, group: &[ManifestEntry]) -> Result<Vec<Chunk>, WriteError> {
+        let mut chunks = self.look_up(group).await?;
+        let mut wanted = Vec::new();
+        for (index, chunk) in chunks.iter().enumerate() {
+            if let Chunk::Missing(Some(place)) = chunk {
+                wanted.push(((index, group[index]), *place));
+            }
+        }
+        if wanted.is_empty() {
+            return Ok(chunks);
+        }
+        let mut copied = self.shared.read_all(wanted).await?;
+        let verified = blocking(move || {
+            copied.retain(|((_, entry), frame)| is_frame_of(entry, frame));
+            copied
+        });
+        for ((index, _), frame) in verified.await {
+            chunks[index] = Chunk::New(frame);
+        }
+        Ok(chunks)
+    }
+
+    /// Looks for each chunk in this batch, then in the bucket's index, then in the store.
+    async fn look_up(&self, group: &[ManifestEntry]) -> Result<Vec<Chunk>, WriteError> {
         let placed =
             |entry: &ManifestEntry| (*entry, self.placed.get(entry.id.as_bytes()).copied());
         let group: Vec<_> = group.iter().map(placed).collect();
@@ -100,16 +124,15 @@ impl Packing {
                 return Ok(Chunk::In(pack));
             }
             // Another version may have compressed the chunk differently.
-            let fits = |at: &BucketPlace| at.len == entry.frame_len && !without.contains(&at.pack);
-            if let Some(place) = shared.find(entry.id.as_bytes())?.filter(fits) {
+            let fits = |at: &BucketPlace| at.len == entry.frame_len;
+            let place = shared.find(entry.id.as_bytes())?.filter(fits);
+            if let Some(place) = place.filter(|place| !without.contains(&place.pack)) {
                 return Ok(Chunk::In(place.pack));
             }
-            // A pack that claims a chunk it does not hold would spoil every path that relies on it.
-            let good = store.frame(&entry.id)?.filter(|frame| {
-                frame.len() == entry.frame_len as usize
-                    && holds_chunk(&entry.id, entry.raw_len, frame)
-            });
-            Ok(good.map_or(Chunk::Lost, Chunk::New))
+            let frame = store
+                .frame(&entry.id)?
+                .filter(|frame| is_frame_of(&entry, frame));
+            Ok(frame.map_or(Chunk::Missing(place), Chunk::New))
         };
         blocking(move || group.into_iter().map(read).collect()).await
     }
@@ -179,7 +202,13 @@ enum Chunk {
     /// In the bucket, or about to be.
     In(PackId),
     New(bytes::Bytes),
-    Lost,
+    /// Not in the store. It may have a place in a pack that must not be referenced.
+    Missing(Option<BucketPlace>),
+}
+
+/// A pack that claims a chunk it does not hold would spoil every path that relies on it.
+fn is_frame_of(entry: &ManifestEntry, frame: &[u8]) -> bool {
+    frame.len() == entry.frame_len as usize && holds_chunk(&entry.id, entry.raw_len, frame)
 }
 
 /// A path with records to make durable.

@@ -43,7 +43,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::writer::LogWriter;
 use crate::durable::backlog::{Backlog, RETRY, WriteError};
 use crate::durable::journal::Journal;
-use crate::durable::missing_nars::{MissingNars, download};
+use crate::durable::missing_nars::MissingNars;
 use crate::durable::packing::{Packing, PendingPath};
 use crate::durable::refill::Refill;
 use crate::exchange::announced::AnnouncedNar;
@@ -64,7 +64,7 @@ pub(crate) struct WriteBehind {
     pub(crate) backlog: Arc<Backlog>,
     refill: Refill,
     /// Set once the end of the journal has been found.
-    journal: OnceCell<AsyncMutex<Journal>>,
+    pub(super) journal: OnceCell<AsyncMutex<Journal>>,
 }
 
 /// Its failures show as the trouble of the [`Backlog`], which pushes report too.
@@ -284,7 +284,7 @@ impl WriteBehind {
             match self.blocking(move |writer| writer.prepare_due(key)).await {
                 Ok(Prepared::Here(item)) => items.push(*item),
                 Ok(Prepared::Nothing) => {}
-                Ok(Prepared::Elsewhere(_)) => {
+                Ok(Prepared::Elsewhere(..)) => {
                     missing.start(key, failures);
                     is_fetching = true;
                 }
@@ -304,40 +304,9 @@ impl WriteBehind {
         items
     }
 
-    /// Rewrites durable paths so that the packs in `without` can be deleted. Fetches missing NARs and
-    /// skips unavailable ones. Returns the paths written. After an error they are as durable as before.
-    pub(crate) async fn rewrite(
-        self: &Arc<Self>,
-        keys: &BTreeSet<PathKey>,
-        without: &BTreeSet<PackId>,
-    ) -> Result<BTreeSet<PathKey>, WriteError> {
-        let Some(journal) = self.journal.get() else {
-            return Ok(BTreeSet::new());
-        };
-        let mut items = Vec::new();
-        for &key in keys {
-            let find =
-                move |writer: &Self| writer.prepare(key, writer.context.view.dots(key.0, &key.1));
-            let mut found = self.blocking(find).await?;
-            if let Prepared::Elsewhere(record) = &found
-                && download(&self.paths, Arc::clone(record)).await
-            {
-                found = self.blocking(find).await?;
-            }
-            if let Prepared::Here(item) = found {
-                items.push(*item);
-            }
-        }
-        let mut written: BTreeSet<PathKey> = items.iter().map(|item| item.key).collect();
-        for left in self.write(journal, items, without).await? {
-            written.remove(&left);
-        }
-        Ok(written)
-    }
-
     /// Makes paths durable, avoiding damaged packs and `without`. Returns the paths whose packs were
     /// condemned or missing. No path of a failed batch is announced as durable.
-    async fn write(
+    pub(super) async fn write(
         self: &Arc<Self>,
         journal: &AsyncMutex<Journal>,
         items: Vec<PendingPath>,
@@ -457,7 +426,7 @@ impl WriteBehind {
     }
 
     /// Prepares these records of a path for writing.
-    fn prepare(&self, key: PathKey, mut dots: Vec<Dot>) -> Result<Prepared, StoreError> {
+    pub(super) fn prepare(&self, key: PathKey, mut dots: Vec<Dot>) -> Result<Prepared, StoreError> {
         let (cache, hash) = key;
         if dots.is_empty() || self.context.local.caches.find_shared(&cache).is_none() {
             return Ok(Prepared::Nothing);
@@ -491,7 +460,7 @@ impl WriteBehind {
             None
         };
         let Some(manifest) = manifest else {
-            return Ok(Prepared::Elsewhere(Arc::new(record)));
+            return Ok(Prepared::Elsewhere(Arc::new(record), dots));
         };
         let encoded = manifest.encode();
         if ManifestId::of(&encoded) != record.manifest {
@@ -525,10 +494,10 @@ impl WriteBehind {
     }
 }
 
-enum Prepared {
+pub(super) enum Prepared {
     Here(Box<PendingPath>),
     /// The NAR must be fetched first.
-    Elsewhere(Arc<PathRecord>),
+    Elsewhere(Arc<PathRecord>, Vec<Dot>),
     /// The path is durable, removed, or not this node's responsibility.
     Nothing,
 }

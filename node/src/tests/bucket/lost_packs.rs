@@ -121,6 +121,26 @@ async fn eviction_passes_over_a_durable_path_that_the_bucket_has_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn small_packs_are_merged_although_their_paths_exceed_the_size_cap() {
+    let keeper = Keeper::with(MemoryBucket::new(), &SMALL).await;
+    keeper.member.post("/cluster/init", json!({})).await;
+    let mut pushed = Vec::new();
+    for number in 1..=12 {
+        pushed.push(
+            keeper
+                .push_durable(number, noise(&number.to_string(), 2 << 20))
+                .await,
+        );
+    }
+    let (evicted, nar) = &pushed[0];
+    assert!(keeper.member.row("main", evicted).is_none());
+    assert_eq!(keeper.collect(false).await["rewritten"], 12);
+    assert_eq!(keeper.collect(false).await["rewritten"], 0);
+    assert!(keeper.packs().len() < 12);
+    fetch(&keeper.member, nar).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pack_that_is_listed_but_not_delivered_confirms_nothing() {
     let (keeper, cold, _) = Keeper::with_path(300_000).await;
     let pack = *keeper.packs().first().unwrap();

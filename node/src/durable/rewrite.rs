@@ -1,0 +1,91 @@
+//! Writes durable paths to the bucket again, to empty sparse packs or to replace lost ones.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use attic_p2p::ids::Dot;
+use attic_p2p::record::PathRecord;
+use attic_store::PackId;
+use attic_store::manifest::Manifest;
+
+use crate::cluster::directory::view::PathKey;
+use crate::durable::backlog::WriteError;
+use crate::durable::missing_nars::download;
+use crate::durable::packing::PendingPath;
+use crate::durable::write_behind::{Prepared, WriteBehind};
+use crate::exchange::announced::AnnouncedNar;
+
+impl WriteBehind {
+    /// Rewrites durable paths so that they need no pack in `without`, and skips those that are
+    /// unavailable. Returns the paths written. After an error they are as durable as before.
+    pub(crate) async fn rewrite(
+        self: &Arc<Self>,
+        keys: &BTreeSet<PathKey>,
+        without: &BTreeSet<PackId>,
+    ) -> Result<BTreeSet<PathKey>, WriteError> {
+        let mut written = BTreeSet::new();
+        let Some(journal) = self.journal.get() else {
+            return Ok(written);
+        };
+        // With no pack to empty, the bucket has lost the data and cannot be its source.
+        let is_in_bucket = !without.is_empty();
+        let mut keys = keys.iter().copied().peekable();
+        while keys.peek().is_some() {
+            let mut items = Vec::new();
+            while let Some(&key) = keys.peek() {
+                match self.obtain(key, is_in_bucket).await? {
+                    Prepared::Here(item) => items.push(*item),
+                    // The leases of the items may have left no room, so it is tried again without them.
+                    Prepared::Elsewhere(..) if !items.is_empty() => break,
+                    Prepared::Elsewhere(..) | Prepared::Nothing => {}
+                }
+                keys.next();
+            }
+            written.extend(items.iter().map(|item| item.key));
+            for left in self.write(journal, items, without).await? {
+                written.remove(&left);
+            }
+        }
+        Ok(written)
+    }
+
+    /// Prepares a path from the store, or else from the bucket, or else after a download.
+    async fn obtain(
+        self: &Arc<Self>,
+        key: PathKey,
+        is_in_bucket: bool,
+    ) -> Result<Prepared, WriteError> {
+        let prepare =
+            move |writer: &Self| writer.prepare(key, writer.context.view.dots(key.0, &key.1));
+        let (record, dots) = match self.blocking(prepare).await? {
+            Prepared::Elsewhere(record, dots) => (record, dots),
+            prepared => return Ok(prepared),
+        };
+        if is_in_bucket && let Some(item) = self.prepare_from_bucket(key, &record, dots).await {
+            return Ok(Prepared::Here(Box::new(item)));
+        }
+        download(&self.paths, record).await;
+        Ok(self.blocking(prepare).await?)
+    }
+
+    async fn prepare_from_bucket(
+        self: &Arc<Self>,
+        key: PathKey,
+        record: &PathRecord,
+        dots: Vec<Dot>,
+    ) -> Option<PendingPath> {
+        let announced = AnnouncedNar::of(record);
+        let may_reuse = self.blocking(move |writer| writer.paths.provenance.may_reuse(&announced));
+        if !may_reuse.await {
+            return None;
+        }
+        let encoded = self.bucket.manifest(record.manifest).await.ok()??;
+        Some(PendingPath {
+            key,
+            dots,
+            manifest: Manifest::decode(&encoded).ok()?,
+            encoded: encoded.to_vec(),
+            _lease: self.context.local.store.lease(),
+        })
+    }
+}
