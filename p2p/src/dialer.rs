@@ -20,7 +20,7 @@ use libp2p::Multiaddr;
 use crate::dialer::selection::Selection;
 use crate::ids::NodeId;
 use crate::member_list::MemberList;
-use crate::multiaddr::{first_hop, is_dialable, is_public, join, split};
+use crate::multiaddr::{first_hop, is_dialable, is_named, is_public, join, split};
 
 pub use crate::dialer::selection::{NEED_PATIENCE, NEED_STEP};
 
@@ -34,7 +34,7 @@ pub(crate) const OUTBOUND_MAX: usize = 256;
 /// Maximum known targets. When full, the least reachable target that is not configured is evicted.
 pub(crate) const TARGETS_MAX: usize = 512;
 
-/// Maximum addresses per node. When full, the oldest private one is evicted, or else the oldest.
+/// Maximum addresses per node. When full, the oldest is evicted: a private one first, a name last.
 pub(crate) const ADDRESSES_MAX: usize = 8;
 
 /// Attempts in progress at a time, to public and to private addresses each. Away from the office, its
@@ -253,13 +253,24 @@ impl Dialer {
         });
         entry.origin = entry.origin.min(origin);
         if entry.addresses.len() == ADDRESSES_MAX {
-            let private = entry.addresses.iter().position(|known| !is_public(known));
-            entry.addresses.remove(private.unwrap_or(0));
+            let worth = |known: &Multiaddr| (is_named(known), is_public(known));
+            let least = (0..ADDRESSES_MAX).min_by_key(|index| worth(&entry.addresses[*index]));
+            entry.addresses.remove(least.unwrap_or(0));
         }
         entry.addresses.push(address);
         self.selection.is_stale = true;
         // A new address triggers a retry, except after a refusal.
         entry.advance(first);
+    }
+
+    /// The address of `node` with a host name that became known last.
+    pub(crate) fn named_address(&self, node: NodeId) -> Option<Multiaddr> {
+        let entry = self.targets.get(&Target::Node(node))?;
+        entry
+            .addresses
+            .iter()
+            .rfind(|address| is_named(address))
+            .cloned()
     }
 
     /// Records a direct connection to `node`. `target` is set if this node dialed.

@@ -1,5 +1,7 @@
 //! The addresses of nodes: a host and a TCP port, perhaps those of a relay, and perhaps a node id.
 
+use std::net::SocketAddr;
+
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
@@ -36,6 +38,23 @@ pub(crate) fn bare(address: Multiaddr) -> Multiaddr {
 /// Whether an address leads through a relay.
 pub fn is_circuit(address: &Multiaddr) -> bool {
     address.iter().any(|part| part == Protocol::P2pCircuit)
+}
+
+/// Whether an address begins with a host name.
+pub fn is_named(address: &Multiaddr) -> bool {
+    matches!(
+        address.iter().next(),
+        Some(Protocol::Dns(_) | Protocol::Dns4(_) | Protocol::Dns6(_))
+    )
+}
+
+/// The IP address and TCP port of an address that has nothing else.
+pub(crate) fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
+    match address.iter().collect::<Vec<_>>()[..] {
+        [Protocol::Ip4(ip), Protocol::Tcp(port)] => Some((ip, port).into()),
+        [Protocol::Ip6(ip), Protocol::Tcp(port)] => Some((ip, port).into()),
+        _ => None,
+    }
 }
 
 /// Whether an address is exactly a host and TCP port, optionally followed by a relay circuit.

@@ -44,7 +44,7 @@ pub(crate) mod status;
 mod supervisor;
 mod swarm;
 
-pub use crate::multiaddr::{ADDRESS_LEN_MAX, is_circuit, is_node_address, is_public};
+pub use crate::multiaddr::{ADDRESS_LEN_MAX, is_circuit, is_named, is_node_address, is_public};
 
 /// Capacity of the event queue.
 pub const EVENTS_MAX: usize = 1024;

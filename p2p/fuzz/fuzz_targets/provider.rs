@@ -112,7 +112,7 @@ impl Harness {
         let manifest = Bytes::from_static(&[1; 3000]);
         let is_there = object.nar.as_bytes()[0].is_multiple_of(2);
         is_there.then(|| LocalCopy {
-is_remote: false,
+            is_remote: false,
             layout: Arc::clone(&self.layout),
             have: Have::Complete,
             manifest,

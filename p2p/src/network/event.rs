@@ -27,8 +27,8 @@ pub enum NetworkEvent {
         /// The peer.
         node: NodeId,
     },
-    /// A dial succeeded, or a peer listens on the host from which it has dialed. The address can be
-    /// saved for [`super::NetworkOptions::remembered`]. Dropped when the queue is full, since the event recurs.
+    /// A dial succeeded, a peer listens on the host from which it has dialed, or it has a host name. The
+    /// address can be saved for [`super::NetworkOptions::remembered`]. Dropped when the queue is full, since the event recurs.
     Reached {
         /// The peer.
         node: NodeId,

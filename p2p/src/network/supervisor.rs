@@ -4,8 +4,6 @@
 //! second would leave a connection that is neither alive nor closed, so both end the swarm with all
 //! of its tasks. Peers, bans, addresses and ports outlive it.
 
-use std::io;
-use std::net::{IpAddr, TcpListener};
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -14,11 +12,9 @@ use std::time::Duration;
 use attic_store::Backoff;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use libp2p::core::transport::TransportError;
 use libp2p::core::upgrade::Version;
-use libp2p::multiaddr::Protocol;
+use libp2p::relay;
 use libp2p::swarm::{self, Swarm};
-use libp2p::{Multiaddr, relay};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -28,6 +24,7 @@ use crate::identity::Identity;
 use crate::network::behaviour::Behaviour;
 use crate::network::command::Command;
 use crate::network::error::StartError;
+use crate::network::swarm::listening::listen;
 use crate::network::swarm::state::NetworkState;
 use crate::network::swarm::{End, Task};
 use crate::transport::circuits::Circuits;
@@ -196,22 +193,7 @@ impl Supervisor {
             swarm.add_external_address(address.clone());
         }
         self.state.listeners.clear();
-        let refused = |address: &Multiaddr, source| StartError::Listen {
-            address: address.clone(),
-            source,
-        };
-        // Check all addresses before listening on any: an IPv6 socket may also claim the IPv4 port.
-        for address in &self.state.options.listen {
-            require_free(address).map_err(|source| refused(address, source))?;
-        }
-        for (index, address) in self.state.options.listen.iter().enumerate() {
-            let listening = swarm.listen_on(address.clone());
-            let listener = listening.map_err(|error| match error {
-                TransportError::Other(source) => refused(address, source),
-                _ => refused(address, io::ErrorKind::Unsupported.into()),
-            })?;
-            self.state.listeners.insert(listener, index);
-        }
+        listen(&mut swarm, &mut self.state)?;
         Ok(Generation {
             swarm,
             tasks,
@@ -219,23 +201,4 @@ impl Supervisor {
             failed,
         })
     }
-}
-
-/// Fails if the address is already in use.
-///
-/// libp2p enables port reuse, so two programs of one user would split the connections between them.
-/// Binding without reuse shows whether the port is free.
-fn require_free(address: &Multiaddr) -> io::Result<()> {
-    let mut parts = address.iter();
-    let ip: IpAddr = match parts.next() {
-        Some(Protocol::Ip4(ip)) => ip.into(),
-        Some(Protocol::Ip6(ip)) => ip.into(),
-        _ => return Err(io::ErrorKind::Unsupported.into()),
-    };
-    if let Some(Protocol::Tcp(port)) = parts.next()
-        && port != 0
-    {
-        drop(TcpListener::bind((ip, port))?);
-    }
-    Ok(())
 }

@@ -36,6 +36,8 @@ use crate::replica::Verdict;
 
 mod connections;
 mod dialing;
+pub(crate) mod listening;
+mod nearer;
 mod on_demand;
 mod peers;
 pub(crate) mod rate_limit;
@@ -68,6 +70,8 @@ pub(crate) struct Task<'a> {
     state: &'a mut NetworkState,
     peers: BTreeMap<NodeId, Peer>,
     listen_addresses: Vec<Multiaddr>,
+    /// Keeps a lasting failure to listen from being logged at every tick.
+    has_listen_error: bool,
     /// Other addresses at which this node is reachable.
     external_addresses: Vec<Multiaddr>,
     /// By the peers that relay.
@@ -77,7 +81,7 @@ pub(crate) struct Task<'a> {
     opening_circuits: HashMap<ConnectionId, Route>,
     /// Attempts in progress.
     attempts: HashMap<ConnectionId, Attempt>,
-    /// Attempts whose host names are being resolved.
+    /// Attempts whose addresses are being resolved or probed.
     lookups: FuturesUnordered<BoxFuture<'static, (Attempt, Vec<Multiaddr>)>>,
     /// Our requests that wait for a response, and when they were sent.
     requests: HashMap<OutboundRequestId, (Request, Instant)>,
@@ -85,6 +89,8 @@ pub(crate) struct Task<'a> {
     replies: FuturesUnordered<BoxFuture<'static, (ResponseChannel<Bytes>, Option<Bytes>)>>,
     /// When the dialer has something to do.
     wake: Option<Instant>,
+    /// When far peers are next probed at their addresses in this machine's networks.
+    probe_nearer_at: Instant,
     /// Both clocks at the last tick.
     clocks: (Instant, SystemTime),
 }
@@ -99,6 +105,8 @@ struct Attempt {
     fallbacks: Vec<Multiaddr>,
     /// Returns the result to the caller.
     reply: Option<Reply<NodeId, DialError>>,
+    /// Whether the node is connected already, but over a longer route.
+    replaces_connection: bool,
 }
 
 impl<'a> Task<'a> {
@@ -116,11 +124,13 @@ impl<'a> Task<'a> {
             state,
             peers: BTreeMap::new(),
             listen_addresses: Vec::new(),
+            has_listen_error: false,
             attempts: HashMap::new(),
             lookups: FuturesUnordered::new(),
             requests: HashMap::new(),
             replies: FuturesUnordered::new(),
             wake: None,
+            probe_nearer_at: Instant::now(),
             clocks: (Instant::now(), SystemTime::now()),
         }
     }
@@ -398,6 +408,8 @@ impl<'a> Task<'a> {
         self.state.dialer.forget_failed(|node| self.mdns.sees(node));
         self.close_unneeded(now.0);
         self.mdns.set_members(self.state.dialer.members());
+        self.listen_on_new_addresses();
+        self.probe_nearer_addresses(now.0);
         self.reserve_due();
         self.dial_due();
         self.publish_status();

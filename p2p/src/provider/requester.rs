@@ -128,7 +128,10 @@ impl Requester {
         let at = self.responses.iter().position(ready)?;
         let response = &mut self.responses[at];
         let (piece, len) = response.next(self.credit)?;
-        if let Piece::Chunk { is_remote: true, .. } = piece {
+        if let Piece::Chunk {
+            is_remote: true, ..
+        } = piece
+        {
             self.reading_remote += len;
         } else {
             self.unsent += len;

@@ -73,7 +73,7 @@ impl AutoProvider {
                 match action {
                     Action::LookUp { task, .. } => {
                         let copy = LocalCopy {
-is_remote: false,
+                            is_remote: false,
                             layout: self.layout.clone(),
                             have: Have::Partial(SectionSet::empty(self.layout.sections())),
                             manifest: Bytes::from(vec![7; 600_000]),
@@ -167,13 +167,18 @@ fn reads_from_a_bucket_run_ahead_and_delay_no_read_from_the_disk() {
     let get = Frame::Get {
         req: 1,
         object: object(),
-        ranges: vec![ChunkRange { first: 0, count: 100 }],
+        ranges: vec![ChunkRange {
+            first: 0,
+            count: 100,
+        }],
         priority: Priority::Client,
         deadline: WAIT_MAX,
         base: None,
     };
     let peer = node(1);
-    let actions = served.provider.handle(served.now, Event::Frame { peer, frame: get });
+    let actions = served
+        .provider
+        .handle(served.now, Event::Frame { peer, frame: get });
     let [Action::LookUp { task, .. }] = actions[..] else {
         panic!("{actions:?}");
     };
@@ -183,8 +188,13 @@ fn reads_from_a_bucket_run_ahead_and_delay_no_read_from_the_disk() {
         manifest: Bytes::new(),
         is_remote: true,
     };
-    let hanging = served.provider.handle(served.now, Event::Found { task, copy });
-    assert_eq!(hanging.len() as u64, READING_REMOTE_MAX.div_ceil(CHUNK_LEN.into()));
+    let hanging = served
+        .provider
+        .handle(served.now, Event::Found { task, copy });
+    assert_eq!(
+        hanging.len() as u64,
+        READING_REMOTE_MAX.div_ceil(CHUNK_LEN.into())
+    );
 
     served.request(1, 2, 0, 20, Priority::Client);
     assert_eq!(served.data(1).len(), 20);
@@ -347,7 +357,7 @@ impl ManualProvider {
     /// Completes a lookup and returns the sent frames.
     fn find(&mut self, task: TaskId, have: Have) -> Vec<Frame> {
         let copy = LocalCopy {
-is_remote: false,
+            is_remote: false,
             layout: Arc::new(Layout::new(vec![CHUNK_LEN; 3]).unwrap()),
             have,
             manifest: Bytes::from_static(b"m"),

@@ -16,13 +16,12 @@ use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 use libp2p::core::transport::{
     DialOpts, ListenerId, PortUse, Transport, TransportError, TransportEvent,
 };
-use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, tcp};
 use rustix::io::Errno;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpStream;
 
-use crate::multiaddr::{bare, is_public};
+use crate::multiaddr::{bare, is_public, socket_address};
 use crate::transport::DEFAULT_CONGESTION_CONTROL;
 use crate::transport::send_queue::SocketLimit;
 use crate::transport::tap::{Hook, Tap};
@@ -100,7 +99,7 @@ impl Transport for Tcp {
         opts: DialOpts,
     ) -> Result<Self::Dial, TransportError<io::Error>> {
         let remote =
-            socket_address(&address).ok_or(TransportError::MultiaddrNotSupported(address))?;
+            remote_address(&address).ok_or(TransportError::MultiaddrNotSupported(address))?;
         let port = match opts.port_use {
             PortUse::Reuse => self.punch_port.as_ref().map(|port| port.number),
             PortUse::New => None,
@@ -134,7 +133,7 @@ impl<T: AsyncWrite + Unpin> Hook<T> for AddressLoss {
 /// provider, which may take them for a scan. Only looks the route up, and sends nothing.
 pub(crate) fn leaks_to_provider(address: &Multiaddr) -> bool {
     !is_public(address)
-        && socket_address(address)
+        && remote_address(address)
             .and_then(|remote| source_of_route(remote).ok())
             .is_some_and(|source| is_public(&source.into()))
 }
@@ -232,14 +231,8 @@ fn set_congestion_control(_socket: &Socket, _name: &str) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
-    let address = bare(address.clone());
-    let remote: SocketAddr = match address.iter().collect::<Vec<_>>()[..] {
-        [Protocol::Ip4(ip), Protocol::Tcp(port)] => (ip, port).into(),
-        [Protocol::Ip6(ip), Protocol::Tcp(port)] => (ip, port).into(),
-        _ => return None,
-    };
-    (!remote.ip().is_unspecified()).then_some(remote)
+fn remote_address(address: &Multiaddr) -> Option<SocketAddr> {
+    socket_address(&bare(address.clone())).filter(|remote| !remote.ip().is_unspecified())
 }
 
 /// TCP keepalive idle time and interval.

@@ -7,7 +7,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{PeerInfo, is_circuit, is_public};
+use attic_p2p::network::{PeerInfo, is_circuit, is_named, is_public};
 use attic_p2p::record::{Contact, Hub};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -21,6 +21,8 @@ use crate::sys::interfaces::{self, Rank};
 /// The address at which each node was last reached.
 pub(crate) struct AddressBook {
     addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
+    /// Addresses with a host name, which still lead to a node after its IP address has changed.
+    named: Mutex<BTreeMap<NodeId, Multiaddr>>,
     pub(crate) added: Notify,
 }
 
@@ -30,16 +32,25 @@ impl AddressBook {
         let split = |whole: &Multiaddr| {
             let text = whole.to_string();
             let (address, node) = text.rsplit_once("/p2p/")?;
-            Some((node.parse().ok()?, address.parse().ok()?))
+            Some((node.parse::<NodeId>().ok()?, address.parse().ok()?))
         };
+        let (named, addresses) = saved
+            .iter()
+            .filter_map(split)
+            .partition(|(_, address)| is_named(address));
         AddressBook {
-            addresses: Mutex::new(saved.iter().filter_map(split).collect()),
+            addresses: Mutex::new(addresses),
+            named: Mutex::new(named),
             added: Notify::new(),
         }
     }
 
     pub(crate) fn remember(&self, node: NodeId, address: Multiaddr) {
-        let mut addresses = self.addresses.lock();
+        let mut addresses = if is_named(&address) {
+            self.named.lock()
+        } else {
+            self.addresses.lock()
+        };
         let has_room = addresses.len() < ADDRESSES_MAX || addresses.contains_key(&node);
         if has_room && addresses.insert(node, address.clone()) != Some(address) {
             self.added.notify_one();
@@ -50,10 +61,12 @@ impl AddressBook {
         self.addresses.lock().get(node).map(ToString::to_string)
     }
 
+    /// Older versions keep the last address of each node, so the names come first.
     pub(crate) fn remembered(&self) -> Vec<Multiaddr> {
-        let addresses = self.addresses.lock();
-        let named = |(node, address)| with_peer_id(address, node);
-        addresses.iter().filter_map(named).collect()
+        let named = self.named.lock().clone();
+        let all = named.into_iter().chain(self.all());
+        all.filter_map(|(node, address)| with_peer_id(&address, &node))
+            .collect()
     }
 
     pub(crate) fn all(&self) -> BTreeMap<NodeId, Multiaddr> {
@@ -62,8 +75,11 @@ impl AddressBook {
 
     pub(crate) fn retain(&self, keep: impl Fn(&NodeId) -> bool) {
         // `keep` may wait for the directory, so it runs without the lock.
-        for node in self.all().keys().filter(|node| !keep(node)) {
-            self.addresses.lock().remove(node);
+        for addresses in [&self.addresses, &self.named] {
+            let nodes: Vec<NodeId> = addresses.lock().keys().copied().collect();
+            for node in nodes.iter().filter(|node| !keep(node)) {
+                addresses.lock().remove(node);
+            }
         }
     }
 }

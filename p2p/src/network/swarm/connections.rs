@@ -167,10 +167,15 @@ impl Task<'_> {
             dialer.hasten(now, node);
         }
         peer.identified(&info.agent_version, listening);
-        let address = peer.listening_where_it_came_from()?;
-        self.state
-            .to_node
-            .offer(NetworkEvent::Reached { node, address });
+        let reached = [
+            dialer.named_address(node),
+            peer.listening_where_it_came_from(),
+        ];
+        for address in reached.into_iter().flatten() {
+            self.state
+                .to_node
+                .offer(NetworkEvent::Reached { node, address });
+        }
         Some(())
     }
 

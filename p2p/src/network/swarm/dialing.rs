@@ -10,12 +10,12 @@ use libp2p::{Multiaddr, noise};
 
 use crate::dialer::Target;
 use crate::ids::NodeId;
-use crate::multiaddr::{bare, is_circuit, is_dialable, is_public, split};
+use crate::multiaddr::{bare, is_circuit, is_dialable, is_named, is_public, split};
 use crate::network::behaviour::PENDING_MAX;
 use crate::network::command::Reply;
 use crate::network::error::DialError;
 use crate::network::swarm::peers::Peer;
-use crate::network::swarm::resolve::{is_named, resolve};
+use crate::network::swarm::resolve::resolve;
 use crate::network::swarm::{Attempt, Task};
 use crate::transport::tcp::leaks_to_provider;
 use crate::transport::upgrade::UpgradeError;
@@ -34,6 +34,7 @@ impl Task<'_> {
                 target: Some(dial.target),
                 fallbacks: Vec::new(),
                 reply: None,
+                replaces_connection: false,
             };
             self.look_up(attempt, dial.addresses);
         }
@@ -74,6 +75,7 @@ impl Task<'_> {
                     node,
                     fallbacks: Vec::new(),
                     reply: Some(reply),
+                    replaces_connection: false,
                 };
                 return self.look_up(attempt, vec![address]);
             }
@@ -93,7 +95,11 @@ impl Task<'_> {
 
     pub(super) fn dial(&mut self, mut attempt: Attempt, mut addresses: Vec<Multiaddr>) {
         let peer = attempt.node.and_then(|node| node.peer_id());
-        if attempt.node.is_some_and(|node| self.is_direct(node)) {
+        if attempt.replaces_connection {
+            if addresses.is_empty() {
+                return;
+            }
+        } else if attempt.node.is_some_and(|node| self.is_direct(node)) {
             return self.on_dial_failed(attempt, &Failure::Aborted);
         }
         if addresses.is_empty() {

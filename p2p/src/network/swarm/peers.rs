@@ -120,7 +120,7 @@ pub(super) struct Peer {
     /// The peer's start id, once it has identified itself.
     start: Option<String>,
     agent: String,
-    listening: Vec<Multiaddr>,
+    pub(super) listening: Vec<Multiaddr>,
 }
 
 /// The time in which a peer whose circuit has closed still counts as connected.

@@ -9,18 +9,12 @@ use libp2p::multiaddr::Protocol;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
+use crate::multiaddr::is_named;
+
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// Addresses one name may stand for. The others are not tried.
 const RESOLVED_MAX: usize = 4;
-
-/// Whether an address begins with a host name.
-pub(super) fn is_named(address: &Multiaddr) -> bool {
-    matches!(
-        address.iter().next(),
-        Some(Protocol::Dns(_) | Protocol::Dns4(_) | Protocol::Dns6(_))
-    )
-}
 
 /// Replaces host names with their IP addresses, dropping names that do not resolve.
 pub(super) async fn resolve(addresses: &[Multiaddr]) -> Vec<Multiaddr> {

@@ -2,11 +2,12 @@
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use attic_p2p::membership::ticket::Ticket;
-use testnet::cluster::Cluster;
+use testnet::cluster::{Cluster, Network};
+use testnet::node::TestNode;
 use testnet::program::{self, Outcome, until};
 
 /// Runs `ip` on the host of a node.
@@ -118,6 +119,67 @@ fn without_multicast_members_meet_again_after_all_restart_and_one_moves() {
         }
         cluster.wait_connected(&[0, 1, 2]);
     }
+}
+
+#[test]
+fn a_member_that_was_off_finds_a_moved_one_by_its_name() {
+    let mut network = Network::new();
+    let host = network.add_host();
+    let config =
+        |mesh: &str| format!("[http]\nlisten = '127.0.0.1:0'\n[mesh]\nmdns = false\n{mesh}");
+    let server_at = |ip: &str| {
+        config(&format!(
+            "listen = '{ip}:7746'\nannounce = ['/dns4/localhost/tcp/7746']"
+        ))
+    };
+    let first_address = network.address(host).to_string();
+    let mut server = TestNode::on_host(network.place(host), &server_at(&first_address), &[]);
+    let mut laptop =
+        TestNode::on_host(network.place(host), &config("listen = '0.0.0.0:7750'"), &[]);
+    let ticket = server.run_ok(&["invite"]).stdout;
+    laptop.run_ok(&["join", ticket.trim()]);
+    laptop.stop();
+
+    // Now only the name leads to the server, and the server knows no address of the laptop.
+    server.configure(&server_at("127.0.0.1"));
+    server.crash_and_restart();
+    laptop.configure(&config("listen = '0.0.0.0:7751'"));
+    laptop.start_again();
+    until("the laptop to find the server", || {
+        laptop.view().connected == 1
+    });
+}
+
+#[test]
+fn a_connection_moves_to_a_cable_that_is_plugged_in_later() {
+    let mut cluster = Cluster::with_config(2, "[mesh]\nmdns = false");
+    cluster.network().delay(1, Duration::from_millis(60), 0);
+    let cluster = cluster.join_all();
+    let other_host = cluster[1].place().namespace().unwrap().name();
+    ip(
+        &cluster,
+        0,
+        &format!("link add dock type veth peer name dock netns {other_host}"),
+    );
+    for node in 0..2 {
+        ip(
+            &cluster,
+            node,
+            &format!("addr add 192.168.7.{}/24 dev dock", node + 1),
+        );
+        ip(&cluster, node, "link set dock up");
+    }
+    let connected_to = || {
+        let mut sockets = cluster[1].place().command("ss");
+        program::run(sockets.args(["-Htn", "state", "established"])).stdout
+    };
+    until("only the cable to carry a connection", || {
+        let sockets = connected_to();
+        sockets.contains("192.168.7.1")
+            && !sockets.contains("10.77.0.1")
+            && !sockets.contains("fd77:")
+    });
+    cluster.wait_connected(&[0, 1]);
 }
 
 #[test]

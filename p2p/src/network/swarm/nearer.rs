@@ -1,0 +1,121 @@
+//! Moves the connection to a peer into a local network that both have joined since, as when a laptop
+//! is docked while its VPN stays up.
+//!
+//! The newest connection replaces the others, so an address is dialed only after a plain TCP
+//! handshake has shown that it is nearer.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use if_addrs::IfAddr;
+use libp2p::Multiaddr;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::multiaddr::socket_address;
+use crate::network::swarm::{Attempt, Task};
+use crate::progress::FAR_ROUND_TRIP;
+
+impl Task<'_> {
+    pub(super) fn probe_nearer_addresses(&mut self, now: Instant) {
+        if now < self.probe_nearer_at {
+            return;
+        }
+        self.probe_nearer_at = now + PROBE_INTERVAL;
+        let networks = LocalNetworks::of_this_machine();
+        let mut room = self.room_for_dials();
+        for (node, peer) in &self.peers {
+            let Some(connection) = peer.only_direct() else {
+                continue;
+            };
+            let Some(limit) = connection
+                .least_rtt
+                .and_then(|rtt| networks.round_trip_to_beat(&connection.address, rtt))
+            else {
+                continue;
+            };
+            let mut candidates = peer.listening.clone();
+            candidates.retain(|address| networks.may_be_nearer(address, &connection.address));
+            if candidates.is_empty() || room == 0 {
+                continue;
+            }
+            room -= 1;
+            let attempt = Attempt {
+                target: None,
+                node: Some(*node),
+                fallbacks: Vec::new(),
+                reply: None,
+                replaces_connection: true,
+            };
+            self.lookups.push(Box::pin(async move {
+                let probes = candidates
+                    .into_iter()
+                    .map(|address| answers_within(address, limit));
+                (
+                    attempt,
+                    join_all(probes).await.into_iter().flatten().collect(),
+                )
+            }));
+        }
+    }
+}
+
+/// Returns the address if a TCP handshake with it takes no longer than `limit`.
+async fn answers_within(address: Multiaddr, limit: Duration) -> Option<Multiaddr> {
+    let begun = Instant::now();
+    let connecting = TcpStream::connect(socket_address(&address)?);
+    timeout(limit, connecting).await.ok()?.ok()?;
+    // A timer that is polled late lets a slower handshake pass.
+    (begun.elapsed() <= limit).then_some(address)
+}
+
+/// This machine's addresses with their netmasks, except those of tunnels and of the loopback interface.
+struct LocalNetworks(Vec<IfAddr>);
+
+impl LocalNetworks {
+    fn of_this_machine() -> LocalNetworks {
+        let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+        interfaces.retain(|interface| !interface.is_p2p() && !interface.is_loopback());
+        LocalNetworks(
+            interfaces
+                .into_iter()
+                .map(|interface| interface.addr)
+                .collect(),
+        )
+    }
+
+    /// The round trip at which another address is worth a move. `None` if `current` is near enough.
+    fn round_trip_to_beat(&self, current: &Multiaddr, round_trip: Duration) -> Option<Duration> {
+        let ip = socket_address(current)?.ip();
+        if round_trip >= FAR_ROUND_TRIP {
+            Some(round_trip / 2)
+        } else if ip.is_loopback() || self.contains(ip) {
+            None
+        } else {
+            // A tunnel within the building answers quickly, but carries less than the cable.
+            Some(FAR_ROUND_TRIP / 2)
+        }
+    }
+
+    fn may_be_nearer(&self, address: &Multiaddr, current: &Multiaddr) -> bool {
+        let ip_of = |address| socket_address(address).map(|socket| socket.ip());
+        ip_of(address).is_some_and(|ip| {
+            // The bridges of containers have the same address on every machine.
+            let is_own = self.0.iter().any(|own| own.ip() == ip);
+            self.contains(ip) && !is_own && Some(ip) != ip_of(current)
+        })
+    }
+
+    fn contains(&self, ip: IpAddr) -> bool {
+        self.0.iter().any(|own| match (own, ip) {
+            (IfAddr::V4(own), IpAddr::V4(ip)) => own.ip & own.netmask == ip & own.netmask,
+            (IfAddr::V6(own), IpAddr::V6(ip)) => {
+                !ip.is_unicast_link_local() && own.ip & own.netmask == ip & own.netmask
+            }
+            _ => false,
+        })
+    }
+}
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(15);
