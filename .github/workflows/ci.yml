@@ -24,10 +24,10 @@ jobs:
       image: rust:1.95.0-bookworm
       options: --privileged --init --shm-size 8g
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           path: attic-node
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           repository: nix-community/nixpkgs.lib
           ref: de42d44212d207476489bce163375d8306a26d59
@@ -51,10 +51,10 @@ jobs:
       image: rust:1.95.0-bookworm
       options: --privileged --init --shm-size 8g
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           path: attic-node
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           repository: nix-community/nixpkgs.lib
           ref: de42d44212d207476489bce163375d8306a26d59
@@ -76,7 +76,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 240
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0
       - name: Check the larger models if the collector or the handover has changed
@@ -96,7 +96,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       # Each release of this action installs one version of Nix: here 2.35.1.
       - uses: cachix/install-nix-action@v31.11.0
       - run: nix build --print-build-logs
@@ -106,7 +106,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - uses: cachix/install-nix-action@v31.11.0
       - name: Boot two NixOS machines
         run: nix flake check --print-build-logs
@@ -115,7 +115,7 @@ jobs:
     runs-on: macos-latest
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - uses: cachix/install-nix-action@v31.11.0
       - run: nix build --print-build-logs
 
@@ -123,7 +123,7 @@ jobs:
     runs-on: macos-latest
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - uses: cachix/install-nix-action@v31.11.0
       - run: rustup toolchain install
       - run: cargo build --release
@@ -139,12 +139,13 @@ jobs:
   release:
     if: github.ref_type == 'tag'
     needs: [test, long, nix]
-    runs-on: ubuntu-latest
+    # Named, because the packages that this job installs differ between Ubuntu's releases.
+    runs-on: ubuntu-26.04
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
-      - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu qemu-user-static && cli/packaging/dist.sh
+      - uses: actions/checkout@v5
+      - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user qemu-user-binfmt && cli/packaging/dist.sh
       # `demo` starts its own program again, with an empty environment. So the kernel has to call QEMU,
       # which the package arranges, and the libraries for aarch64 have to be where their loader looks.
       - name: Run each program
@@ -163,7 +164,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: rustup toolchain install
       - run: cargo build --locked --profile dist --target aarch64-apple-darwin
       - run: |

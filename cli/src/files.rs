@@ -121,6 +121,20 @@ pub(crate) fn is_newer(path: &Path, time: SystemTime) -> bool {
     modified.is_ok_and(|modified| time < modified && modified <= SystemTime::now())
 }
 
+/// Whether the file or folder is root's, and no other user may change it or what root has put into it.
+pub(crate) fn is_root_only(metadata: &Metadata) -> bool {
+    let is_sticky_folder = metadata.is_dir() && metadata.mode() & 0o1000 != 0;
+    metadata.uid() == 0 && (metadata.mode() & 0o022 == 0 || is_sticky_folder)
+}
+
+/// The innermost folder through which a user other than root could replace `file`, or its link's target.
+pub(crate) fn first_open_to_users(file: &Path) -> Option<PathBuf> {
+    let target = file.canonicalize().unwrap_or_else(|_| file.to_owned());
+    let mut folders = file.ancestors().skip(1).chain(target.ancestors().skip(1));
+    let open = folders.find(|folder| folder.metadata().is_ok_and(|folder| !is_root_only(&folder)));
+    open.map(Path::to_owned)
+}
+
 /// Whether this user may change the file, or create it.
 pub(crate) fn is_writable(path: &Path) -> bool {
     writable_target(path).is_ok_and(|target| {

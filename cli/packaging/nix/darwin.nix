@@ -3,6 +3,7 @@ let
   cfg = config.services.attic-node;
   dataDir = cfg.settings.data-dir;
   firewall = "/usr/libexec/ApplicationFirewall/socketfilterfw";
+  restartsNix = !(config.nix.enable or true);
 in
 {
   imports = [ ./common.nix ];
@@ -12,8 +13,15 @@ in
   config = lib.mkIf cfg.enable {
     services.attic-node.account = "daemon";
 
+    # Time Machine must not restore a node's identity. `attic-node follow` restarts the Nix daemon only after the process in
+    # the pid file has ended. The old settings are read here, since /run/current-system may change before the last step.
     system.activationScripts.preActivation.text = ''
       install -d -m 700 -o daemon ${lib.escapeShellArg dataDir}
+      /usr/bin/tmutil addexclusion ${lib.escapeShellArg dataDir} 2> /dev/null || true
+      echo $$ > /var/run/attic-node-activation.pid
+    ''
+    + lib.optionalString restartsNix ''
+      atticNodeOldSettings=$(cat /run/current-system/etc/attic-node/nix.conf 2> /dev/null || true)
     '';
 
     # The firewall knows a program by its real path, which changes with each upgrade. This runs before the jobs start.
@@ -30,9 +38,9 @@ in
     };
 
     # nix-darwin restarts only a daemon that it manages. This runs after /etc is switched, and after the steps that use Nix.
-    system.activationScripts.postActivation = lib.mkIf (!(config.nix.enable or true)) {
+    system.activationScripts.postActivation = lib.mkIf restartsNix {
       text = lib.mkAfter ''
-        if [ "$(cat /run/current-system/etc/attic-node/nix.conf 2> /dev/null)" != "$(cat /etc/attic-node/nix.conf)" ]; then
+        if [ "$atticNodeOldSettings" != "$(cat /etc/attic-node/nix.conf)" ]; then
           for atticNodeJob in system/systems.determinate.nix-daemon system/org.nixos.nix-daemon; do
             if launchctl print "$atticNodeJob" > /dev/null 2>&1; then
               echo "restarting the Nix daemon for attic-node..." >&2

@@ -160,8 +160,8 @@ const GROUPS: &[(&str, &[ListedVerb])] = &[
             "attic-node exec main -- nix build",
         ] },
         ListedVerb { verb: "ci", page: "guides/ci.md", examples: &[
-            "sudo --preserve-env attic-node ci start main",
-            "sudo --preserve-env attic-node ci finish",
+            "sudo --preserve-env=ATTIC_NODE_TICKET,CI_JOB_ID attic-node ci start main",
+            "sudo --preserve-env=ATTIC_NODE_TICKET,CI_JOB_ID attic-node ci finish",
         ] },
         ListedVerb { verb: "import", page: "guides/from-attic.md", examples: &[
             "sudo attic-node import attic --database server.db --storage /var/lib/atticd/storage",

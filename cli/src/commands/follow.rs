@@ -2,9 +2,11 @@
 //!
 //! It changes only the lines that `install` and `use --system` wrote, or a file of its own.
 
+use std::fs;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::token::CachePattern;
+use rustix::process::{Pid, test_kill_process};
 use tokio::time::sleep;
 
 use crate::args::setup::FollowArgs;
@@ -30,7 +32,7 @@ pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
         if let Some(client) = client
             && let Ok(node) = NodeCaches::ask(&client).await
         {
-            if applied.as_ref() != Some(&node) {
+            if applied.as_ref() != Some(&node) && !is_activation_running() {
                 match follow(changes, args, &client, &node).await {
                     Ok(true) => applied = Some(node),
                     Ok(false) => {}
@@ -56,6 +58,27 @@ pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
         })
         .await;
     }
+}
+
+/// Whether `darwin-rebuild` is switching the system. Its steps, such as Home Manager's, would fail if
+/// the Nix daemon were restarted.
+fn is_activation_running() -> bool {
+    let process = || {
+        // The file outlives the process, whose id may be given to another.
+        let age = fs::metadata(ACTIVATION_PID)
+            .ok()?
+            .modified()
+            .ok()?
+            .elapsed()
+            .ok()?;
+        let id = fs::read_to_string(ACTIVATION_PID)
+            .ok()?
+            .trim()
+            .parse()
+            .ok()?;
+        Pid::from_raw(id).filter(|_| age < ACTIVATION_MAX)
+    };
+    process().is_some_and(|process| test_kill_process(process).is_ok())
 }
 
 /// Returns false, and changes nothing, if the node's answer does not last.
@@ -147,6 +170,9 @@ async fn list_caches(
     Ok(())
 }
 
+/// The module for nix-darwin writes it.
+const ACTIVATION_PID: &str = "/var/run/attic-node-activation.pid";
+const ACTIVATION_MAX: Duration = Duration::from_secs(30 * 60);
 const ASK_EVERY: Duration = Duration::from_secs(2);
 const CATCH_UP: Duration = Duration::from_secs(60);
 const SETTLE: Duration = Duration::from_secs(2);

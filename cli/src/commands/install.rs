@@ -2,6 +2,7 @@
 
 use std::env;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use attic_node_core::api::JoinRequest;
 use attic_node_core::api::cluster::ticket_cluster;
@@ -9,6 +10,7 @@ use attic_node_core::api::sharing::ShareState;
 use attic_node_core::data_dir::DataDir;
 use attic_node_core::nix_store::holds::local_builds::queue_target;
 use attic_node_core::sys::service_manager::is_launchd;
+use tokio::time::sleep;
 
 use self::questions::Answers;
 use crate::args::setup::InstallArgs;
@@ -17,6 +19,7 @@ use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::doctor::report::Report;
 use crate::exit::{CliError, Result};
+use crate::files;
 use crate::format::count;
 use crate::input::{secret, ticket};
 use crate::machine::apply::Restart;
@@ -77,6 +80,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let was_enabled = machine.is_service_enabled();
     let is_offline = offline::is_offline(&file, earlier.is_offline);
     let client = start_service(&service, machine, args, is_offline).await?;
+    warn_of_replaceable_program(ui);
     let has_joined = join_with(changes, &client, ticket).await?;
     let may_push = match &args.push {
         Some(cache) if !changes.dry_run => check_cache(&service, cache).await,
@@ -178,16 +182,30 @@ async fn start_service(
         args.packages.apply(&mut wanted.push_filter);
     }
     machine.apply(&wanted, Restart::Never)?;
-    let client = service.client()?;
     if !dry_run {
-        // launchd does not wait until the node is ready.
-        let retries = RetryPolicy {
-            attempts_max: 8,
-            connects_max: 8,
-        };
-        client.with_retries(retries).about().await?;
+        await_node(service).await?;
     }
-    Ok(client)
+    service.client()
+}
+
+/// launchd starts a job only after it has loaded it, and macOS checks a new program before that. Each
+/// try makes a new client, because the node writes its admin token when it first starts.
+async fn await_node(service: &Context) -> Result<()> {
+    let _waiting = service.ui.wait("Waiting for the node");
+    let begun = Instant::now();
+    loop {
+        let ask = async {
+            let client = service.client()?.with_retries(RetryPolicy::NONE);
+            client.about().await?;
+            // Without a token, only the first request would succeed.
+            Ok(client.token_text().is_some())
+        };
+        let outcome: Result<bool> = ask.await;
+        if matches!(outcome, Ok(true)) || begun.elapsed() > NODE_START_MAX {
+            return outcome.map(drop);
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// A team pastes one command on all its machines, so a Nix that cannot build once still gets the rest.
@@ -277,6 +295,20 @@ fn check_machine(service: &Context, args: &InstallArgs, conf: &Path) -> Result<O
             Err(CliError::Incomplete(other.how_to_chain()))
         }
         other => Ok(other),
+    }
+}
+
+fn warn_of_replaceable_program(ui: &Ui) {
+    let program = service::program();
+    if let Some(folder) = files::first_open_to_users(Path::new(program)) {
+        ui.warn(format_args!(
+            "root runs {program}, which a user can replace, because not only root may write {}",
+            folder.display()
+        ));
+        ui.hint(format_args!(
+            "unless another tool needs that, run `sudo chown root {0}` and `sudo chmod go-w {0}`",
+            quote_path(&folder)
+        ));
     }
 }
 
@@ -458,6 +490,7 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     ui.data("}; }")
 }
 
+const NODE_START_MAX: Duration = Duration::from_secs(60);
 const GENERATED: &str = "this system is built from a configuration, so nothing was changed: add the module above, and rebuild";
 const NO_MANAGER: &str = "this machine runs neither systemd nor launchd: start `attic-node up` yourself, \
     then run `attic-node use main`";

@@ -82,7 +82,12 @@ impl Run<'_> {
                 change_file(changes, "link", path, || files::link(path, target))?;
             }
             Step::CopyProgram(path) => change_file(changes, "write", path, || {
-                files::write(path, &fs::read(env::current_exe()?)?, 0o755)
+                let program = fs::read(env::current_exe()?)?;
+                match path.metadata() {
+                    // `write` would keep its owner and its mode.
+                    Ok(old) if !files::is_root_only(&old) => files::replace(path, &program, 0o755),
+                    Ok(_) | Err(_) => files::write(path, &program, 0o755),
+                }
             })?,
             Step::Remove(path) => remove(changes, path)?,
             Step::RemoveIfEmpty(dir) => {

@@ -4,8 +4,10 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use attic_node_core::data_dir::DataDir;
+use attic_node_core::sys::service_manager::is_launchd;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 
@@ -121,7 +123,13 @@ pub(super) fn create(dir: &Path) -> io::Result<()> {
     fs::set_permissions(dir, Permissions::from_mode(0o700))?;
     let user =
         account_id("-u").ok_or_else(|| io::Error::other(format!("no user {}", account())))?;
-    chown(dir, Some(user), account_id("-g"))
+    chown(dir, Some(user), account_id("-g"))?;
+    if is_launchd() {
+        // A node that Time Machine has restored would have the identity of one that went on. The node
+        // works without the exclusion, so a failure is ignored.
+        let _ = Command::new("tmutil").arg("addexclusion").arg(dir).output();
+    }
+    Ok(())
 }
 
 /// Removes `path` with all in it but the `kept` files. Follows no link.

@@ -61,7 +61,7 @@ pub(super) struct Services {
     /// Whether the user is in [`NIX_GROUP`]; `None` if there is no such group.
     pub(super) is_nix_user: Option<bool>,
     pub(super) has_data_dir: bool,
-    /// Whether [`COPY`] is the running program; `None` if there is no such file.
+    /// Whether [`COPY`] is the running program, and only root may change it; `None` if there is no such file.
     pub(super) is_copy_current: Option<bool>,
     /// Names of the store paths that the running program needs.
     pub(super) needed_paths: BTreeSet<String>,
@@ -195,6 +195,9 @@ fn is_copy_current() -> bool {
         let program = env::current_exe()?;
         let ours = program.metadata()?;
         let copy = fs::metadata(COPY)?;
+        if !files::is_root_only(&copy) {
+            return Ok(false);
+        }
         if (ours.dev(), ours.ino()) == (copy.dev(), copy.ino()) {
             return Ok(true);
         }

@@ -38,7 +38,8 @@ pub(super) fn unit_start(unit: &str) -> Option<SystemTime> {
     SystemTime::now().checked_sub(now.checked_sub(started)?)
 }
 
-/// When launchd started the job, or up to a second later.
+/// When launchd started the job, or up to two seconds later. Apple's `ps` subtracts whole seconds, so
+/// the age that it prints can be up to a second too high.
 pub(super) fn job_start(job: &str) -> Option<SystemTime> {
     let printed = output_of(&format!("launchctl print system/{job}"))?;
     let pid = printed
@@ -46,7 +47,7 @@ pub(super) fn job_start(job: &str) -> Option<SystemTime> {
         .find_map(|line| line.trim().strip_prefix("pid = "))?;
     let pid: u32 = pid.parse().ok()?;
     let age = output_of(&format!("ps -o etime= -p {pid}"))?;
-    SystemTime::now().checked_sub(parse_age(&age)?)
+    (SystemTime::now() + Duration::from_secs(1)).checked_sub(parse_age(&age)?)
 }
 
 /// **Shape**: `[[days-]hours:]minutes:seconds`, as POSIX has it for `ps`.

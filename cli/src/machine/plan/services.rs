@@ -245,6 +245,8 @@ impl Units<'_> {
                     "launchctl bootstrap system {}",
                     file.display()
                 )));
+                // launchd may put off a job that it has only loaded.
+                steps.push(Step::run(format!("launchctl kickstart system/{name}")));
             }
             Launchd => {}
         }

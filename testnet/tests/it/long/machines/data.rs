@@ -119,6 +119,26 @@ fn the_data_directory_may_be_a_link() {
 }
 
 #[test]
+fn install_gives_the_program_to_root_and_warns_of_a_folder_that_a_user_owns() {
+    let mut lab = Lab::new();
+    let machine = lab.bare_machine();
+    let program = "/usr/local/bin/attic-node";
+    machine
+        .root_ok(&format!("install -o alice /mnt/attic-node {program}; chown alice /usr/local/bin; {program} install"))
+        .prints("not only root may write /usr/local/bin");
+    assert_eq!(
+        printed(machine.root(&format!("stat -c '%U %a' {program}"))),
+        "root 755"
+    );
+    assert_eq!(
+        machine
+            .root_ok("chown root /usr/local/bin; attic-node install")
+            .stderr,
+        ""
+    );
+}
+
+#[test]
 fn a_purge_keeps_the_files_that_the_configuration_names() {
     let mut lab = Lab::new();
     let machine = lab.bare_machine();

@@ -7,6 +7,7 @@ use warnings;
 use POSIX qw(setsid);
 
 my $JOBS = '/run/launchd';
+my $START_DELAY = 3;
 my %KEYS = map { $_ => 1 }
     qw(Label ProgramArguments EnvironmentVariables UserName KeepAlive ExitTimeOut ProcessType StandardErrorPath);
 
@@ -77,6 +78,8 @@ sub supervise {
     $SIG{TERM} = sub { $is_unloading = 1; $stop->() };
     $SIG{ALRM} = sub { kill KILL => $pid if $pid };
     save("$dir/supervisor", $$);
+    # launchd starts a job after `bootstrap` has returned, and macOS first checks a new program.
+    sleep $START_DELAY;
     until ($is_unloading) {
         $pid = fork // die "fork: $!";
         become($job) unless $pid;
@@ -112,7 +115,7 @@ sub bootstrap {
         open STDERR, '>', '/dev/null';
         supervise($job, $dir);
     }
-    pause until -e "$dir/pid";
+    pause until -e "$dir/supervisor";
 }
 
 sub loaded {
@@ -127,8 +130,11 @@ if ($line =~ m{^bootstrap system (/\S+)$}) {
 } elsif ($line =~ m{^bootout system/(\S+)$}) {
     kill TERM => slurp(loaded("$1", 3) . '/supervisor');
     fail(36, 'Boot-out failed: 36: Operation now in progress');
+} elsif ($line =~ m{^kickstart system/(\S+)$}) {
+    loaded("$1", 113);
 } elsif ($line =~ m{^kickstart -k system/(\S+)$}) {
     my $dir = loaded("$1", 113);
+    pause until -e "$dir/pid";
     my $old = slurp("$dir/pid");
     kill HUP => slurp("$dir/supervisor");
     pause while slurp("$dir/pid") eq $old;
@@ -136,11 +142,14 @@ if ($line =~ m{^bootstrap system (/\S+)$}) {
     my $label = $1;
     my $dir = loaded($label, 113);
     my $type = slurp("$dir/plist") =~ m{>Interactive<} ? 'interactive (4)' : 'daemon (3)';
-    print "system/$label = {\n\tstate = running\n\tpid = ", slurp("$dir/pid"), "\n\tspawn type = $type\n}\n";
+    my $pid = slurp("$dir/pid");
+    my $state = $pid ? "running\n\tpid = $pid" : 'spawn scheduled';
+    print "system/$label = {\n\tstate = $state\n\tspawn type = $type\n}\n";
 } elsif ($line =~ m{^-o etime= -p (\d+)$}) {
     # The machine has no ps, so this script has that name too.
     my $started = (split ' ', slurp("/proc/$1/stat"))[21] // exit 1;
-    my $age = int((split ' ', slurp('/proc/uptime'))[0] - $started / 100);
+    # Apple's ps subtracts whole seconds.
+    my $age = int((split ' ', slurp('/proc/uptime'))[0]) - int($started / 100);
     printf "%02d:%02d\n", $age / 60, $age % 60;
 } else {
     fail(64, "the stand-in does not know: launchctl $line");
