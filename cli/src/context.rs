@@ -126,9 +126,7 @@ impl Context {
 
     /// The endpoint of the data directory's node, or its configured endpoint if it is not running.
     pub(crate) fn own_endpoint(&self) -> Result<Endpoint> {
-        let config = self.config()?;
-        let owner = Owner::of(DataDir::new(config.data_dir), config.http.listen);
-        endpoint_at(owner.address())
+        endpoint_at(Owner::of(&self.config()?).address())
     }
 
     pub(crate) fn queue_dir(&self, args: &QueueDirArgs) -> Result<PathBuf> {
@@ -197,7 +195,7 @@ impl Context {
             )?);
         }
         let config = self.config()?;
-        let data = DataDir::new(config.data_dir);
+        let data = DataDir::new(&config.data_dir);
         if named.is_none() && self.is_guest(&data)? {
             named = Some(endpoint_at(config.http.listen)?);
         }
@@ -215,9 +213,12 @@ impl Context {
                 guest_socket: service::guest_socket(),
             }));
         }
-        let owner = Owner::of(data, config.http.listen);
-        let client = Client::new(endpoint_at(owner.address())?, token)?;
-        Ok(client.only_to(owner))
+        let owner = Owner::of(&config);
+        let endpoint = match owner.socket() {
+            Some(socket) => endpoint_of_socket(socket)?,
+            None => endpoint_at(owner.address())?,
+        };
+        Ok(Client::new(endpoint, token)?.only_to(owner))
     }
 
     /// A client for looking only. An ordinary user without a token gets the service's socket for guests.
@@ -251,8 +252,7 @@ impl Context {
         let Some(socket) = socket.filter(|socket| socket.exists()) else {
             return self.client_with(None);
         };
-        let endpoint = parse_endpoint(&format!("unix:{}", socket.display()))?;
-        Ok(Client::new(endpoint, None)?)
+        Ok(Client::new(endpoint_of_socket(&socket)?, None)?)
     }
 
     /// Whether commands go to the machine's service.
@@ -307,6 +307,10 @@ const TOKEN_VARIABLE: &str = "ATTIC_NODE_TOKEN";
 /// The endpoint of a server on this machine that is bound to `address`.
 pub(crate) fn endpoint_at(address: SocketAddr) -> Result<Endpoint> {
     parse_endpoint(&format!("http://{}", reachable(address)))
+}
+
+fn endpoint_of_socket(socket: &Path) -> Result<Endpoint> {
+    parse_endpoint(&format!("unix:{}", socket.display()))
 }
 
 /// The user's `nix.conf` with the highest precedence.

@@ -8,6 +8,7 @@ use attic_node_core::api::advice::{Place, Shell};
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
 use attic_node_core::sys::file::FileError;
+use attic_node_core::sys::service_manager::is_launchd;
 use attic_node_core::sys::service_manager::start_command;
 use attic_store::CacheName;
 use thiserror::Error;
@@ -318,12 +319,18 @@ fn refusal_hint(error: &ClientError, shell: &Shell) -> Option<String> {
             "ask for a new ticket: `sudo attic-node invite`, on an administrator"
         }
         Some(ErrorKind::BadTicket) => COPY_HINT,
+        Some(ErrorKind::NobodyReached)
+            if is_launchd() && error.to_string().contains("No route to host") =>
+        {
+            LOCAL_NETWORK_HINT
+        }
         Some(ErrorKind::NobodyReached) => REACH_HINT,
         Some(ErrorKind::BucketFailed) => &format!(
             "check [s3] in the configuration, and test the server with: {}",
             shell.command("s3 check")
         ),
-        Some(ErrorKind::NoBucket) => BUCKET_HINT,
+        // Otherwise the message names the members that have one.
+        Some(ErrorKind::NoBucket) if !error.to_string().contains("keeper") => BUCKET_HINT,
         Some(ErrorKind::NoCluster) => &format!(
             "make one with: {}; join one with: {}",
             shell.command("cluster init"),
@@ -443,7 +450,7 @@ fn start_hint(error: &StartError, shell: &Shell) -> Option<String> {
             "run as the owner of that directory; the service cannot use one below /home"
         }
         StartError::File(error) => &data_file_hint(error, shell)?,
-        StartError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => PORT_HINT,
+        StartError::Listen(error) if error.source.kind() == io::ErrorKind::AddrInUse => PORT_HINT,
         StartError::Cluster(error) if error.is_port_taken() => MESH_PORT_HINT,
         _ => return None,
     };
@@ -494,6 +501,8 @@ const TOKEN_HINT: &str = "on the node's machine, use sudo or name its data direc
                           elsewhere pass a token with --token-file or ATTIC_NODE_TOKEN";
 const REACH_HINT: &str =
     "check that a node of the cluster is up and its port (mesh.listen) is reachable from here";
+const LOCAL_NETWORK_HINT: &str = "if that machine is on, macOS may block the node: allow attic-node in \
+    System Settings > Privacy & Security > Local Network";
 const BUCKET_HINT: &str =
     "name a bucket in the configuration: see section [s3] of `attic-node config show --defaults`";
 const LEAVE_HINT: &str = "to change clusters, run `attic-node leave` while the node runs, \

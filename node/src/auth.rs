@@ -6,14 +6,17 @@
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::path::Path;
+use std::sync::Arc;
 
 use attic_p2p::membership::scopes::Pattern;
 use data_encoding::{BASE64, HEXLOWER};
+use parking_lot::RwLock;
 
 use crate::auth::token::{Token, TokenError, TokenKeys};
 use crate::sys::file::{FileError, Secrecy, read_secret, replace_file};
 use crate::sys::random::random;
 
+pub(crate) mod key_files;
 pub(crate) mod oidc;
 pub(crate) mod pushers;
 pub(crate) mod token;
@@ -22,7 +25,7 @@ pub(crate) mod token_store;
 /// Authenticates callers.
 pub(crate) struct Authenticator {
     pub(crate) admin: AdminToken,
-    pub(crate) keys: TokenKeys,
+    pub(crate) keys: Arc<RwLock<TokenKeys>>,
 }
 
 /// The node's admin token, kept as a digest.
@@ -90,7 +93,7 @@ impl Authenticator {
         }
         let text = std::str::from_utf8(token);
         let token = text.map_err(|_| TokenError::Malformed);
-        match token.and_then(|text| self.keys.verify(text)) {
+        match token.and_then(|text| self.keys.read().verify(text)) {
             Ok(token) => Caller::Token(Box::new(token)),
             Err(error) => Caller::Invalid(error),
         }
@@ -163,7 +166,7 @@ mod tests {
     fn authenticator(token: &str) -> Authenticator {
         Authenticator {
             admin: AdminToken::new(token),
-            keys: TokenKeys::default(),
+            keys: Arc::default(),
         }
     }
 

@@ -20,6 +20,8 @@ use crate::api::name_pattern::{NamePattern, RegexLike};
 use crate::api::token::{CachePattern, CacheRights, Rights};
 use crate::config::error::Origin;
 use crate::config::table::{Setting, Table};
+use crate::config::value::bucket_location;
+use crate::sys::http_client::{Login, LoginSource};
 
 pub use self::error::ConfigError;
 pub(crate) use self::keys::TlsConfig;
@@ -128,6 +130,24 @@ impl UpstreamConfig {
                 named.contains(cache) && !(is_public && self.is_private() && !self.allow_public)
             }
         }
+    }
+
+    /// The http URL of its files, and the credentials for them.
+    pub(crate) fn root_and_login(&self) -> (Url, Option<Login>) {
+        let (root, source) = if self.url.scheme() == "s3" {
+            let (root, region) = bucket_location(&self.url).expect("the configuration was checked");
+            let key_files = match (&self.access_key_id_file, &self.secret_access_key_file) {
+                (Some(id), Some(secret)) => Some((id.clone(), secret.clone())),
+                _ => None,
+            };
+            (root, Some(LoginSource::S3 { region, key_files }))
+        } else {
+            let netrc = self.netrc_file.clone().map(LoginSource::Netrc);
+            let token = self.token_file.clone().map(LoginSource::Token);
+            (self.url.clone(), netrc.or(token))
+        };
+        let login = source.map(|source| Login::new(root.clone(), source));
+        (root, login)
     }
 
     /// Whether the node signs in there.

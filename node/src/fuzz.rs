@@ -10,7 +10,6 @@ use bytes::Bytes;
 use data_encoding::BASE64;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use zeroize::Zeroizing;
 
 use crate::api::rights::{CacheRights, Rights};
 use crate::api::token::{TokenCreate, TokenId, TokenRevoke};
@@ -30,8 +29,9 @@ use crate::sys::tls::Certificate;
 
 /// Verifies the input as a token. If it parses as rights, also round-trips a token with them.
 pub fn token(bytes: &[u8]) {
-    let secret = Zeroizing::new(BASE64.encode(&[7; 32]));
-    let keys = TokenKeys::new(&[secret], None, &[]).expect("a secret");
+    let mut keys = TokenKeys::default();
+    keys.add(&BASE64.encode(&[7; 32]), None, &[])
+        .expect("a secret");
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };

@@ -62,6 +62,7 @@
 //! | `download` | verifies, serves and keeps what a source sends |
 //! | `cluster` | the logs, the members and the lookups |
 //! | `local` | the node without a network: its store and its caches |
+//! | `prerequisites` | checks the addresses and files that the configuration names |
 //! | `auth`, `bucket`, `caches`, `exchange`, `nix_store`, `pasted` | one subject each |
 //! | `api`, `config`, `metrics` | plain data |
 //! | `data_dir`, `nix_conf`, `push_queue` | the files that the node shares with the command line |
@@ -106,6 +107,7 @@ pub mod nix_store;
 pub mod node;
 pub mod offline;
 pub mod pasted;
+pub mod prerequisites;
 mod provider;
 pub mod push_queue;
 mod resolve;
@@ -124,4 +126,3 @@ pub use bucket::s3::S3Error;
 pub use caches::CacheError;
 pub use cluster::error::ClusterError;
 pub use cluster::files::ClusterFileError;
-pub use http::tls::TlsError;

@@ -49,6 +49,8 @@ pub(crate) struct Metrics {
     pub(crate) members_away: Level,
     /// Set on scrape.
     pub(crate) logs_stalled: Level,
+    /// By the key of the configuration. Set on scrape.
+    pub(crate) unmet_prerequisites: [(&'static str, Level); PREREQUISITE_KEYS.len()],
     pub(crate) connections_refused: Counter,
     rss: Level,
 }
@@ -193,6 +195,14 @@ impl Metrics {
                 "logs_stalled",
                 "1 while this node cannot write its log, or does not catch up with those of members",
             ),
+            unmet_prerequisites: {
+                let family: Family<Labels<1>, Level> = registered(
+                    registry,
+                    "unmet_prerequisites",
+                    "Addresses and files that the configuration names, and that are missing, unusable or about to expire",
+                );
+                PREREQUISITE_KEYS.map(|key| (key, family.get_or_create(&[("key", key)]).clone()))
+            },
             rss: registered(
                 registry,
                 "process_resident_memory_bytes",
@@ -319,6 +329,16 @@ fn sources(registry: &mut Registry, name: &str, help: &str) -> [Counter; Origin:
 fn counter<const N: usize>(family: &Family<Labels<N>, Counter>, labels: &Labels<N>) -> Counter {
     family.get_or_create(labels).clone()
 }
+
+const PREREQUISITE_KEYS: [&str; 7] = [
+    "http.listen",
+    "http.tls-listen",
+    "http.unix-socket",
+    "mesh.listen",
+    "http.tls-certificate",
+    "auth.token-keys",
+    "upstream",
+];
 
 /// Resident memory of this process; `None` if unavailable.
 pub(crate) fn rss_bytes() -> Option<u64> {

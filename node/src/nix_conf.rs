@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use attic_store::PublicKey;
+use data_encoding::{BASE64, BASE64_NOPAD};
 
 use self::syntax::lines;
 
@@ -86,11 +87,16 @@ pub(crate) fn system_assignments() -> Option<Vec<Assignment>> {
     assignments_in(&system_conf_dir().join("nix.conf"))
 }
 
-/// The lines of a file and of those that it includes; `None` if it cannot be read. An unreadable
-/// include is skipped, as it usually holds only `access-tokens`.
+/// The lines of a file and of those that it includes; `None` if it exists and cannot be read. An
+/// unreadable include is skipped, as it usually holds only `access-tokens`.
 pub(crate) fn assignments_in(file: &Path) -> Option<Vec<Assignment>> {
     let mut all = Vec::new();
-    parse(&fs::read(file).ok()?, Some(file), 0, &mut all);
+    match fs::read(file) {
+        Ok(text) => parse(&text, Some(file), 0, &mut all),
+        // Nix then uses its defaults.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        Err(_) => return None,
+    }
     Some(all)
 }
 
@@ -115,8 +121,20 @@ pub fn trusted_keys(root: &Path) -> Vec<PublicKey> {
     all.iter()
         .filter(|found| KEY_SETTINGS.contains(&found.name.as_str()))
         .flat_map(|found| &found.value)
-        .filter_map(|key| key.parse().ok())
+        .filter_map(|key| parse_key(key))
         .collect()
+}
+
+/// Reads a public key as Nix does, which stops at the first `=` and drops the bits of an incomplete byte.
+///
+/// **Source**: `base64::decode` in Nix's `base-n.cc`.
+pub fn parse_key(word: &str) -> Option<PublicKey> {
+    let (name, digits) = word.split_once(':')?;
+    let digits = digits.split('=').next()?;
+    let mut lenient = BASE64_NOPAD.specification();
+    lenient.check_trailing_bits = false;
+    let bytes = lenient.encoding().ok()?.decode(digits.as_bytes()).ok()?;
+    format!("{name}:{}", BASE64.encode(&bytes)).parse().ok()
 }
 
 fn read(file: &Path, depth: usize, all: &mut Vec<Assignment>) {
@@ -153,10 +171,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_unknown_without_the_file_but_not_with_an_unreadable_include() {
+    fn a_key_may_lack_its_padding_or_have_text_after_it() {
+        let key = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
+        let bare = key.trim_end_matches('=');
+        for word in [key, bare, &format!("{key}\""), &format!("{key},")] {
+            assert_eq!(parse_key(word).unwrap().to_string(), key, "{word}");
+        }
+        assert!(parse_key(&format!("{bare},")).is_none());
+    }
+
+    #[test]
+    fn settings_are_unknown_only_if_the_main_file_is_unreadable() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("nix.conf");
-        assert!(assignments_in(&file).is_none());
+        assert!(assignments_in(&file).unwrap().is_empty());
+        assert!(assignments_in(dir.path()).is_none());
         fs::write(&file, "a = 1\n!include more\nextra-a = 2\n").unwrap();
         let lines = assignments_in(&file).unwrap();
         assert_eq!(words(&lines, &["a"], "0"), ["1", "2"]);

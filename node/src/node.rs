@@ -1,48 +1,48 @@
 //! Node startup and shutdown.
 
 use std::net::SocketAddr;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use attic_p2p::identity::{Identity, IdentityError, keeps_modes};
 use attic_store::{CacheName, Options, Store, StoreError};
-use axum::serve::{Listener, ListenerExt};
 use futures::future::BoxFuture;
+use parking_lot::RwLock;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
-use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::watch;
-use zeroize::Zeroizing;
+use tokio::sync::{oneshot, watch};
 
 use crate::api::CachePatch;
-use crate::auth::token::{KeyError, TokenKeys};
+use crate::auth::key_files::KeyFileReader;
+use crate::auth::token::TokenKeys;
 use crate::auth::token_store::{TokenStore, TokenStoreError};
 use crate::auth::{AdminToken, Authenticator};
 use crate::bucket::s3::S3Error;
 use crate::caches::{CacheError, Caches};
 use crate::cluster::error::ClusterError;
-use crate::config::{AuthConfig, Config, StoreConfig, UnixSocket};
+use crate::config::{Config, StoreConfig, UnixSocket};
 use crate::data_dir::{DataDir, Lock};
-use crate::http::client::ClientAddress;
 use crate::http::serve::serve;
 use crate::http::state::Server;
-use crate::http::tls::{self, TlsError};
-use crate::http::{Endpoint, Socket};
+use crate::http::{Endpoint, Socket, tls};
 use crate::jobs;
+use crate::local::Local;
+use crate::node::listeners::{Address, Binding, LateOpener, SocketPath};
+use crate::prerequisites::{Unmet, unmet_prerequisites};
 use crate::provider::nix_store::StoreWatcher;
 use crate::service::Services;
 use crate::service::members::declared::{Declared, close_private_caches};
 use crate::service::members::membership::resume;
 use crate::service::push::session_reaper::SessionReaper;
 use crate::service::status::stalls::LogWatcher;
-use crate::sys::file::{FileError, Secrecy, overwrite_file, read_file, remove_file, replace_file};
+use crate::sys::file::{FileError, Secrecy, overwrite_file, remove_file, replace_file};
 use crate::sys::log::chain;
 use crate::sys::task::{Tasks, blocking};
 use crate::sys::worker::Workers;
+
+pub use self::listeners::ListenError;
+
+mod listeners;
 
 /// A running node. Dropping it closes all connections at once; [`Node::shutdown`] is graceful.
 pub struct Node {
@@ -50,7 +50,7 @@ pub struct Node {
     data: DataDir,
     tcp: SocketAddr,
     https: Option<SocketAddr>,
-    unix: Option<PathBuf>,
+    unix: Option<SocketPath>,
     first_start: Option<FirstStart>,
     stop: watch::Sender<bool>,
     servers: Tasks,
@@ -93,7 +93,16 @@ impl Node {
 
     async fn start_all(config: Config) -> Result<Node, StartError> {
         let open_files = raise_open_files();
-        let (lock, services, first_start) = blocking(move || prepare(config)).await?;
+        let (config, key_files) = blocking(move || {
+            for Unmet { problem, .. } in unmet_prerequisites(&config) {
+                tracing::warn!(cause = problem.detail, "{}", problem.title);
+            }
+            let key_files = KeyFileReader::new(&config.auth);
+            (config, key_files)
+        })
+        .await;
+        let keys = Arc::clone(&key_files.keys);
+        let (lock, services, first_start) = blocking(move || prepare(config, keys)).await?;
         let http = &services.local.config.http;
         let data = services.local.data.clone();
         jobs::guard::guard_eviction(&services.jobs);
@@ -101,21 +110,18 @@ impl Node {
             let opened = crate::bucket::s3::open(&s3).await?;
             let _ = services.local.bucket.set(opened);
         }
-        let (tcp, tcp_address) = bind_tcp(http.listen).await?;
-        let (https, https_address) = match &http.tls {
-            Some(config) => {
-                let (listener, address) = bind_tcp(config.listen).await?;
-                (Some((listener, tls::acceptor(config)?)), Some(address))
-            }
-            None => (None, None),
+        let tcp = Binding::open(http.listen).await?;
+        let https = match &http.tls {
+            Some(config) => Some((Binding::open(config.listen).await?, tls::acceptor(config))),
+            None => None,
         };
-        let unix = open_unix(&http.unix_socket, &data)?;
+        let unix = open_unix(&http.unix_socket, &data).await?;
         let (stop, stopped) = watch::channel(false);
         let mut node = Node {
             data,
-            tcp: tcp_address,
-            https: https_address,
-            unix: unix.as_ref().map(|(path, _)| path.clone()),
+            tcp: tcp.address,
+            https: https.as_ref().map(|(binding, _)| binding.address),
+            unix: unix.as_ref().map(|binding| binding.address.clone()),
             first_start,
             stop,
             servers: Tasks::default(),
@@ -124,36 +130,39 @@ impl Node {
             _lock: lock,
             services: Arc::clone(&services),
         };
-        if let Err(error) = node.write_address() {
-            tracing::warn!(
-                cause = chain(&error),
-                "write address file: local clients need an explicit endpoint"
-            );
-        }
         let connections_max = http.connections_max.min(connections_possible(open_files));
         // An `invite` or a `join` would take a member that is still loading its logs for a lone node.
         let membership = services.membership.lock().await;
         services.set_starting();
         let server = Server::new(&services);
         let endpoint = |socket, tls| Endpoint::new(&server, socket, tls);
-        node.serve(undelayed(tcp), endpoint(Socket::Tcp, None), connections_max);
+        let (local, address) = (Arc::clone(&services.local), tcp.address);
+        // Local clients send the admin token to the address in this file, so the port must be ours first.
+        let publish = move || write_address(&local, address);
+        node.serve(tcp, endpoint(Socket::Tcp, None), connections_max, publish);
         if let Some((tcp, tls)) = https {
-            let endpoint = endpoint(Socket::Tcp, Some(tls));
-            node.serve(undelayed(tcp), endpoint, connections_max);
+            node.serve(
+                tcp,
+                endpoint(Socket::Tcp, Some(tls)),
+                connections_max,
+                || {},
+            );
         }
-        if let Some((_, unix)) = unix {
-            node.serve(unix, endpoint(Socket::Unix, None), connections_max);
+        if let Some(unix) = unix {
+            node.serve(unix, endpoint(Socket::Unix, None), connections_max, || {});
         }
-        match http.guest_socket.clone().map(bind_unix) {
-            Some(Ok((_, guests))) => node.serve(guests, endpoint(Socket::Guest, None), GUESTS_MAX),
-            Some(Err(error)) => tracing::warn!(cause = chain(&error), "no socket for guests"),
-            None => {}
+        if let Some(path) = &http.guest_socket {
+            match Binding::open(SocketPath(path.clone())).await {
+                Ok(guests) => node.serve(guests, endpoint(Socket::Guest, None), GUESTS_MAX, || {}),
+                Err(error) => tracing::warn!(cause = chain(&error), "no socket for guests"),
+            }
         }
         services.addresses.get_or_init(|| node.addresses());
         let local = &services.local;
         let upstreams = &services.resolver.upstreams;
         jobs::start(&services.jobs, &mut node.workers);
         node.workers.spawn(StoreWatcher::new(Arc::clone(local)));
+        node.workers.spawn(key_files);
         node.workers.spawn(LogWatcher(Arc::clone(&services)));
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
         node.workers.spawn(upstreams.priority_fetcher());
@@ -179,7 +188,7 @@ impl Node {
     pub fn addresses(&self) -> Vec<String> {
         let mut all = vec![self.tcp.to_string()];
         all.extend(self.https.map(|address| format!("https://{address}")));
-        all.extend(self.unix.as_deref().map(unix_address));
+        all.extend(self.unix.as_ref().map(ToString::to_string));
         all
     }
 
@@ -222,7 +231,7 @@ impl Node {
         self.workers.finish(WORK_WAIT_MAX).await;
         jobs::traffic::save_traffic(Arc::clone(&self.services.local)).await;
         address_removed?;
-        if let Some(path) = &self.unix {
+        if let Some(SocketPath(path)) = &self.unix {
             remove_file(path)?;
         }
         let store = self.services.local.store.clone();
@@ -230,14 +239,30 @@ impl Node {
         Ok(())
     }
 
-    fn serve(
+    /// Serves at an address, at once or when it appears. `on_open` runs before its first request.
+    fn serve<A: Address>(
         &mut self,
-        listener: impl Listener<Addr: ClientAddress>,
+        binding: Binding<A>,
         endpoint: Endpoint,
         connections_max: usize,
+        on_open: impl FnOnce() + Send + 'static,
     ) {
-        let server = serve(listener, endpoint, connections_max, self.stop.subscribe());
-        self.servers.spawn(server);
+        let stop = self.stop.subscribe();
+        if let Some(listener) = binding.listener {
+            on_open();
+            self.servers
+                .spawn(serve(listener, endpoint, connections_max, stop));
+            return;
+        }
+        let (to_server, opened) = oneshot::channel();
+        self.workers
+            .spawn(LateOpener::new(binding.address, to_server));
+        self.servers.spawn(async move {
+            if let Ok(listener) = opened.await {
+                on_open();
+                serve(listener, endpoint, connections_max, stop).await;
+            }
+        });
     }
 
     /// Marks the data directory as having served.
@@ -252,20 +277,29 @@ impl Node {
             );
         }
     }
+}
 
-    /// Writes the address file for local clients.
-    fn write_address(&self) -> io::Result<()> {
-        let path = self.data.address();
-        let text = format!("{}\n", self.tcp);
-        let replace = || replace_file(&path, &text, Secrecy::Public);
-        // Without any space, overwriting the existing file still works.
-        let replaced = self.services.local.write_with_ballast(replace);
-        replaced.or_else(|error| overwrite_file(&path, &text).map_err(|_| error))
+/// Writes the address file for local clients.
+fn write_address(local: &Local, address: SocketAddr) {
+    let path = local.data.address();
+    let text = format!("{address}\n");
+    let replaced = local.write_with_ballast(|| replace_file(&path, &text, Secrecy::Public));
+    // Without any space, overwriting the existing file still works.
+    if let Err(error) = replaced
+        && overwrite_file(&path, &text).is_err()
+    {
+        tracing::warn!(
+            cause = chain(&error),
+            "write address file: local clients need an explicit endpoint"
+        );
     }
 }
 
 /// Opens everything that needs no network.
-fn prepare(config: Config) -> Result<(Lock, Arc<Services>, Option<FirstStart>), StartError> {
+fn prepare(
+    config: Config,
+    keys: Arc<RwLock<TokenKeys>>,
+) -> Result<(Lock, Arc<Services>, Option<FirstStart>), StartError> {
     let data = DataDir::new(&config.data_dir);
     data.create()?;
     let lock = data.lock()?;
@@ -279,7 +313,7 @@ fn prepare(config: Config) -> Result<(Lock, Arc<Services>, Option<FirstStart>), 
     let is_new = !data.identity().exists();
     let authenticator = Authenticator {
         admin: AdminToken::load_or_create(&data.admin_token())?,
-        keys: token_keys(&config.auth)?,
+        keys,
     };
     let tokens = TokenStore::open(data.tokens())?;
     let caches = Caches::load(data.clone())?;
@@ -303,19 +337,6 @@ fn prepare(config: Config) -> Result<(Lock, Arc<Services>, Option<FirstStart>), 
     Ok((lock, Arc::new(services), first_start))
 }
 
-fn token_keys(config: &AuthConfig) -> Result<TokenKeys, StartError> {
-    let texts = config
-        .token_keys
-        .iter()
-        .map(|file| Ok(Zeroizing::new(read_file(file)?)))
-        .collect::<Result<Vec<_>, FileError>>()?;
-    let issuer = config.token_issuer.as_deref();
-    TokenKeys::new(&texts, issuer, &config.token_audiences).map_err(|(place, source)| {
-        let path = config.token_keys[place].clone();
-        StartError::TokenKey { path, source }
-    })
-}
-
 pub(crate) fn store_options(config: &StoreConfig) -> Options {
     Options {
         pack_len_target: config.pack_size,
@@ -327,37 +348,21 @@ pub(crate) fn store_options(config: &StoreConfig) -> Options {
     }
 }
 
-async fn bind_tcp(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
-    let failed = |source| StartError::Listen {
-        address: address.to_string(),
-        source,
-    };
-    let listener = TcpListener::bind(address).await.map_err(failed)?;
-    let bound = listener.local_addr().map_err(failed)?;
-    Ok((listener, bound))
-}
-
-/// Nagle's algorithm would hold small answers back.
-fn undelayed(tcp: TcpListener) -> impl Listener<Addr = SocketAddr> {
-    tcp.tap_io(|stream| {
-        let _ = stream.set_nodelay(true);
-    })
-}
-
 /// Opens the unix socket, if enabled. The default socket may fail without error: exFAT and many
 /// network shares do not support sockets.
-fn open_unix(
+async fn open_unix(
     wanted: &UnixSocket,
     data: &DataDir,
-) -> Result<Option<(PathBuf, UnixListener)>, StartError> {
+) -> Result<Option<Binding<SocketPath>>, ListenError> {
     match wanted {
         UnixSocket::Off => Ok(None),
-        UnixSocket::At(path) => bind_unix(path.clone()).map(Some),
+        UnixSocket::At(path) => Binding::open(SocketPath(path.clone())).await.map(Some),
         UnixSocket::InDataDir if data.socket().as_os_str().len() > SOCKET_PATH_LEN_MAX => {
             tracing::warn!("no unix socket: the data directory's path is too long for one");
             Ok(None)
         }
-        UnixSocket::InDataDir => Ok(bind_unix(data.socket())
+        UnixSocket::InDataDir => Ok(Binding::open(SocketPath(data.socket()))
+            .await
             .inspect_err(|error| {
                 tracing::warn!(
                     cause = chain(error),
@@ -366,35 +371,6 @@ fn open_unix(
             })
             .ok()),
     }
-}
-
-/// Binds a unix socket, replacing a stale one. Like the TCP port it is open to all users, subject
-/// to its directory's permissions.
-fn bind_unix(path: PathBuf) -> Result<(PathBuf, UnixListener), StartError> {
-    let bind = |path: &Path| -> io::Result<UnixListener> {
-        if UnixStream::connect(path).is_ok() {
-            return Err(io::ErrorKind::AddrInUse.into());
-        }
-        if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {
-            fs::remove_file(path)?;
-        }
-        let was_there = fs::symlink_metadata(path).is_ok();
-        let listener = UnixListener::bind(path).inspect_err(|_| {
-            // exFAT leaves a regular file that would block the next start.
-            if !was_there {
-                let _ = fs::remove_file(path);
-            }
-        })?;
-        fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
-        Ok(listener)
-    };
-    let address = unix_address(&path);
-    let listener = bind(&path).map_err(|source| StartError::Listen { address, source })?;
-    Ok((path, listener))
-}
-
-fn unix_address(path: &Path) -> String {
-    format!("unix:{}", path.display())
 }
 
 /// Raises the soft open-file limit to the hard limit, as each connection needs a descriptor.
@@ -431,14 +407,6 @@ pub enum StartError {
     /// The node's key cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// A file of `auth.token-keys` holds no key.
-    #[error("key for tokens in {}", path.display())]
-    TokenKey {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: KeyError,
-    },
     /// The token store cannot be read.
     #[error("read which tokens were revoked")]
     Tokens(#[from] TokenStoreError),
@@ -451,20 +419,12 @@ pub enum StartError {
     /// The bucket that is configured cannot be used.
     #[error(transparent)]
     S3(#[from] S3Error),
-    /// The certificate cannot be served.
-    #[error("set up https")]
-    Tls(#[from] TlsError),
     /// The node's part of its cluster cannot start.
     #[error("start the cluster")]
     Cluster(#[from] ClusterError),
     /// An address cannot be listened on.
-    #[error("listen on {address}")]
-    Listen {
-        /// The address.
-        address: String,
-        /// The cause.
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
 }
 
 /// A node stopped, but not cleanly.

@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: The node does not keep up with the cluster's logs
           description: Run `sudo attic-node status`.
+      - alert: AtticNodePrerequisiteUnmet
+        expr: attic_node_unmet_prerequisites > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: An address, a certificate or a secret of the node is missing, unusable or about to expire
+          description: Run `sudo attic-node status`, which names the cause.
       - alert: AtticNodeIsolated
         expr: attic_node_mesh_peers == 0 and attic_node_members_away > 0
         for: 30m

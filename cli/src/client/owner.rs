@@ -2,8 +2,11 @@
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 
+use attic_node_core::config::{Config, UnixSocket};
 use attic_node_core::data_dir::DataDir;
+use attic_node_core::prerequisites::is_absent;
 
 use crate::client::error::{ClientError, Result};
 
@@ -16,21 +19,40 @@ use crate::client::error::{ClientError, Result};
 pub(crate) struct Owner {
     data: DataDir,
     address: SocketAddr,
+    /// The node's unix socket, if it has to be used because this machine lacks `address`.
+    socket: Option<PathBuf>,
 }
 
 impl Owner {
-    /// The node running on `data`. If it is not serving, its address is assumed to be `listen`.
-    pub(crate) fn of(data: DataDir, listen: SocketAddr) -> Owner {
-        let address = serving_address(&data).unwrap_or(listen);
-        Owner { data, address }
+    /// The node that runs with `config`. If it is not serving, its address is assumed to be `http.listen`.
+    pub(crate) fn of(config: &Config) -> Owner {
+        let data = DataDir::new(&config.data_dir);
+        let address = serving_address(&data).unwrap_or(config.http.listen);
+        let socket = match &config.http.unix_socket {
+            UnixSocket::Off => None,
+            UnixSocket::At(path) => Some(path.clone()),
+            UnixSocket::InDataDir => Some(data.socket()),
+        };
+        Owner {
+            socket: socket.filter(|_| is_absent(address.ip())),
+            data,
+            address,
+        }
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
         reachable(self.address)
     }
 
+    pub(crate) fn socket(&self) -> Option<&Path> {
+        self.socket.as_deref()
+    }
+
     /// Checks that the node is running at the expected address. Accesses two small files.
     pub(super) fn check(&self) -> Result<()> {
+        if self.socket.is_some() && self.data.is_in_use()? {
+            return Ok(());
+        }
         let now = serving_address(&self.data)?;
         if now == self.address {
             return Ok(());

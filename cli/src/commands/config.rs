@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use attic_node_core::config::{Config, Layers, defaults_text};
 use attic_node_core::data_dir::DataDir;
+use attic_node_core::prerequisites::{Unmet, bucket_key_fault, unmet_prerequisites};
 
 use crate::args::ConfigVerb;
 use crate::context::Context;
@@ -27,7 +28,13 @@ pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<()> {
             let config = layers.config()?;
             warn_of_unknown_caches(ui, &config);
             warn_of_patterns(ui, &config);
-            if let Some(fault) = config.key_file_fault() {
+            for Unmet { problem, .. } in unmet_prerequisites(&config) {
+                ui.warn(format_args!(
+                    "{}: {}. {}",
+                    problem.title, problem.detail, problem.remedy
+                ));
+            }
+            if let Some(fault) = bucket_key_fault(&config) {
                 ui.warn(format_args!(
                     "the node cannot use the bucket until it can read its access key: {fault}"
                 ));

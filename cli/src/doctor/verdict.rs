@@ -10,6 +10,7 @@ use attic_node_core::api::advice::Shell;
 use attic_node_core::api::diagnosis::Served;
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
+use attic_node_core::nix_conf::parse_key;
 use attic_store::{PathInfo, Signature, StoreDir, StorePath, TrustedKeys};
 
 use crate::client::Client;
@@ -190,7 +191,10 @@ impl Comparison<'_> {
     fn ask_for_flake(&self, flake: &str) -> Result<Option<Problem>, RunError> {
         let store = LocalStore::system();
         let plan = |more: &[&str]| {
-            messages(store.flake_command(&[&["build", "--dry-run"], more].concat(), flake))
+            messages(store.flake_command(
+                &[&["build", "--dry-run"], &IMPATIENT[..], more].concat(),
+                flake,
+            ))
         };
         let printed = plan(&[])?;
         let builds = printed.contains(WILL_BUILD);
@@ -314,7 +318,7 @@ pub(super) fn is_trusted<'a>(
     let first = settings
         .list(KEYS)
         .filter(|key| names.insert(key.split(':').next()));
-    let keys = TrustedKeys::new(first.filter_map(|key| key.parse().ok()));
+    let keys = TrustedKeys::new(first.filter_map(parse_key));
     let signatures: Vec<Signature> = signatures.filter_map(|text| text.parse().ok()).collect();
     keys.verify(&info.fingerprint(&StoreDir::default()), &signatures)
         .is_some()
@@ -346,6 +350,7 @@ fn unknown_paths(mut command: Command, paths: &[StorePath]) -> Result<Vec<StoreP
     }
     command
         .args(["--realise", "--dry-run"])
+        .args(IMPATIENT)
         .args(paths.iter().map(full));
     let printed = messages(command)?;
     let (_, unknown) = printed
@@ -381,6 +386,9 @@ const COPIED_MAX: usize = 20;
 const KEYS: &str = "trusted-public-keys";
 /// **Source**: `printMissing` in Nix's `shared.cc`.
 const WILL_BUILD: &str = "will be built";
+/// With its defaults, Nix tries a public cache for minutes while the internet is down.
+#[rustfmt::skip]
+const IMPATIENT: [&str; 6] = ["--option", "connect-timeout", "3", "--option", "download-attempts", "1"];
 /// A flake is evaluated within this time.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -3,7 +3,7 @@
 //! Another setting may override it, and the daemon accepts most settings only from trusted users.
 //! Both cases are detected by running Nix.
 
-use attic_node_core::nix_conf::assignments;
+use attic_node_core::nix_conf::{assignments, parse_key};
 
 use crate::nix::program::{QUERY_TIMEOUT, RunError, nix, output_within};
 use crate::nix_conf::{Substituter, is_same_cache};
@@ -113,7 +113,9 @@ impl Settings {
     }
 
     pub(crate) fn has_key(&self, key: &str) -> bool {
-        self.list("trusted-public-keys").any(|word| word == key)
+        let wanted = parse_key(key);
+        self.list("trusted-public-keys")
+            .any(|word| word == key || (wanted.is_some() && parse_key(word) == wanted))
     }
 
     /// Whether Nix takes paths from this substituter without a trusted signature.

@@ -407,6 +407,9 @@ pub struct ClusterStatus {
     /// Whether an administrator has written a backup.
     #[serde(default)]
     pub has_backup: bool,
+    /// Whether this node or a keeper has a bucket.
+    #[serde(default)]
+    pub has_bucket: bool,
     /// Members that will be shut out unless an administrator renews their certificates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lapsing: Vec<String>,

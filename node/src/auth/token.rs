@@ -140,24 +140,20 @@ pub(crate) struct TokenKeys {
 }
 
 impl TokenKeys {
-    /// Parses keys in attic's formats, see [`read_key`]. Tokens must match `issuer` and one of
-    /// `audiences`, if given.
-    ///
-    /// **Errors**: the first invalid key, with its index.
-    pub(crate) fn new(
-        texts: &[Zeroizing<String>],
+    /// Adds a key in one of attic's formats, see [`read_key`]. Its tokens must match `issuer` and one
+    /// of `audiences`, if given.
+    pub(crate) fn add(
+        &mut self,
+        text: &str,
         issuer: Option<&str>,
         audiences: &[String],
-    ) -> Result<TokenKeys, (usize, KeyError)> {
-        let read = |(place, text): (usize, &Zeroizing<String>)| {
-            let key = read_key(text).map_err(|error| (place, error))?;
-            let validation = validation(&key, issuer, audiences);
-            let hash = blake3::derive_key("attic-node token key 1", text.trim().as_bytes());
-            let tag = u32::from_le_bytes(*hash.first_chunk().expect("4 of 32 bytes"));
-            Ok((Issuer::Configured(tag), key, validation))
-        };
-        let keys: Result<_, _> = texts.iter().enumerate().map(read).collect();
-        Ok(TokenKeys { keys: keys? })
+    ) -> Result<(), KeyError> {
+        let key = read_key(text)?;
+        let validation = validation(&key, issuer, audiences);
+        let hash = blake3::derive_key("attic-node token key 1", text.trim().as_bytes());
+        let tag = u32::from_le_bytes(*hash.first_chunk().expect("4 of 32 bytes"));
+        self.keys.push((Issuer::Configured(tag), key, validation));
+        Ok(())
     }
 
     /// Verifies that a token is signed by one of these keys or by a node, and is currently valid.
@@ -415,7 +411,7 @@ pub(crate) enum TokenError {
 
 /// Why a token key file is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum KeyError {
+pub(crate) enum KeyError {
     /// Neither PEM nor base64.
     #[error("neither PEM nor base64")]
     Base64,

@@ -80,7 +80,7 @@ impl BucketChunks {
     pub(crate) async fn copy_of(&self, object: Object) -> Option<LocalCopy> {
         let located = self.locate(object).await.ok()??;
         Some(LocalCopy {
-is_remote: true,
+            is_remote: true,
             layout: Arc::new(Layout::of(&located.manifest).ok()?),
             have: located.have.clone(),
             manifest: located.encoded.clone(),

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use attic_store::bucket::Bucket;
-use attic_store::bucket::s3::{Credentials, CredentialsError, S3Bucket, S3OptionsError};
+use attic_store::bucket::s3::{Credentials, S3Bucket, S3OptionsError};
 use thiserror::Error;
 
 use crate::config::S3Config;
@@ -18,9 +18,9 @@ pub enum S3Error {
     /// The configuration is invalid.
     #[error("[s3] in the configuration")]
     Options(#[from] S3OptionsError),
-    /// A variable or a profile of AWS's tools is malformed.
+    /// A variable of AWS's tools is malformed, which only a restart can change.
     #[error("access key of the bucket")]
-    Credentials(#[from] CredentialsError),
+    Credentials(#[from] io::Error),
 }
 
 /// Opens the bucket without sending a request. Blocks on the disk.
@@ -31,18 +31,19 @@ pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String),
     Ok((Arc::new(bucket), name))
 }
 
-/// The bucket is down for as long as a key file cannot be read.
-async fn credentials(config: &S3Config) -> Result<Credentials, CredentialsError> {
-    let Some((id, secret)) = config.key_files.clone() else {
-        let credentials = access_key::from_aws_settings(&config.region);
-        credentials.check().await?;
-        return Ok(credentials);
+/// The bucket is down for as long as a key file or a profile cannot be read.
+async fn credentials(config: &S3Config) -> io::Result<Credentials> {
+    let credentials = match config.key_files.clone() {
+        // The bucket's errors show only the root cause, so that has to name the file.
+        Some((id, secret)) => Credentials::read_with(move || {
+            access_key::read_files(&id, &secret)
+                .map_err(|error| io::Error::other(format!("{}; {REMEDY}", chain(&error))))
+        }),
+        None => {
+            access_key::read_aws_settings()?;
+            access_key::from_aws_settings(&config.region)
+        }
     };
-    // The bucket's errors show only the root cause, so that has to name the file.
-    let credentials = Credentials::read_with(move || {
-        access_key::read_files(&id, &secret)
-            .map_err(|error| io::Error::other(format!("{}; {REMEDY}", chain(&error))))
-    });
     if let Err(error) = credentials.check().await {
         tracing::warn!(
             cause = chain(&error),

@@ -13,6 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use crate::http::request::Shared;
 use crate::http::state::Server;
 use crate::metrics::cluster::ClusterValues;
+use crate::prerequisites::unmet_prerequisites;
 use crate::service::status::overview::{brief, current};
 use crate::service::status::stalls::Stalls;
 
@@ -80,6 +81,13 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     let sessions = i64::try_from(server.services.sessions.len()).unwrap_or(i64::MAX);
     server.local.metrics.push.sessions.set(sessions);
     Stalls::find(&server.services).await.measure(metrics);
+    let unmet = server
+        .services
+        .blocking(|services| unmet_prerequisites(&services.local.config))
+        .await;
+    for (key, gauge) in &metrics.unmet_prerequisites {
+        gauge.set(unmet.iter().filter(|unmet| unmet.key == *key).count() as u64);
+    }
     let cluster = server.services.cluster.get();
     let away = cluster
         .as_ref()
@@ -145,7 +153,6 @@ mod tests {
     use axum::extract::State;
 
     use super::*;
-    use crate::auth::token::TokenKeys;
     use crate::auth::token_store::TokenStore;
     use crate::auth::{AdminToken, Authenticator};
     use crate::caches::Caches;
@@ -166,7 +173,7 @@ mod tests {
             Caches::load(data.clone()).unwrap(),
             Authenticator {
                 admin: AdminToken::load_or_create(&data.admin_token()).unwrap(),
-                keys: TokenKeys::default(),
+                keys: Arc::default(),
             },
             TokenStore::open(data.tokens()).unwrap(),
         ));

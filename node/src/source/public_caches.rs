@@ -111,7 +111,7 @@ fn is_trusted(key: &PublicKey, trusted: &[&str]) -> bool {
     let first = trusted
         .iter()
         .find(|word| word.split(':').next() == Some(key.name()));
-    first.is_some_and(|word| word.parse::<PublicKey>().is_ok_and(|first| first == *key))
+    first.is_some_and(|word| nix_conf::parse_key(word).as_ref() == Some(key))
 }
 
 fn is_named_after(key: &PublicKey, url: &Url) -> bool {

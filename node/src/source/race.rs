@@ -223,7 +223,13 @@ impl Signers {
         let info = info.clone();
         blocking(move || {
             is_withdrawn(&finder, id, info.path.hash())
-                || finder.context.local.privacy.now().of_path(&info).excludes(id)
+                || finder
+                    .context
+                    .local
+                    .privacy
+                    .now()
+                    .of_path(&info)
+                    .excludes(id)
         })
         .await
     }

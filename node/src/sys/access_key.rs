@@ -54,8 +54,10 @@ fn check(name: &str, value: &str) -> Result<(), &'static str> {
     }
 }
 
+/// Fails only if a variable is malformed.
+///
 /// **Source**: "Credentials providers" in the guide of the AWS SDK for Rust.
-fn read_aws_settings() -> io::Result<AwsSettings> {
+pub(crate) fn read_aws_settings() -> io::Result<AwsSettings> {
     let secret = variable(SECRET).or_else(|| variable("SECRET_ACCESS_KEY"));
     if let Some(id) = variable(ID)
         && let Some(secret) = secret

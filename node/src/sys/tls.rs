@@ -21,9 +21,11 @@ use rustls::{
 };
 
 pub(crate) use self::certificate::Certificate;
+pub(crate) use self::server::read_certified_key;
 use crate::sys::text;
 
 mod certificate;
+mod server;
 
 /// Settings for a client that trusts `extra` and the system's certificates, which `SSL_CERT_FILE`
 /// and `SSL_CERT_DIR` replace. These are read at the first handshake, so plain HTTP needs none.
@@ -52,7 +54,7 @@ pub fn read_certificates(file: impl Read) -> io::Result<Vec<CertificateDer<'stat
 }
 
 /// Reads a private key, as PEM or DER.
-pub(crate) fn read_private_key(file: impl Read) -> io::Result<PrivateKeyDer<'static>> {
+fn read_private_key(file: impl Read) -> io::Result<PrivateKeyDer<'static>> {
     let bytes = read_bytes(file)?;
     let key = from_pem(&bytes).map(|mut keys| keys.remove(0));
     key.or_else(|| bytes.try_into().ok())
@@ -91,11 +93,17 @@ struct Verifier {
 struct Trusted {
     certificates: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
+    /// Why the system has no certificates, if it has none.
+    fault: Option<String>,
 }
 
 impl Trusted {
     fn load(extra: &[CertificateDer<'static>]) -> Trusted {
         let system = rustls_native_certs::load_native_certs();
+        let fault = system
+            .certs
+            .is_empty()
+            .then(|| no_certificates(system.errors.first()));
         for error in system.errors {
             tracing::warn!(%error, "read the system's certificates");
         }
@@ -105,6 +113,23 @@ impl Trusted {
         Trusted {
             certificates,
             roots,
+            fault,
+        }
+    }
+}
+
+/// A pure `nix-shell` points `SSL_CERT_FILE` at a file that does not exist.
+fn no_certificates(error: Option<&rustls_native_certs::Error>) -> String {
+    for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"] {
+        if let Some(value) = std::env::var_os(name).filter(|value| !value.is_empty()) {
+            let value = value.display();
+            return format!("{name}={value} leads to no trusted certificates: correct or unset it");
+        }
+    }
+    match error {
+        Some(error) => format!("the system's trusted certificates cannot be read: {error}"),
+        None => {
+            "the system has no trusted certificates: install them, or set SSL_CERT_FILE".to_owned()
         }
     }
 }
@@ -130,10 +155,13 @@ impl ServerCertVerifier for Verifier {
                 .certificates
                 .iter()
                 .any(|certificate| **certificate == **end_entity);
-            match Certificate::parse(end_entity) {
-                Some(certificate) if is_trusted => certificate.check(server, now)?,
+            match (Certificate::parse(end_entity), &trusted.fault) {
+                (Some(certificate), _) if is_trusted => certificate.check(server, now)?,
+                (_, Some(fault)) if trusted.certificates.is_empty() => {
+                    return Err(Error::General(fault.clone()));
+                }
                 // rustls would complain of its form, though trusting it is the remedy.
-                Some(certificate) if certificate.is_self_issued => {
+                (Some(certificate), _) if certificate.is_self_issued => {
                     return Err(CertificateError::UnknownIssuer.into());
                 }
                 _ => return Err(error),

@@ -84,7 +84,7 @@ async fn a_start_that_never_served_is_not_the_first() {
     config.data_dir = dir.path().join("data");
     config.http.listen = taken.local_addr().unwrap();
     let failed = Node::start(config.clone()).await.err().unwrap();
-    assert!(matches!(failed, StartError::Listen { .. }), "{failed}");
+    assert!(matches!(failed, StartError::Listen(_)), "{failed}");
     drop(taken);
     for is_first in [true, false] {
         let node = Node::start(config.clone()).await.unwrap();

@@ -192,13 +192,19 @@ fn a_key_that_cannot_stand_in_a_header_is_named_at_the_start() {
         ("aws_access_key_id = id", "could not parse"),
     ] {
         write_private(&profile, text);
-        program::run(
+        // A file can be corrected while the node runs, so it starts.
+        let running = program::start(
             node.up_command()
                 .env("AWS_SHARED_CREDENTIALS_FILE", &profile),
-        )
-        .exits_with(1)
-        .prints(profile.to_str().unwrap())
-        .prints(fault);
+        );
+        until("the node to answer", || {
+            node.run(&["cache", "list"]).status.success()
+        });
+        running
+            .terminate()
+            .succeeds()
+            .prints(profile.to_str().unwrap())
+            .prints(fault);
     }
 }
 

@@ -181,6 +181,49 @@ fn the_node_serves_https_and_follows_a_renewal() {
 }
 
 #[test]
+fn a_node_starts_without_its_key_and_serves_https_once_it_has_one() {
+    let mut site = Site::without_proxy();
+    fs::remove_file(site.dir.path().join("key.pem")).unwrap();
+    site.node.crash_and_restart();
+    site.node
+        .run(&["status"])
+        .prints("The certificate for https cannot be read")
+        .prints("key.pem");
+    site.cli(site.url, "ca.pem", &["du"]).fails();
+    site.cli("http://localhost:7747", "ca.pem", &["du"]).fails();
+
+    certify(&site.dir);
+    site.assert_serves_nix_and_the_cli();
+    assert!(
+        !site
+            .node
+            .run(&["status"])
+            .stdout
+            .contains("certificate for https")
+    );
+}
+
+#[test]
+fn a_certificate_that_expires_within_a_week_is_a_warning() {
+    let site = Site::self_signed(&format!("{SELF_SIGNED} -days 6"));
+    for command in [&["status"][..], &["config", "check"]] {
+        site.node.run(command).prints("expires within a week");
+    }
+}
+
+#[test]
+fn a_variable_that_hides_all_trusted_certificates_is_named() {
+    let site = Site::without_proxy();
+    let mut command = site.node.cli().command(&["du", "--endpoint", site.url]);
+    command
+        .env("SSL_CERT_FILE", "/no-cert-file.crt")
+        .env_remove("SSL_CERT_DIR");
+    program::run(&mut command)
+        .fails()
+        .prints("SSL_CERT_FILE=/no-cert-file.crt");
+}
+
+#[test]
 fn clients_work_through_nginx_and_the_public_url_is_named() {
     let site = Site::behind_nginx();
     site.assert_serves_nix_and_the_cli();

@@ -22,6 +22,7 @@ mod manage;
 mod manual;
 mod network;
 mod next_substituter;
+mod prerequisites;
 mod push;
 mod remedies;
 mod sharing;

@@ -156,8 +156,10 @@ pub(super) fn copies_line(cluster: &ClusterStatus) -> String {
         }
         None => "copies are being made",
     };
-    let single = cluster.paths_with_one_copy;
-    format!("{paths}, {single} with one copy ({because})")
+    match cluster.paths_with_one_copy {
+        0 => format!("{paths} ({because})"),
+        single => format!("{paths}, {single} with one copy ({because})"),
+    }
 }
 
 pub(super) fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {

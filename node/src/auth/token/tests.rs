@@ -21,11 +21,11 @@ kQIDAQAB\n\
 ";
 
 fn keys(texts: &[&str]) -> TokenKeys {
-    let texts: Vec<_> = texts
-        .iter()
-        .map(|text| Zeroizing::new((*text).to_owned()))
-        .collect();
-    TokenKeys::new(&texts, None, &[]).unwrap()
+    let mut keys = TokenKeys::default();
+    for text in texts {
+        keys.add(text, None, &[]).unwrap();
+    }
+    keys
 }
 
 fn signed(algorithm: Algorithm, key: &EncodingKey, claims: &Value) -> String {
@@ -48,9 +48,9 @@ fn claims(change: Value) -> Value {
 #[test]
 fn times_issuer_and_audience_are_checked() {
     let (text, key) = secret(SECRET);
-    let texts = [Zeroizing::new(text)];
-    let any = TokenKeys::new(&texts, None, &[]).unwrap();
-    let bound = TokenKeys::new(&texts, Some("us"), &["cache".to_owned()]).unwrap();
+    let any = keys(&[&text]);
+    let mut bound = TokenKeys::default();
+    bound.add(&text, Some("us"), &["cache".to_owned()]).unwrap();
     let rows = [
         (json!({}), Ok(()), Err(WrongAudience)),
         (json!({"exp": 1000}), Err(Expired), Err(WrongAudience)),
@@ -199,9 +199,8 @@ fn invalid_keys_are_refused() {
         ),
     ];
     for (text, wanted) in rows {
-        let texts = [Zeroizing::new(text.to_owned())];
-        let refused = TokenKeys::new(&texts, None, &[]).map(drop);
-        assert_eq!(refused, Err((0, wanted)), "{text}");
+        let refused = TokenKeys::default().add(text, None, &[]);
+        assert_eq!(refused, Err(wanted), "{text}");
     }
 }
 

@@ -61,7 +61,7 @@ pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) ->
         None
     })?;
     let holding = LocalCopy {
-is_remote: false,
+        is_remote: false,
         layout: Arc::new(Layout::of(reader.manifest()).ok()?),
         have: Have::Complete,
         manifest: reader.manifest().encode().into(),
@@ -102,7 +102,7 @@ impl OpenNar {
     pub(super) fn downloading(download: Arc<Download>) -> Option<OpenNar> {
         let map = download.chunk_map()?;
         let holding = LocalCopy {
-is_remote: false,
+            is_remote: false,
             layout: Arc::clone(&map.layout),
             manifest: map.encoded.clone(),
             have: download.have(),

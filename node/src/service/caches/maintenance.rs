@@ -6,6 +6,7 @@ use std::time::Instant;
 use attic_store::{CollectOptions, NarHash, VerifyOptions, VerifyProgress};
 use futures::{StreamExt, stream};
 
+use crate::api::ErrorKind;
 use crate::api::bucket::{
     CollectReply, CollectRequest, DURABLE_PATHS_MAX, DurableReply, DurableRequest,
 };
@@ -102,8 +103,24 @@ pub(crate) async fn collect_bucket(
     request: CollectRequest,
 ) -> Result<CollectReply, Failure> {
     let cluster = services.require_cluster()?;
-    let collector = cluster.collector.as_ref().ok_or_else(no_bucket)?;
-    collector.collect(request).await
+    if let Some(collector) = &cluster.collector {
+        return collector.collect(request).await;
+    }
+    let keepers = cluster.view.other_keepers_with_bucket();
+    if keepers.is_empty() {
+        return Err(no_bucket());
+    }
+    let names: Vec<String> = keepers
+        .into_iter()
+        .map(|node| cluster.name_of(node))
+        .collect();
+    Err(Failure::new(
+        ErrorKind::NoBucket,
+        format!(
+            "only a keeper with `[s3]` collects the bucket: run this on {}",
+            names.join(" or ")
+        ),
+    ))
 }
 
 /// Waits until paths are in the bucket or the time is up, and returns those that are not.

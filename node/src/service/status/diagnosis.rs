@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::DelReason;
-use attic_store::StorePathHash;
+use attic_store::{Signature, StorePathHash};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -48,12 +48,15 @@ pub(crate) async fn diagnose(
     {
         own_store = StoreOffer::Absent;
     }
-    let mut served = match row? {
-        Some(row) => Some(Served {
-            is_in_cache: true,
-            ..Served::new("this node's disk", row.info)
-        }),
-        None => from_source(services, &cache, hash, own).await,
+    let (mut served, origin) = match row? {
+        Some(row) => {
+            let served = Served {
+                is_in_cache: true,
+                ..Served::new("this node's disk", row.info)
+            };
+            (Some(served), None)
+        }
+        None => from_source(services, &cache, hash, own).await.unzip(),
     };
     if is_outsider(caller, &cache) {
         return Ok(Diagnosis {
@@ -82,6 +85,19 @@ pub(crate) async fn diagnose(
         own_store,
         ..Diagnosis::default()
     };
+    // The narinfo of a member's Nix store is remembered for a while after that member has fallen asleep.
+    if (diagnosis.served.is_none() || origin == Some(Origin::NixStore))
+        && let Some((shared, cluster)) = services.shared(&cache)
+    {
+        ask_members(&cluster, shared.id, hash, &mut diagnosis).await;
+        let mut offers = diagnosis.stores.iter().map(|(_, offer)| offer);
+        if !offers.any(|offer| matches!(offer, StoreOffer::Offered(_))) {
+            diagnosis.served = None;
+        }
+        diagnosis.bucket_readers = bucket_readers(&cluster, shared.id, hash).await;
+        let reason = services.blocking(move |_| cluster.view.removal_reason(shared.id, &hash));
+        diagnosis.quarantined = reason.await == Some(DelReason::Quarantine);
+    }
     if diagnosis.served.is_none() {
         let queue = services.local.data.queue();
         // Only the admin may learn what was built here.
@@ -91,14 +107,6 @@ pub(crate) async fn diagnose(
                 || (is_admin && stayed::read(&queue, unix_now()).contains(&hash))
         })
         .await;
-    }
-    if diagnosis.served.is_none()
-        && let Some((shared, cluster)) = services.shared(&cache)
-    {
-        ask_members(&cluster, shared.id, hash, &mut diagnosis).await;
-        diagnosis.bucket_readers = bucket_readers(&cluster, shared.id, hash).await;
-        let reason = services.blocking(move |_| cluster.view.removal_reason(shared.id, &hash));
-        diagnosis.quarantined = reason.await == Some(DelReason::Quarantine);
     }
     Ok(diagnosis)
 }
@@ -249,9 +257,20 @@ async fn from_source(
     cache: &Arc<Cache>,
     hash: StorePathHash,
     own: OwnPaths,
-) -> Option<Served> {
+) -> Option<(Served, Origin)> {
     let path = services.resolver.path(cache, hash, own).await?;
     let sides = services.resolver.sides(cache, &path, own).await;
+    let config = &services.local.config;
+    let is_public = |signature: &Signature| {
+        config
+            .nix_store
+            .public_keys
+            .iter()
+            .any(|key| key.name() == signature.key_name())
+    };
+    let is_comparison_off = !config.pull_through.public_caches
+        && !matches!(path.origin, Origin::Local | Origin::Upstream)
+        && path.info.signatures.iter().any(is_public);
     let mut served = Served {
         is_in_cache: matches!(path.origin, Origin::Peer | Origin::S3),
         is_in_own_store: path.origin == Origin::Local,
@@ -259,8 +278,11 @@ async fn from_source(
     };
     if let Some(sides) = sides {
         describe_signer(&mut served, &sides).await;
+    } else if is_comparison_off {
+        let text = "A public cache has signed it, but is not tried, because `pull-through.public-caches` is false";
+        served.other_source = Some(text.to_owned());
     }
-    Some(served)
+    Some((served, path.origin))
 }
 
 async fn describe_signer(served: &mut Served, sides: &Sides) {

@@ -33,7 +33,7 @@ pub(crate) fn problems(
         cluster.and_then(lapsing),
         cluster.and_then(|cluster| single_admin(cluster, peers)),
         cluster.and_then(announcing),
-        cluster.and_then(|cluster| copies(cluster, status.bucket.is_some())),
+        cluster.and_then(copies),
         cluster.and_then(without_copy),
         cluster.and_then(keeping_all),
         cluster.and_then(unrecorded),
@@ -196,20 +196,38 @@ fn announcing(cluster: &ClusterStatus) -> Option<Problem> {
     (cluster.paths_to_announce > 0).then(|| Notice.of(title, detail, "Leave the node running."))
 }
 
-fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
+fn copies(cluster: &ClusterStatus) -> Option<Problem> {
     let paths = cluster.paths_lacking_copies;
     let stalled = cluster.copies_stalled_seconds;
     let single = cluster.paths_with_one_copy;
-    let detail = format!("{paths} of those stored here, {single} with one copy");
+    let detail = match single {
+        0 => format!("{paths} of those stored here"),
+        single => format!("{paths} of those stored here, {single} with one copy"),
+    };
+    let has_bucket = cluster.has_bucket;
     if cluster.copies_lack_because == Some(CopiesLack::NoRoom) {
         if cluster.one_copy_is_on_server {
             let title = "Paths are kept only by the member that keeps all copies";
-            let remedy = "Colleagues can fetch them. To outlast the loss of its disk, add a bucket, or raise `store.size-cap` on another member.";
+            let remedy = if has_bucket {
+                "Colleagues can fetch them. They outlast the loss of its disk once the bucket has them."
+            } else {
+                "Colleagues can fetch them. To outlast the loss of its disk, add a bucket, or raise `store.size-cap` on another member."
+            };
             return Some(Notice.of(title, detail, remedy));
         }
         let severity = if single > 0 { Warning } else { Notice };
         let title = "Paths lack their copies, because no other member has room";
-        let remedy = "Raise `store.size-cap` or free disk space on a member, add a member or a bucket, or remove paths.";
+        let remedy = match (has_bucket, single) {
+            (true, 0) => {
+                "They do not depend on one disk, as the bucket has them. For more copies, raise `store.size-cap` on a member."
+            }
+            (true, _) => {
+                "Raise `store.size-cap` or free disk space on a member, add a member, or remove paths."
+            }
+            (false, _) => {
+                "Raise `store.size-cap` or free disk space on a member, add a member or a bucket, or remove paths."
+            }
+        };
         return Some(severity.of(title, detail, remedy));
     }
     if stalled >= COPIES_STALLED_AFTER {

@@ -23,6 +23,7 @@ use crate::cluster::network::port;
 use crate::durable::backlog::Backlog;
 use crate::jobs::copies::lost::lost_paths;
 use crate::metrics::rss_bytes;
+use crate::prerequisites::{bucket_key_fault, unmet_prerequisites};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::keyless::leaking_members;
@@ -99,6 +100,10 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     status
         .problems
         .extend(services.blocking(|services| dropped_caches(services)).await);
+    let unmet = services.blocking(|services| unmet_prerequisites(&services.local.config));
+    status
+        .problems
+        .extend(unmet.await.into_iter().map(|unmet| unmet.problem));
     let exclude_fault = services.local.config.exclude_fault.as_ref();
     status.problems.extend(exclude_fault.map(health::exclude));
     for (key, pattern) in &services.local.config.regex_like {
@@ -239,6 +244,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
             .rights
             .values()
             .any(|rights| rights.value().has_backup),
+        has_bucket: cluster.view.has_bucket(),
         lapsing: lapsing(&cluster),
     })
 }
@@ -394,7 +400,7 @@ fn known(services: &Services) -> Option<BucketView> {
         // Outside a cluster, no request shows a missing key.
         last_error: health
             .last_error
-            .or_else(|| services.local.config.key_file_fault()),
+            .or_else(|| bucket_key_fault(&services.local.config)),
         failing_since: health.failing_since.map(seconds),
         objects: shared.map_or(0, |shared| shared.index().len()),
         damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),

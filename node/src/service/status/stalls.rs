@@ -30,6 +30,7 @@ pub(crate) struct Stalls {
     held_back: Option<Problem>,
     hindrance: Option<Hindrance>,
     is_cut_off: bool,
+    is_alone: bool,
     logs: Vec<Problem>,
     lost: Lost,
     pub(crate) own_builds: Option<Findings>,
@@ -52,6 +53,7 @@ impl Stalls {
                         .cluster
                         .get()
                         .is_some_and(|cluster| cluster.context.connected().is_empty()),
+                    is_alone: services.cluster.get().is_none(),
                     hindrance: services
                         .local
                         .caches
@@ -81,6 +83,7 @@ impl Stalls {
 
     pub(crate) fn problems(self) -> impl Iterator<Item = Problem> {
         unpushed(&self.queue, self.hindrance, self.is_cut_off)
+            .or_else(|| failed_once(&self.queue).filter(|_| self.is_alone))
             .into_iter()
             .chain(self.held_back)
             .chain(lost_lines(self.lost))
@@ -213,6 +216,18 @@ fn unpushed(
             format!("Unless it is a very large one, run {restart}"),
         ),
     })
+}
+
+/// In a cluster, the line on the team's builds counts these.
+fn failed_once(queue: &QueueHealth) -> Option<Problem> {
+    let mut waiting = queue
+        .entries
+        .iter()
+        .filter(|(_, entry)| entry.hold.is_none());
+    let detail = waiting
+        .find_map(|(path, entry)| Some(format!("{}: {}", path.name(), entry.reason.as_ref()?)))?;
+    let remedy = "It is tried again. `attic-node queue list` shows the cause.";
+    Some(Notice.of("The push of a queued build has failed", detail, remedy))
 }
 
 fn stalled_logs(services: &Services) -> Vec<Problem> {

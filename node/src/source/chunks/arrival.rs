@@ -1,5 +1,6 @@
 //! Checks the frames (compressed chunks) that peers and the bucket send against the manifest.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,15 +28,17 @@ pub(super) struct UncheckedFrame {
     pub(super) frame: ReceivedFrame,
 }
 
-/// Hands the right frames to the download, and returns the scheduler's events for all.
+/// Hands the right frames to the download, and returns the scheduler's events for all. The frames of
+/// `delegates` count as the bucket's, from which those members read them.
 pub(super) async fn accept(
     download: Arc<Download>,
     map: Arc<ChunkMap>,
     base: Option<Arc<ChunkBase>>,
+    delegates: BTreeSet<NodeId>,
     arrivals: Vec<UncheckedFrame>,
 ) -> Result<Vec<Event>, DownloadError> {
     let is_tiny = download.is_tiny();
-    let check = move || accept_blocking(&download, &map, base.as_deref(), arrivals);
+    let check = move || accept_blocking(&download, &map, base.as_deref(), &delegates, arrivals);
     if is_tiny {
         check()
     } else {
@@ -47,6 +50,7 @@ fn accept_blocking(
     download: &Download,
     map: &ChunkMap,
     base: Option<&ChunkBase>,
+    delegates: &BTreeSet<NodeId>,
     arrivals: Vec<UncheckedFrame>,
 ) -> Result<Vec<Event>, DownloadError> {
     let mut blocks = Vec::new();
@@ -62,7 +66,7 @@ fn accept_blocking(
             .received
             .fetch_add(frame.bytes.len() as u64, Ordering::Relaxed);
         let entry = map.entry(chunk);
-        let origin = if node == BUCKET {
+        let origin = if node == BUCKET || delegates.contains(&node) {
             Origin::S3
         } else {
             Origin::Peer

@@ -61,6 +61,7 @@ impl Transfer for ChunkTransfer {
             has_searched: false,
             nearest: None,
             delegate_search: JoinSet::new(),
+            delegates: BTreeSet::new(),
             repeated_queries: 0,
             reuses: false,
             has_searched_nix_store: false,
@@ -94,6 +95,8 @@ struct ChunkSession {
     nearest: Option<Tier>,
     /// Looks for a peer that reads the NAR from the bucket. At most one task.
     delegate_search: JoinSet<Option<NodeId>>,
+    /// The peers that these searches have found.
+    delegates: BTreeSet<NodeId>,
     /// How often a delegate was asked anew which sections it has.
     repeated_queries: u32,
     /// Whether local chunks and the bucket may be used.
@@ -423,7 +426,13 @@ impl ChunkSession {
             let download = Arc::clone(&self.download);
             let map = Arc::clone(&scheduler.map);
             let base = scheduler.base.clone();
-            self.batch.spawn(accept(download, map, base, arrivals));
+            self.batch.spawn(accept(
+                download,
+                map,
+                base,
+                self.delegates.clone(),
+                arrivals,
+            ));
         }
     }
 

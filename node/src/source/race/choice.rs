@@ -235,7 +235,9 @@ impl Meter {
         };
         // The members may have finished each small NAR before the signer was seen to be absent.
         let missed_trial = rates[Side::Signer] == 0.0 && self.total.time >= MISSED_TRIAL_AGAIN;
-        missed_trial || 2.0 * rate <= rates[leader.other()] || self.total.time >= trial_time * TRIALS_APART
+        missed_trial
+            || 2.0 * rate <= rates[leader.other()]
+            || self.total.time >= trial_time * TRIALS_APART
     }
 
     fn advance_trial(&mut self) {

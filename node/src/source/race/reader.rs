@@ -80,7 +80,8 @@ impl RaceReader {
         if let Some((origin, reserve)) = &mut self.reserve
             && reserve.len() > TRICKLE_LEN
         {
-            self.ready.push_back((*origin, reserve.split_to(TRICKLE_LEN)));
+            self.ready
+                .push_back((*origin, reserve.split_to(TRICKLE_LEN)));
         }
     }
 

@@ -13,12 +13,12 @@ use url::Url;
 use crate::api::UpstreamStatus;
 use crate::caches::Caches;
 use crate::config::UpstreamConfig;
-use crate::config::value::{bucket_location, priority_in};
+use crate::config::value::priority_in;
 use crate::metrics::UpstreamMetrics;
 use crate::source::upstream::health::Health;
 use crate::source::upstream::narinfo::NarinfoQuery;
 use crate::sys::clock::unix_now;
-use crate::sys::http_client::{Client, FailureKind, FetchError, Login, LoginSource, Retries};
+use crate::sys::http_client::{Client, FailureKind, FetchError, Retries};
 use crate::sys::log::chain;
 
 pub(super) struct Upstream {
@@ -44,26 +44,9 @@ impl Upstream {
         metrics: UpstreamMetrics,
     ) -> Upstream {
         config.priority = config.priority.or_else(|| priority_in(&config.url));
-        let (root, login) = if config.url.scheme() == "s3" {
-            let (root, region) =
-                bucket_location(&config.url).expect("the configuration was checked");
-            let key_files = if let Some(id) = &config.access_key_id_file
-                && let Some(secret) = &config.secret_access_key_file
-            {
-                Some((id.clone(), secret.clone()))
-            } else {
-                None
-            };
-            (root, Some(LoginSource::S3 { region, key_files }))
-        } else {
-            let netrc = config.netrc_file.clone().map(LoginSource::Netrc);
-            (
-                config.url.clone(),
-                netrc.or(config.token_file.clone().map(LoginSource::Token)),
-            )
-        };
+        let (root, login) = config.root_and_login();
         Upstream {
-            client: client.with_login(login.map(|source| Login::new(root.clone(), source))),
+            client: client.with_login(login),
             root,
             keys: TrustedKeys::new(config.public_keys.clone()),
             priority: AtomicI32::new(config.priority.unwrap_or(PRIORITY_UNKNOWN)),

@@ -82,14 +82,30 @@ impl Login {
         }
     }
 
+    /// The files that hold the credentials.
+    pub(crate) fn files(&self) -> Vec<&Path> {
+        match &self.source {
+            LoginSource::Netrc(file) | LoginSource::Token(file) => vec![file],
+            LoginSource::S3 {
+                key_files: Some((id, secret)),
+                ..
+            } => vec![id, secret],
+            LoginSource::S3 {
+                key_files: None, ..
+            } => Vec::new(),
+        }
+    }
+
+    /// Checks that the files hold credentials. Blocks on the disk.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.files().is_empty() {
+            return Ok(());
+        }
+        self.read_files().map(drop)
+    }
+
     fn secret(&self) -> Result<Secret, String> {
-        let stamps = match &self.source {
-            LoginSource::Netrc(file) | LoginSource::Token(file) => vec![Stamp::of(file)],
-            LoginSource::S3 { key_files, .. } => key_files
-                .iter()
-                .flat_map(|(id, secret)| [Stamp::of(id), Stamp::of(secret)])
-                .collect(),
-        };
+        let stamps: Vec<Stamp> = self.files().into_iter().map(Stamp::of).collect();
         let mut read = self.read.lock();
         let secret = match read.take() {
             Some((known, secret)) if known == stamps => secret,

@@ -13,7 +13,7 @@ pub(crate) struct Certificate {
     pub(crate) public_key: SubjectPublicKeyInfoDer<'static>,
     pub(super) is_self_issued: bool,
     not_before: UnixTime,
-    not_after: UnixTime,
+    pub(crate) not_after: UnixTime,
     /// The alternative names or, as in curl, the common name if there are none.
     hosts: Vec<String>,
 }

@@ -66,7 +66,7 @@ impl World {
             None => return provider::Event::Absent { task },
         };
         let copy = LocalCopy {
-is_remote: false,
+            is_remote: false,
             layout: self.content.nars[nar].layout.clone(),
             have,
             manifest: Bytes::new(),

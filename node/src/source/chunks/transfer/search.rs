@@ -68,6 +68,7 @@ impl ChunkSession {
                 self.repeated_queries += 1;
                 self.peers.remove(&node);
             }
+            self.delegates.insert(node);
             self.query_holder(node, beside(tier, self.nearest));
         }
     }

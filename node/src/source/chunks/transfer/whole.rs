@@ -56,7 +56,14 @@ impl ChunkSession {
         let Ok(Some(frames)) = timeout(WAIT_MAX, self.receive_frames(node, call, map)).await else {
             return Ok(false);
         };
-        let events = accept(Arc::clone(&self.download), Arc::clone(map), None, frames).await?;
+        let events = accept(
+            Arc::clone(&self.download),
+            Arc::clone(map),
+            None,
+            self.delegates.clone(),
+            frames,
+        )
+        .await?;
         if events.contains(&Event::Bad { node }) {
             let why = "sent bytes that do not match the request";
             self.context.exchange.ban(node, BanCause::WrongBytes, why);

@@ -34,7 +34,11 @@ fn each_situation_has_its_sides() {
         ("they are nearly done", left([10, 100]), &[Members, Signer]),
         ("a closed lid", failed([true, false], new), &[Signer]),
         ("no internet", failed([false, true], outrun), &[Members]),
-        ("the leader may be back", retried(outrun), &[Members, Signer]),
+        (
+            "the leader may be back",
+            retried(outrun),
+            &[Members, Signer],
+        ),
         ("the loser is not needed", retried(new), &[Members]),
         ("a paused holder", paused, &[Signer]),
         (

@@ -1,0 +1,77 @@
+//! Reads the files of `auth.token-keys`. One that cannot be read is tried again until it can.
+
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use zeroize::Zeroizing;
+
+use crate::auth::token::TokenKeys;
+use crate::config::AuthConfig;
+use crate::sys::file::read_file;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+use crate::sys::worker::{UNTIL_WOKEN, Worker};
+
+/// Adds the keys of the configured files to a set.
+#[derive(Clone)]
+pub(crate) struct KeyFileReader {
+    pub(crate) keys: Arc<RwLock<TokenKeys>>,
+    config: AuthConfig,
+    unread: Vec<PathBuf>,
+}
+
+impl KeyFileReader {
+    /// Reads the files for the first time. Blocks on the disk.
+    pub(crate) fn new(config: &AuthConfig) -> KeyFileReader {
+        let reader = KeyFileReader {
+            keys: Arc::default(),
+            config: config.clone(),
+            unread: config.token_keys.clone(),
+        };
+        reader.read()
+    }
+
+    fn read(mut self) -> KeyFileReader {
+        self.unread
+            .retain(|file| add_key(&self.keys, &self.config, file).is_err());
+        self
+    }
+}
+
+impl Worker for KeyFileReader {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "reader of token keys"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        if self.unread.is_empty() {
+            return Ok(UNTIL_WOKEN);
+        }
+        let reader = self.clone();
+        *self = blocking(move || reader.read()).await;
+        Ok(RETRY_INTERVAL)
+    }
+}
+
+/// Blocks on the disk. The error names the file and the cause.
+pub(crate) fn add_key(
+    keys: &RwLock<TokenKeys>,
+    config: &AuthConfig,
+    file: &Path,
+) -> Result<(), String> {
+    let text = Zeroizing::new(read_file(file).map_err(|error| chain(&error))?);
+    keys.write()
+        .add(
+            &text,
+            config.token_issuer.as_deref(),
+            &config.token_audiences,
+        )
+        .map_err(|error| format!("key for tokens in {}: {error}", file.display()))
+}
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);

@@ -1,0 +1,153 @@
+//! Checks what the configuration names outside the data directory: addresses, certificates and secrets.
+//!
+//! The node runs without the part that depends on one of these, and uses it once it works. So these
+//! checks only report. They need no running node, and block on the disk.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use crate::api::insight::Problem;
+use crate::api::insight::Severity::Warning;
+use crate::auth::key_files::add_key;
+use crate::config::{Config, TlsConfig, UnixSocket, UpstreamConfig};
+use crate::sys::access_key;
+use crate::sys::clock::unix_now;
+use crate::sys::log::chain;
+use crate::sys::tls::{Certificate, read_certified_key};
+
+/// Something that the configuration names, and that does not work now.
+pub struct Unmet {
+    /// The key of the configuration.
+    pub key: &'static str,
+    /// The cause and its remedy.
+    pub problem: Problem,
+}
+
+/// All but the bucket's key, which the bucket's own status covers.
+pub fn unmet_prerequisites(config: &Config) -> Vec<Unmet> {
+    let http = &config.http;
+    let mut all = Vec::new();
+    let listeners = [
+        ("http.listen", Some(http.listen)),
+        ("http.tls-listen", http.tls.as_ref().map(|tls| tls.listen)),
+        ("mesh.listen", config.cluster.listen),
+    ];
+    for (key, address) in listeners {
+        if let Some(address) = address.filter(|address| is_absent(address.ip())) {
+            all.push((key, absent_address(key, &address.ip().to_string())));
+        }
+    }
+    if let UnixSocket::At(socket) = &http.unix_socket
+        && let Some(folder) = socket.parent().filter(|folder| folder.is_absolute())
+        && folder.try_exists().is_ok_and(|exists| !exists)
+    {
+        let title = "The folder of `http.unix-socket` does not exist";
+        let remedy = "Create it, and the node opens the socket. Or correct the setting, and restart the node.";
+        all.push((
+            "http.unix-socket",
+            Warning.of(title, folder.display().to_string(), remedy),
+        ));
+    }
+    let certificate = http.tls.as_ref().and_then(|tls| certificate(config, tls));
+    all.extend(certificate.map(|problem| ("http.tls-certificate", problem)));
+    for file in &config.auth.token_keys {
+        all.extend(token_key(config, file).map(|problem| ("auth.token-keys", problem)));
+    }
+    for upstream in &config.upstreams {
+        all.extend(upstream_secret(config, upstream).map(|problem| ("upstream", problem)));
+    }
+    all.into_iter()
+        .map(|(key, problem)| Unmet { key, problem })
+        .collect()
+}
+
+/// Why the node cannot read the files of the bucket's access key.
+pub fn bucket_key_fault(config: &Config) -> Option<String> {
+    let (id, secret) = config.s3.as_ref()?.key_files.as_ref()?;
+    let read = access_key::read_files(id, secret).map_err(|error| chain(&error));
+    fault_for_node(config, &[id, secret], read.err())
+}
+
+/// Whether no interface of this machine has the address.
+pub fn is_absent(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+fn absent_address(key: &str, address: &str) -> Problem {
+    Warning.of(
+        format!("This machine lacks the address in `{key}`"),
+        address,
+        "Connect that network, such as a VPN, and the node listens there. Or correct the setting, and restart the node.",
+    )
+}
+
+fn certificate(config: &Config, tls: &TlsConfig) -> Option<Problem> {
+    let read = read_certified_key(&tls.certificate, &tls.key);
+    let fault = read.as_ref().err().map(|error| chain(error));
+    if let Some(cause) = fault_for_node(config, &[&tls.certificate, &tls.key], fault) {
+        return Some(Warning.of(
+            "The certificate for https cannot be read",
+            cause,
+            "Correct the two files, and let the node read them, as with `sudo chgrp attic-node FILE` and `sudo chmod 640 FILE`. Until then, https uses the last certificate that the node has read since its start, or fails.",
+        ));
+    }
+    let expires_at = Certificate::parse(read.ok()?.cert.first()?)?
+        .not_after
+        .as_secs();
+    let title = match expires_at.checked_sub(unix_now()) {
+        None => "The certificate for https has expired",
+        Some(..EXPIRY_WARNING_SECONDS) => "The certificate for https expires within a week",
+        Some(_) => return None,
+    };
+    let file = tls.certificate.display().to_string();
+    Some(Warning.of(title, file, "Renew it. The node needs no restart."))
+}
+
+fn token_key(config: &Config, file: &Path) -> Option<Problem> {
+    let fault = add_key(&parking_lot::RwLock::default(), &config.auth, file).err();
+    Some(Warning.of(
+        "A key in `auth.token-keys` cannot be read",
+        fault_for_node(config, &[file], fault)?,
+        "Put the key there, and let the node's user read it. Its tokens are refused until the node has read it.",
+    ))
+}
+
+fn upstream_secret(config: &Config, upstream: &UpstreamConfig) -> Option<Problem> {
+    let (_, login) = upstream.root_and_login();
+    let login = login?;
+    let cause = fault_for_node(config, &login.files(), login.check().err())?;
+    Some(Warning.of(
+        "The secret of an upstream cache cannot be read",
+        format!("{}: {cause}", upstream.url),
+        "Put it there, owned by the node's user and with mode 600. Until then, that upstream is not asked.",
+    ))
+}
+
+/// Turns this process's `fault` in reading `files` into the one that the node would have. The node
+/// runs as the owner of its data directory, and `config check` may run as somebody else.
+fn fault_for_node(config: &Config, files: &[&Path], fault: Option<String>) -> Option<String> {
+    let user = rustix::process::geteuid().as_raw();
+    let node_user = config.data_dir.metadata().map_or(user, |dir| dir.uid());
+    if user == node_user {
+        return fault;
+    }
+    let is_denied = |file: &&Path| {
+        File::open(file).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    };
+    if fault.is_some() && !files.iter().any(is_denied) {
+        return fault;
+    }
+    let closed = files.iter().find(|file| {
+        file.metadata()
+            .is_ok_and(|file| ![0, file.uid()].contains(&node_user) && file.mode() & 0o044 == 0)
+    })?;
+    Some(format!(
+        "{} does not belong to the node's user",
+        closed.display()
+    ))
+}
+
+const EXPIRY_WARNING_SECONDS: u64 = 7 * 24 * 3600;
