@@ -50,7 +50,7 @@ pub(crate) fn examine(
     if is_tenant(client, about) {
         problems.retain(|problem| problem.severity == Error);
         for problem in &mut problems {
-            problem.remedy = "Tell the node's owner.".to_owned();
+            problem.remedy = "Tell the node's operator.".to_owned();
         }
     }
     problems.extend(clock(about.now));
@@ -340,7 +340,7 @@ pub(crate) fn unreachable(shell: &Shell, client: &Client, error: ClientError) ->
         Error.of(
             "The node cannot be reached",
             detail,
-            "Check your network and proxy, or ask the node's owner whether it runs.",
+            "Check your network and proxy, or ask the node's operator whether it runs.",
         )
     } else if hangs {
         Error.of(
@@ -351,7 +351,7 @@ pub(crate) fn unreachable(shell: &Shell, client: &Client, error: ClientError) ->
     } else if is_down && client.is_of_machine() {
         Error.of("The node is not running", detail, start_advice(shell))
     } else if client.is_of_login() && matches!(error.status(), Some(401 | 403)) {
-        Error.of("The node refuses the token of this login", detail, "Ask the node's owner for a new one, and run `attic-node login` with it. Then repeat `use`.")
+        Error.of("The node refuses the token of this login", detail, "Ask the node's operator for a new one, and run `attic-node login` with it. Then repeat `use`.")
     } else if is_down {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")
     } else {

@@ -218,9 +218,9 @@ impl CliError {
                 "the token does not reach the node: a proxy at this address drops the header Authorization"
             }
             Self::Login(error) if error.is(ErrorKind::Misdirected) => {
-                "use the node's IP address, or ask its owner to add that name to http.allowed-hosts"
+                "use the node's IP address, or ask its operator to add that name to http.allowed-hosts"
             }
-            Self::Login(_) => "check the address and the whole token with the node's owner",
+            Self::Login(_) => "check the address and the whole token with the node's operator",
             Self::NeedsRoot => {
                 "use sudo; for a cache, a token in ATTIC_NODE_TOKEN or --token-file works too"
             }
@@ -292,7 +292,7 @@ fn client_hint(error: &ClientError, shell: &Shell) -> Option<String> {
             start_command(SERVICE)
         ),
         ClientError::Redirected { to, .. } => &format!(
-            "if the node is at {to}, use that address; otherwise ask its owner for one without a redirect"
+            "if the node is at {to}, use that address; otherwise ask its operator for one without a redirect"
         ),
         ClientError::DataFile(error) => return data_file_hint(error, shell),
         ClientError::Refused { .. } => return refusal_hint(error, shell),
@@ -367,22 +367,22 @@ fn refusal_hint(error: &ClientError, shell: &Shell) -> Option<String> {
     Some(hint.to_owned())
 }
 
-/// The other remedies for a refusal are for the node's owner.
+/// The other remedies for a refusal are for the node's operator.
 fn login_hint(error: &ClientError, name: &str) -> Option<String> {
     let renew = format!(
-        "ask the node's owner for a token, and run `attic-node login {name} ENDPOINT TOKEN`"
+        "ask the node's operator for a token, and run `attic-node login {name} ENDPOINT TOKEN`"
     );
     let list = "`attic-node cache list` lists your caches";
     Some(match error.kind() {
         Some(ErrorKind::Unauthorized | ErrorKind::WrongToken) => renew,
         Some(ErrorKind::NoSuchCache) => list.to_owned(),
-        _ if error.needs_admin() => "ask the node's owner to do this".to_owned(),
+        _ if error.needs_admin() => "ask the node's operator to do this".to_owned(),
         _ if error.is_token_insufficient() => format!("{renew}; with a valid one, {list}"),
         _ if error.status() == Some(507) => {
-            "remove paths, or ask the node's owner for more room".to_owned()
+            "remove paths, or ask the node's operator for more room".to_owned()
         }
         _ if matches!(error, ClientError::Unreachable(_, cause) if !cause.to_string().contains("certificate")) => {
-            "check your network and proxy, or ask the node's owner whether it runs".to_owned()
+            "check your network and proxy, or ask the node's operator whether it runs".to_owned()
         }
         _ => return None,
     })

@@ -33,7 +33,7 @@ use crate::source::bucket::BucketSource;
 use crate::source::nix_stores::NixStores;
 use crate::source::own_store::OwnStore;
 use crate::source::peers::PeerSource;
-use crate::source::race::Signers;
+use crate::source::race::Races;
 use crate::source::race::reader::RaceReader;
 use crate::source::race::running::Race;
 use crate::source::race::sides::Sides;
@@ -59,7 +59,7 @@ pub(crate) struct ClusterSources {
     pub(crate) peers: Arc<PeerSource>,
     pub(crate) bucket: Arc<BucketSource>,
     pub(crate) nix_stores: Arc<NixStores>,
-    pub(crate) signers: Signers,
+    pub(crate) races: Races,
 }
 
 /// Whether this machine's Nix store is a source for a client. It is hidden from the machine's own.
@@ -171,21 +171,21 @@ impl Resolver {
         if own == OwnPaths::Hidden
             && let Some(cluster) = self.cluster.get()
         {
-            cluster.signers.narinfo_served(cache, path);
+            cluster.races.narinfo_served(cache, path);
         }
     }
 
-    /// The members and the signer of a path, if either may deliver its plain NAR to this client.
+    /// The members and the public cache of a path, if either may deliver its plain NAR to this client.
     pub(crate) async fn sides(
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
         own: OwnPaths,
     ) -> Option<Sides> {
-        let signers = &self.cluster.get()?.signers;
+        let races = &self.cluster.get()?.races;
         match own {
-            OwnPaths::Hidden => signers.sides_for_own(cache, path).await,
-            OwnPaths::Served => signers.sides_for_other(cache, path).await,
+            OwnPaths::Hidden => races.sides_for_own(cache, path).await,
+            OwnPaths::Served => races.sides_for_other(cache, path).await,
         }
     }
 
@@ -278,7 +278,7 @@ impl Resolver {
             (Ahead::Single(handle), _) => handle.spec.len(query.encoding).is_some(),
             (Ahead::Race(_), Some(cluster)) => {
                 query.encoding == NarEncoding::Plain
-                    && !cluster.signers.is_barred(&query.cache, &path.info).await
+                    && !cluster.races.is_barred(&query.cache, &path.info).await
             }
             (Ahead::Race(_), None) => false,
         }
@@ -288,7 +288,7 @@ impl Resolver {
         if own == OwnPaths::Served || query.encoding == NarEncoding::Frames {
             return None;
         }
-        self.cluster.get()?.signers.find_without_holder(query).await
+        self.cluster.get()?.races.find_without_holder(query).await
     }
 
     async fn open<T>(
@@ -441,7 +441,7 @@ async fn read<T>(nar: &dyn RemoteNar, mut reader: Reader, selected: T) -> Option
     is_queued.then_some(ResolvedNar::Busy)
 }
 
-/// Like [`read`], for the `nar` of the members and that of its signer.
+/// Like [`read`], for the `nar` of the members and that of its public cache.
 async fn read_race<T>(
     nar: &dyn RemoteNar,
     race: Race,

@@ -43,7 +43,7 @@ async fn status(context: &Context, json: bool) -> Result<()> {
     let ui = &context.ui;
     let client = context.viewer()?;
     let status = client.sharing().await?;
-    // Only the node's owner may see the names of paths.
+    // Only the node's operator may see the names of paths.
     let missing = client.missing_references().await.unwrap_or_default();
     if json {
         let mut report = json!(status);

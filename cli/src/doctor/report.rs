@@ -72,7 +72,7 @@ impl Report {
         if caches.is_empty() && name.is_none() && report.is_for_tenant {
             let title = "You have no cache on this node yet";
             let remedy =
-                "Make one with `attic-node cache create NAME`, or ask the node's owner for one.";
+                "Make one with `attic-node cache create NAME`, or ask the node's operator for one.";
             report.problems.push(Severity::Notice.of(title, "", remedy));
         } else if caches.is_empty() {
             let title = "The node has no such cache that you may read";

@@ -83,7 +83,7 @@ pub(crate) async fn store(
         None => match client.pull_only_token().await {
             Err(error) if error.is_token_insufficient() => {
                 let remedy = format!(
-                    "ask the node's owner to upgrade it, or for a token from `sudo attic-node token create --sub NAME --validity 1y --pull {cache}`; pass that with --token-file"
+                    "ask the node's operator to upgrade it, or for a token from `sudo attic-node token create --sub NAME --validity 1y --pull {cache}`; pass that with --token-file"
                 );
                 return refuse(
                     "yours allows more than to pull, and the node is too old to narrow it",

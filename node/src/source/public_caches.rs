@@ -150,12 +150,12 @@ mod tests {
         SecretKey::generate(name, [seed; 32]).unwrap()
     }
 
-    fn url_of(conf: &str, signer: &PublicKey) -> Option<String> {
+    fn url_of(conf: &str, key: &PublicKey) -> Option<String> {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("nix.conf");
         std::fs::write(&file, conf).unwrap();
         let lines = assignments_in(&file).unwrap();
-        substituter_of(signer, &lines).map(String::from)
+        substituter_of(key, &lines).map(String::from)
     }
 
     #[test]
@@ -197,10 +197,10 @@ mod tests {
             ("a.example-org", "https://a.example/", false),
             ("localhost-1", "http://localhost:7745/team", false),
         ] {
-            let signer = key(name, 1).public();
-            let conf = format!("extra-substituters = {url}\nextra-trusted-public-keys = {signer}");
+            let key = key(name, 1).public();
+            let conf = format!("extra-substituters = {url}\nextra-trusted-public-keys = {key}");
             let expected = is_its.then_some(url);
-            assert_eq!(url_of(&conf, &signer).as_deref(), expected, "{name} {url}");
+            assert_eq!(url_of(&conf, &key).as_deref(), expected, "{name} {url}");
         }
     }
 }

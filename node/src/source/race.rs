@@ -1,11 +1,11 @@
-//! A path that members or the bucket have may also come from its *signer*: the upstream or the
+//! A path that members or the bucket have may also come from its *public cache*: the upstream or the
 //! [public cache](crate::source::public_caches) that has signed it. Whichever is faster delivers.
 //!
 //! [`choice`] measures both sides and decides. A [`Race`](running::Race) follows that with an ordinary
 //! download for each side, and its [`reader`] makes one response of them. This works only for the
-//! plain NAR, since the signer does not have the members' frames.
+//! plain NAR, since the public cache does not have the members' frames.
 //!
-//! A signer hears of a path only if its key has signed it, and only when it is to fetch the NAR.
+//! A public cache hears of a path only if its key has signed it, and only when it is to fetch the NAR.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,8 +37,8 @@ pub(crate) mod running;
 pub(crate) mod sides;
 mod splice;
 
-/// Finds the signers of the members' paths.
-pub(crate) struct Signers {
+/// Finds the public caches of the members' paths.
+pub(crate) struct Races {
     finder: Arc<Finder>,
     upstreams: Arc<Upstreams>,
     public_caches: PublicCaches,
@@ -54,10 +54,10 @@ type ServedBuild = (u32, StorePathHash, NarHash);
 /// A public cache, or `None` for the upstreams.
 type MeterKey = (Option<Url>, Distance);
 
-impl Signers {
-    pub(crate) fn new(finder: Arc<Finder>, upstreams: Arc<Upstreams>) -> Signers {
+impl Races {
+    pub(crate) fn new(finder: Arc<Finder>, upstreams: Arc<Upstreams>) -> Races {
         let local = Arc::clone(&finder.context.local);
-        Signers {
+        Races {
             public_caches: PublicCaches::new(local, Arc::clone(&upstreams)),
             meters: Mutex::default(),
             served: Mutex::new(recent(SERVED_FOR, SERVED_MAX)),
@@ -80,8 +80,8 @@ impl Signers {
         }
         let served = self.served_keys(cache, *path.info.path.hash(), path.info.nar_hash);
         let keys = served.unwrap_or_else(|| self.public_caches.keys_of(&path.info));
-        let signer = self.public_caches.with_key(cache, keys).await?;
-        self.sides(cache, path, signer).await
+        let public_cache = self.public_caches.with_key(cache, keys).await?;
+        self.sides(cache, path, public_cache).await
     }
 
     /// Like `sides_for_own`, for a client whose nix.conf is unknown. A neighbour's frames are better
@@ -104,7 +104,7 @@ impl Signers {
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
-        signer: Arc<Upstreams>,
+        public_cache: Arc<Upstreams>,
     ) -> Option<Sides> {
         if self.is_barred(cache, &path.info).await {
             return None;
@@ -117,13 +117,13 @@ impl Signers {
         };
         let mut meters = self.meters.lock();
         let meter = meters
-            .entry((signer.public_url().cloned(), distance))
+            .entry((public_cache.public_url().cloned(), distance))
             .or_insert_with(|| Arc::new(Mutex::new(Meter::new(distance, Instant::now()))));
         Some(Sides {
             finder: Arc::clone(&self.finder),
             members: Arc::clone(&path.nar),
             is_in_bucket: path.origin == Origin::S3,
-            signer,
+            public_cache,
             cache: Arc::clone(cache),
             path: *path.info.path.hash(),
             nar: path.info.nar_hash,
@@ -192,11 +192,11 @@ impl Signers {
                 self.public_caches.keys_of(&record.info)
             }
         };
-        let signer = self.public_caches.with_key(cache, keys).await?;
+        let public_cache = self.public_caches.with_key(cache, keys).await?;
         if self.is_hash_barred(cache, hash).await {
             return None;
         }
-        let path = signer
+        let path = public_cache
             .build(cache, hash, &query.nar, Delegation::Forbidden)
             .await?;
         if self.is_barred(cache, &path.info).await {
@@ -214,7 +214,7 @@ impl Signers {
         blocking(move || is_withdrawn(&finder, id, &hash)).await
     }
 
-    /// Whether the path is removed, quarantined or private. Its signer knows nothing of that.
+    /// Whether the path is removed, quarantined or private. Its public cache knows nothing of that.
     pub(crate) async fn is_barred(&self, cache: &Cache, info: &PathInfo) -> bool {
         let Some(id) = cache.settings.shared_as else {
             return true;

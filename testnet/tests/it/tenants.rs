@@ -264,7 +264,7 @@ fn a_tenant_is_told_what_only_the_owner_may_do_and_no_members_name() {
     alice.run_ok("attic-node login work --set-default; attic-node cache create alice-app");
     for command in ["du", "key rotate alice-app --no-confirm"] {
         let refused = alice.run(&format!("attic-node {command}")).exits_with(1);
-        refused.prints("ask the node's owner to do this");
+        refused.prints("ask the node's operator to do this");
     }
     alice
         .run_ok("ATTIC_NODE_TOKEN=other attic-node ls alice-app")
@@ -395,5 +395,5 @@ fn a_tenant_who_sets_a_quota_is_sent_to_the_owner() {
     Workstation::logged_in(&node, &token_of(&node, "alice"))
         .run("attic-node cache create work:alice-app --quota 1GiB")
         .fails()
-        .prints("ask the node's owner to do this");
+        .prints("ask the node's operator to do this");
 }

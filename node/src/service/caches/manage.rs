@@ -63,7 +63,7 @@ pub(crate) fn create_cache(
 
 /// Refuses a caller that asks to set or lift the mark of a tenant's cache.
 pub(crate) fn may_not_mark() -> Failure {
-    let message = "only the node's owner decides whether a cache is a tenant's";
+    let message = "only the node's operator decides whether a cache is a tenant's";
     Failure::new(ErrorKind::Forbidden, message)
 }
 

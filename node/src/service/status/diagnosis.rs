@@ -277,7 +277,7 @@ async fn from_source(
         ..Served::new(in_words(path.origin), path.info)
     };
     if let Some(sides) = sides {
-        describe_signer(&mut served, &sides).await;
+        describe_public_cache(&mut served, &sides).await;
     } else if is_comparison_off {
         let text = "A public cache has signed it, but is not tried, because `pull-through.public-caches` is false";
         served.other_source = Some(text.to_owned());
@@ -285,24 +285,26 @@ async fn from_source(
     Some((served, path.origin))
 }
 
-async fn describe_signer(served: &mut Served, sides: &Sides) {
-    let url = sides.signer.public_url().map(ToString::to_string);
-    let signer = url.as_deref().unwrap_or(in_words(Origin::Upstream));
-    let found = timeout(TIMEOUT, sides.at_signer()).await;
+async fn describe_public_cache(served: &mut Served, sides: &Sides) {
+    let url = sides.public_cache.public_url().map(ToString::to_string);
+    let public_cache = url.as_deref().unwrap_or(in_words(Origin::Upstream));
+    let found = timeout(TIMEOUT, sides.at_public_cache()).await;
     // The narinfo may be a remembered one, so a fault counts first.
-    served.other_source_fault = match (sides.signer.public_fault(), found) {
-        (Some(fault), _) => Some(format!("the node cannot use {signer}: {fault}")),
-        (None, Ok(None)) => Some(format!("{signer} has signed it, but does not offer it")),
+    served.other_source_fault = match (sides.public_cache.public_fault(), found) {
+        (Some(fault), _) => Some(format!("the node cannot use {public_cache}: {fault}")),
+        (None, Ok(None)) => Some(format!(
+            "{public_cache} has signed it, but does not offer it"
+        )),
         (None, Err(_)) => Some(format!(
-            "{signer} has signed it, but does not answer in time"
+            "{public_cache} has signed it, but does not answer in time"
         )),
         (None, Ok(Some(_))) => None,
     };
     if served.other_source_fault.is_some() {
         return;
     }
-    served.other_source = Some(if sides.prefers_signer() {
-        let members = std::mem::replace(&mut served.from, signer.to_owned());
+    served.other_source = Some(if sides.prefers_public_cache() {
+        let members = std::mem::replace(&mut served.from, public_cache.to_owned());
         served.left_to = url;
         let why = if sides.spares_members {
             "is paused or away"
@@ -311,7 +313,7 @@ async fn describe_signer(served: &mut Served, sides: &Sides) {
         };
         format!("It could also come from {members}, which {why}")
     } else {
-        format!("It could also come from {signer}, which takes over if it is faster")
+        format!("It could also come from {public_cache}, which takes over if it is faster")
     });
 }
 

@@ -1,12 +1,12 @@
 //! Chooses between the members and the cache that has signed a path. Pure: time is an argument.
 //!
 //! One side is the *leader* and fetches all NARs, at first the members. Once clients have waited for
-//! a moment, both sides fetch in a short *trial*, and the one that yields more NAR bytes leads.
-//! Rates are compared only within a trial, where both sides have the same NARs and the same line.
-//! A side that fails or is silent is *absent*, and not slow: the trial stays open until it is back.
+//! a moment, both sides fetch in a short *speed test*, and the one that yields more NAR bytes leads.
+//! Rates are compared only within a speed test, where both sides have the same NARs and the same line.
+//! A side that fails or is silent is *absent*, and not slow: the speed test stays open until it is back.
 //!
 //! Near members may be slow only because a *crowd* of neighbours shares them. That crowd would share
-//! the line to the signer too. So its nodes take turns with their trials, and the signer counts with
+//! the line to the public cache too. So its nodes take turns with their speed tests, and the public cache counts with
 //! one node's part of its rate.
 
 use std::ops::{Index, IndexMut};
@@ -19,7 +19,7 @@ pub(crate) enum Side {
     #[default]
     Members,
     /// An upstream or a public cache that has signed the path.
-    Signer,
+    PublicCache,
 }
 
 /// What is known when the sides of one NAR are chosen.
@@ -40,8 +40,8 @@ pub(super) struct Situation {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Standing {
     pub(super) leader: Side,
-    pub(super) is_in_trial: bool,
-    /// NAR bytes a second in the last trial.
+    pub(super) is_in_speed_test: bool,
+    /// NAR bytes a second in the last speed test.
     pub(super) rates: PerSide<f64>,
 }
 
@@ -61,9 +61,9 @@ pub(super) fn should_fetch(side: Side, situation: &Situation) -> bool {
         return false;
     }
     if situation.spares_members {
-        return side == Side::Signer;
+        return side == Side::PublicCache;
     }
-    if standing.is_in_trial || side == standing.leader {
+    if standing.is_in_speed_test || side == standing.leader {
         return true;
     }
     // The leader has to begin at the first byte, so the slower side may still finish sooner.
@@ -95,18 +95,18 @@ pub(super) struct Sample {
     pub(super) lacks_side: bool,
 }
 
-/// Measures one signer against the members at one distance.
+/// Measures one public cache against the members at one distance.
 pub(super) struct Meter {
     distance: Distance,
     standing: Standing,
-    /// The running trial. Outside one, the bytes of the latest stretch of waiting.
+    /// The running speed test. Outside one, the bytes of the latest stretch of waiting.
     window: Tally,
-    /// All windows since the last trial.
+    /// All windows since the last speed test.
     total: Tally,
-    /// The length of the last trial, times the crowd. A shorter window would take a pause between two
+    /// The length of the last speed test, times the crowd. A shorter window would take a pause between two
     /// pieces for a stall.
-    trial_time: Option<Duration>,
-    /// How long the challenger of this trial has taken to its first byte.
+    speed_test_time: Option<Duration>,
+    /// How long the challenger of this speed test has taken to its first byte.
     warm_up: Duration,
     is_warm: bool,
     /// The number of nodes that fetch publicly signed paths from the members, including this one.
@@ -134,7 +134,7 @@ impl Meter {
             standing: Standing::default(),
             window: Tally::default(),
             total: Tally::default(),
-            trial_time: None,
+            speed_test_time: None,
             warm_up: Duration::ZERO,
             is_warm: false,
             crowd: 1,
@@ -163,11 +163,11 @@ impl Meter {
             *self = Meter::new(self.distance, sample.until);
         }
         self.sampled_at = sample.until;
-        if self.standing.is_in_trial && sample.lacks_side {
+        if self.standing.is_in_speed_test && sample.lacks_side {
             return;
         }
         let mut time = Duration::ZERO;
-        if sample.is_awaited || self.standing.is_in_trial {
+        if sample.is_awaited || self.standing.is_in_speed_test {
             time = sample
                 .until
                 .saturating_duration_since(sample.since.max(self.counted_until));
@@ -175,10 +175,10 @@ impl Meter {
         }
         self.window.add(time, sample);
         self.total.add(time, sample);
-        if self.standing.is_in_trial {
-            self.advance_trial();
-        } else if self.window.time >= self.trial_time.unwrap_or(self.patience()) {
-            self.standing.is_in_trial = self.needs_trial();
+        if self.standing.is_in_speed_test {
+            self.advance_speed_test();
+        } else if self.window.time >= self.speed_test_time.unwrap_or(self.patience()) {
+            self.standing.is_in_speed_test = self.needs_speed_test();
             self.is_warm = false;
             self.window = Tally::default();
         }
@@ -195,7 +195,7 @@ impl Meter {
 
     /// Whether to count the crowd now, which makes this node a part of it. If so, [`Meter::set_crowd`] must follow.
     pub(super) fn begin_count(&mut self) -> bool {
-        let uses_members = self.standing.leader == Side::Members || self.standing.is_in_trial;
+        let uses_members = self.standing.leader == Side::Members || self.standing.is_in_speed_test;
         let is_due = self.count_due_at.is_some_and(|at| at <= self.sampled_at);
         let begins = self.distance == Distance::Near && uses_members && is_due;
         if begins {
@@ -208,39 +208,40 @@ impl Meter {
         self.count_due_at = Some(self.sampled_at + COUNT_EVERY);
         self.crowd = place.others.saturating_add(1).min(CROWD_MAX);
         self.ahead = place.ahead.min(self.crowd - 1);
-        // A busy member may answer only after the trial has begun.
-        if self.standing.is_in_trial && self.awaits_turn() {
-            self.standing.is_in_trial = false;
+        // A busy member may answer only after the speed test has begun.
+        if self.standing.is_in_speed_test && self.awaits_turn() {
+            self.standing.is_in_speed_test = false;
             self.window = Tally::default();
         }
     }
 
-    /// A node that leaves for the signer makes room for the next, which then need not wait.
+    /// A node that leaves for the public cache makes room for the next, which then need not wait.
     fn awaits_turn(&self) -> bool {
         self.standing.leader == Side::Members && self.total.time < TURN * self.ahead
     }
 
-    fn needs_trial(&self) -> bool {
+    fn needs_speed_test(&self) -> bool {
         let Standing { leader, rates, .. } = self.standing;
         let rate = self.window.rate(leader);
         let is_ample = leader == Side::Members && rate >= RATE_AMPLE;
         if is_ample || self.awaits_turn() {
             return false;
         }
-        let Some(trial_time) = self.trial_time else {
-            // A trial would cost more bytes than a short mass rebuild does.
+        let Some(speed_test_time) = self.speed_test_time else {
+            // A speed test would cost more bytes than a short mass rebuild does.
             let deltas_pay =
                 self.total.nar_bytes[Side::Members] > DELTA_YIELD * self.total.wire_bytes;
             return !deltas_pay || self.total.time >= PATIENCE_WITH_DELTAS;
         };
-        // The members may have finished each small NAR before the signer was seen to be absent.
-        let missed_trial = rates[Side::Signer] == 0.0 && self.total.time >= MISSED_TRIAL_AGAIN;
-        missed_trial
+        // The members may have finished each small NAR before the public cache was seen to be absent.
+        let missed_speed_test =
+            rates[Side::PublicCache] == 0.0 && self.total.time >= MISSED_SPEED_TEST_AGAIN;
+        missed_speed_test
             || 2.0 * rate <= rates[leader.other()]
-            || self.total.time >= trial_time * TRIALS_APART
+            || self.total.time >= speed_test_time * SPEED_TESTS_APART
     }
 
-    fn advance_trial(&mut self) {
+    fn advance_speed_test(&mut self) {
         let Tally {
             time, nar_bytes, ..
         } = self.window;
@@ -254,8 +255,10 @@ impl Meter {
             return;
         }
         // TCP's slow start takes about as many round trips as the handshakes did.
-        let has_enough = Side::BOTH.iter().any(|side| nar_bytes[*side] >= TRIAL_LEN);
-        if has_enough && time >= TRIAL_TIME_MIN.max(self.warm_up) {
+        let has_enough = Side::BOTH
+            .iter()
+            .any(|side| nar_bytes[*side] >= SPEED_TEST_LEN);
+        if has_enough && time >= SPEED_TEST_TIME_MIN.max(self.warm_up) {
             self.judge();
         }
     }
@@ -263,14 +266,14 @@ impl Meter {
     fn judge(&mut self) {
         let mut rates = PerSide::from_fn(|side| self.window.rate(side));
         if self.crowd > 1 {
-            rates[Side::Signer] /= f64::from(self.crowd);
-            // In a crowd, a whole trial may fall between two pieces.
+            rates[Side::PublicCache] /= f64::from(self.crowd);
+            // In a crowd, a whole speed test may fall between two pieces.
             rates[Side::Members] = rates[Side::Members].max(self.total.rate(Side::Members));
         }
         // Neighbours spare the site's line. Far members use it too, and their own besides.
         let favourite = match self.distance {
             Distance::Near => Side::Members,
-            Distance::Far => Side::Signer,
+            Distance::Far => Side::PublicCache,
         };
         let is_outrun = rates[favourite.other()] > rates[favourite] * MARGIN;
         self.standing = Standing {
@@ -279,10 +282,10 @@ impl Meter {
             } else {
                 favourite
             },
-            is_in_trial: false,
+            is_in_speed_test: false,
             rates,
         };
-        self.trial_time = Some((self.window.time * self.crowd).min(WINDOW_MAX));
+        self.speed_test_time = Some((self.window.time * self.crowd).min(WINDOW_MAX));
         self.window = Tally::default();
         self.total = Tally::default();
     }
@@ -303,12 +306,12 @@ impl Tally {
 }
 
 impl Side {
-    pub(super) const BOTH: [Side; 2] = [Side::Members, Side::Signer];
+    pub(super) const BOTH: [Side; 2] = [Side::Members, Side::PublicCache];
 
     pub(super) fn other(self) -> Side {
         match self {
-            Side::Members => Side::Signer,
-            Side::Signer => Side::Members,
+            Side::Members => Side::PublicCache,
+            Side::PublicCache => Side::Members,
         }
     }
 }
@@ -337,7 +340,7 @@ impl<T> IndexMut<Side> for PerSide<T> {
     }
 }
 
-/// How long clients wait for the members before the first trial.
+/// How long clients wait for the members before the first speed test.
 const PATIENCE: Duration = Duration::from_millis(300);
 const PATIENCE_WITH_DELTAS: Duration = Duration::from_secs(3);
 /// NAR bytes for each transferred one. xz yields about four.
@@ -347,16 +350,16 @@ const YIELD_KNOWN_LEN: u64 = 16 << 10;
 /// NAR bytes a second. xz decodes no faster.
 const RATE_AMPLE: f64 = 100e6;
 /// Four pieces from a Nix store, which count only when they are whole.
-const TRIAL_LEN: u64 = 2 << 20;
-const TRIAL_TIME_MIN: Duration = Duration::from_millis(300);
+const SPEED_TEST_LEN: u64 = 2 << 20;
+const SPEED_TEST_TIME_MIN: Duration = Duration::from_millis(300);
 const WARM_UP_MAX: Duration = Duration::from_secs(1);
 const WINDOW_MAX: Duration = Duration::from_secs(5);
-/// While the leader keeps its pace, trials take this fraction of the clients' waiting.
-const TRIALS_APART: u32 = 30;
-const MISSED_TRIAL_AGAIN: Duration = Duration::from_secs(2);
-/// The first trial needs a count that is younger than its patience.
+/// While the leader keeps its pace, speed tests take this fraction of the clients' waiting.
+const SPEED_TESTS_APART: u32 = 30;
+const MISSED_SPEED_TEST_AGAIN: Duration = Duration::from_secs(2);
+/// The first speed test needs a count that is younger than its patience.
 const COUNT_EVERY: Duration = Duration::from_millis(200);
-/// The wait for each node that is ahead in a crowd. Its trial takes about a tenth of this.
+/// The wait for each node that is ahead in a crowd. Its speed test takes about a tenth of this.
 const TURN: Duration = Duration::from_secs(5);
 /// Bounds what a member gains by a wrong count.
 const CROWD_MAX: u32 = 32;

@@ -90,13 +90,13 @@ impl RaceReader {
         let mut state = self.race.state.subscribe();
         loop {
             let is_over = self.follow_race()?;
-            let [members, signer] =
+            let [members, public_cache] =
                 self.inputs.0.each_mut().map(|input| {
                     OptionFuture::from(input.as_mut().map(|(reader, _)| reader.next()))
                 });
             let (side, block) = tokio::select! {
                 Some(block) = members => (Side::Members, block),
-                Some(block) = signer => (Side::Signer, block),
+                Some(block) = public_cache => (Side::PublicCache, block),
                 _ = state.changed() => continue,
             };
             let (reader, prefix) = self.inputs[side].as_mut().expect("it was just read");

@@ -129,13 +129,13 @@ impl RaceTask {
                     self.stop(side);
                 }
             }
-            let [members, signer] = fetches
+            let [members, public_cache] = fetches
                 .0
                 .each_mut()
                 .map(|fetch| OptionFuture::from(fetch.as_mut()));
             let ended = tokio::select! {
                 Some(outcome) = members => Some((Side::Members, outcome)),
-                Some(outcome) = signer => Some((Side::Signer, outcome)),
+                Some(outcome) = public_cache => Some((Side::PublicCache, outcome)),
                 () = sleep(SAMPLE_EVERY) => None,
             };
             sampled_at = self.sample(sampled_at, &mut attempts);
@@ -179,12 +179,12 @@ impl RaceTask {
         }
     }
 
-    /// Members are not tried before their link responds. The signer has a breaker of its own.
+    /// Members are not tried before their link responds. The public cache has a breaker of its own.
     fn may_retry(&self, side: Side, attempts: &Attempts) -> bool {
         let Some(Failure::RetryAt(at)) = attempts.failure else {
             return false;
         };
-        at <= Instant::now() && (side == Side::Signer || !self.sides.are_members_silent())
+        at <= Instant::now() && (side == Side::PublicCache || !self.sides.are_members_silent())
     }
 
     fn is_absent(&self, side: Side, attempts: &Attempts) -> bool {
@@ -192,19 +192,19 @@ impl RaceTask {
             .heard_at
             .is_some_and(|at| at.elapsed() >= SILENT_AFTER);
         // A slow member's bytes count only as whole pieces, so its link has to be silent too.
-        let is_silent = is_quiet && (side == Side::Signer || self.sides.are_members_silent());
+        let is_silent = is_quiet && (side == Side::PublicCache || self.sides.are_members_silent());
         attempts.failure.is_some() || is_silent
     }
 
     async fn fetch(&self, side: Side) -> Result<(), FailedAttempt> {
         let nar = match side {
             Side::Members => Arc::clone(&self.sides.members),
-            Side::Signer => match self.sides.at_signer().await {
+            Side::PublicCache => match self.sides.at_public_cache().await {
                 Some(path) => path.nar,
                 None => {
                     return Err(FailedAttempt {
-                        error: DownloadError::unavailable("its signer does not offer it"),
-                        is_final: !self.sides.signer.is_failing(),
+                        error: DownloadError::unavailable("its public cache does not offer it"),
+                        is_final: !self.sides.public_cache.is_failing(),
                     });
                 }
             },

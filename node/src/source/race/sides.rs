@@ -23,7 +23,7 @@ pub(crate) struct Sides {
     pub(super) members: Arc<dyn RemoteNar>,
     /// Whether the members' side reads the bucket, and so depends on no particular holder.
     pub(super) is_in_bucket: bool,
-    pub(crate) signer: Arc<Upstreams>,
+    pub(crate) public_cache: Arc<Upstreams>,
     pub(super) cache: Arc<Cache>,
     pub(super) path: StorePathHash,
     pub(super) nar: NarHash,
@@ -42,8 +42,8 @@ impl Sides {
         }
     }
 
-    /// Whether the signer alone would fetch the NAR now.
-    pub(crate) fn prefers_signer(&self) -> bool {
+    /// Whether the public cache alone would fetch the NAR now.
+    pub(crate) fn prefers_public_cache(&self) -> bool {
         !should_fetch(Side::Members, &self.situation())
     }
 
@@ -96,25 +96,25 @@ impl Sides {
         }
     }
 
-    /// Asks the signer for this build of the path. Cancel safe.
-    pub(crate) async fn at_signer(&self) -> Option<RemotePath> {
-        self.signer
+    /// Asks the public cache for this build of the path. Cancel safe.
+    pub(crate) async fn at_public_cache(&self) -> Option<RemotePath> {
+        self.public_cache
             .build(&self.cache, self.path, &self.nar, self.delegation)
             .await
     }
 }
 
-/// Changes a meter, and logs the start or end of a trial.
+/// Changes a meter, and logs the start or end of a speed test.
 fn update(meter: &mut Meter, change: impl FnOnce(&mut Meter)) {
     let now = Instant::now();
-    let was_in_trial = meter.standing(now).is_in_trial;
+    let was_in_speed_test = meter.standing(now).is_in_speed_test;
     change(meter);
     let standing = meter.standing(now);
-    if standing.is_in_trial != was_in_trial {
-        tracing::debug!(?standing, "a trial begins or ends");
+    if standing.is_in_speed_test != was_in_speed_test {
+        tracing::debug!(?standing, "a speed test begins or ends");
     }
 }
 
 const HOLDERS_ASKED_MAX: usize = 4;
-/// Shorter than the first trial with its wait, so that an outage is noticed before it decides one.
+/// Shorter than the first speed test with its wait, so that an outage is noticed before it decides one.
 pub(super) const SILENT_AFTER: Duration = Duration::from_millis(500);

@@ -1,18 +1,18 @@
 use super::Distance::{Far, Near};
-use super::Side::{Members, Signer};
+use super::Side::{Members, PublicCache};
 use super::*;
 
 #[test]
 fn each_situation_has_its_sides() {
     let new = Situation::default();
-    let mut trial = new;
-    trial.standing.is_in_trial = true;
+    let mut speed_test = new;
+    speed_test.standing.is_in_speed_test = true;
     let mut outrun = new;
-    outrun.standing.leader = Signer;
+    outrun.standing.leader = PublicCache;
     outrun.standing.rates = PerSide([1.0, 5.0]);
     let paused = Situation {
         spares_members: true,
-        ..trial
+        ..speed_test
     };
     let failed = |sides, rest| Situation {
         has_failed: PerSide(sides),
@@ -28,25 +28,29 @@ fn each_situation_has_its_sides() {
     };
     for (name, situation, expected) in [
         ("nothing is measured", new, &[Members][..]),
-        ("a trial", trial, &[Members, Signer]),
-        ("the signer was faster", outrun, &[Signer]),
-        ("the members have half", left([50, 100]), &[Signer]),
-        ("they are nearly done", left([10, 100]), &[Members, Signer]),
-        ("a closed lid", failed([true, false], new), &[Signer]),
+        ("a speed test", speed_test, &[Members, PublicCache]),
+        ("the public cache was faster", outrun, &[PublicCache]),
+        ("the members have half", left([50, 100]), &[PublicCache]),
+        (
+            "they are nearly done",
+            left([10, 100]),
+            &[Members, PublicCache],
+        ),
+        ("a closed lid", failed([true, false], new), &[PublicCache]),
         ("no internet", failed([false, true], outrun), &[Members]),
         (
             "the leader may be back",
             retried(outrun),
-            &[Members, Signer],
+            &[Members, PublicCache],
         ),
         ("the loser is not needed", retried(new), &[Members]),
-        ("a paused holder", paused, &[Signer]),
+        ("a paused holder", paused, &[PublicCache]),
         (
             "only that is left",
             failed([false, true], paused),
             &[Members],
         ),
-        ("both have failed", failed([true, true], trial), &[]),
+        ("both have failed", failed([true, true], speed_test), &[]),
     ] {
         let mut sides = Side::BOTH.to_vec();
         sides.retain(|side| should_fetch(*side, &situation));
@@ -61,7 +65,7 @@ struct Fetch {
     /// NAR bytes for each that the members transfer.
     ratio: u64,
     is_awaited: bool,
-    /// Steps for which the signer is yet to send nothing.
+    /// Steps for which the public cache is yet to send nothing.
     handshake: u32,
     lacks_side: bool,
     /// Neighbours that download from the members too.
@@ -85,7 +89,7 @@ impl Fetch {
         }
     }
 
-    /// `rates` are in MB/s. Returns the signer's share of the bytes.
+    /// `rates` are in MB/s. Returns the public cache's share of the bytes.
     fn run(&mut self, seconds: u32, rates: [u64; 2]) -> f64 {
         let mut all = Tally::default();
         for _ in 0..seconds * 100 {
@@ -96,9 +100,9 @@ impl Fetch {
             let mut nar_bytes = PerSide::from_fn(|side| {
                 u64::from(should_fetch(side, &situation)) * PerSide(rates)[side] * 10_000
             });
-            if nar_bytes[Signer] > 0 && self.handshake > 0 {
+            if nar_bytes[PublicCache] > 0 && self.handshake > 0 {
                 self.handshake -= 1;
-                nar_bytes[Signer] = 0;
+                nar_bytes[PublicCache] = 0;
             }
             let sample = Sample {
                 since: self.now,
@@ -118,7 +122,7 @@ impl Fetch {
             }
             all.add(Duration::ZERO, &sample);
         }
-        all.nar_bytes[Signer] as f64 / all.nar_bytes.0.iter().sum::<u64>() as f64
+        all.nar_bytes[PublicCache] as f64 / all.nar_bytes.0.iter().sum::<u64>() as f64
     }
 
     fn leader(&self) -> Side {
@@ -128,7 +132,7 @@ impl Fetch {
 
 #[test]
 fn the_faster_side_sends_nearly_everything_and_a_tie_goes_by_distance() {
-    for (distance, rates, signers_share) in [
+    for (distance, rates, public_caches_share) in [
         (Near, [2, 10], 1.0),
         (Near, [40, 200], 1.0),
         (Near, [30, 10], 0.0),
@@ -140,7 +144,7 @@ fn the_faster_side_sends_nearly_everything_and_a_tie_goes_by_distance() {
     ] {
         let share = Fetch::new(distance).run(120, rates);
         assert!(
-            (share - signers_share).abs() < 0.05,
+            (share - public_caches_share).abs() < 0.05,
             "{distance:?} {rates:?}: {share}"
         );
     }
@@ -148,7 +152,7 @@ fn the_faster_side_sends_nearly_everything_and_a_tie_goes_by_distance() {
 
 #[test]
 fn a_crowd_stays_with_near_members_unless_their_sum_is_slower_than_the_line() {
-    for (distance, others, rates, signers_share) in [
+    for (distance, others, rates, public_caches_share) in [
         (Near, 9, [2, 5], 0.0),
         (Near, 1, [2, 5], 0.0),
         (Near, 0, [2, 5], 1.0),
@@ -162,14 +166,14 @@ fn a_crowd_stays_with_near_members_unless_their_sum_is_slower_than_the_line() {
         };
         let share = fetch.run(120, rates);
         assert!(
-            (share - signers_share).abs() < 0.1,
+            (share - public_caches_share).abs() < 0.1,
             "{distance:?} {others} {rates:?}: {share}"
         );
     }
 }
 
 #[test]
-fn the_nodes_of_a_crowd_try_the_signer_in_turn() {
+fn the_nodes_of_a_crowd_try_the_public_cache_in_turn() {
     let third = || Fetch {
         others: 9,
         ahead: 2,
@@ -178,13 +182,13 @@ fn the_nodes_of_a_crowd_try_the_signer_in_turn() {
     let mut fetch = third();
     assert_eq!(fetch.run(9, [1, 50]), 0.0);
     fetch.run(3, [1, 50]);
-    assert_eq!(fetch.leader(), Signer);
+    assert_eq!(fetch.leader(), PublicCache);
 
     let mut promoted = third();
     assert_eq!(promoted.run(1, [1, 50]), 0.0);
     promoted.ahead = 0;
     promoted.run(2, [1, 50]);
-    assert_eq!(promoted.leader(), Signer);
+    assert_eq!(promoted.leader(), PublicCache);
 }
 
 #[test]
@@ -206,20 +210,20 @@ fn one_count_runs_at_a_time_and_only_while_near_members_deliver() {
 }
 
 #[test]
-fn a_late_count_ends_a_trial_that_is_out_of_turn() {
+fn a_late_count_ends_a_speed_test_that_is_out_of_turn() {
     let mut fetch = Fetch::new(Near);
     fetch.run(1, [0, 0]);
-    assert!(fetch.meter.standing(fetch.now).is_in_trial);
+    assert!(fetch.meter.standing(fetch.now).is_in_speed_test);
     fetch.meter.set_crowd(CrowdPlace {
         others: 9,
         ahead: 2,
     });
-    assert!(!fetch.meter.standing(fetch.now).is_in_trial);
+    assert!(!fetch.meter.standing(fetch.now).is_in_speed_test);
     assert_eq!(fetch.leader(), Members);
 }
 
 #[test]
-fn the_signer_is_not_tried_while_there_is_little_to_gain() {
+fn the_public_cache_is_not_tried_while_there_is_little_to_gain() {
     assert_eq!(Fetch::new(Near).run(60, [200, 400]), 0.0);
     let mut ahead = Fetch {
         is_awaited: false,
@@ -232,11 +236,11 @@ fn the_signer_is_not_tried_while_there_is_little_to_gain() {
     };
     assert_eq!(rebuild.run(2, [10, 50]), 0.0);
     rebuild.run(2, [10, 50]);
-    assert_eq!(rebuild.leader(), Signer);
+    assert_eq!(rebuild.leader(), PublicCache);
 }
 
 #[test]
-fn the_first_trial_comes_early_only_after_far_members_have_sent_plain_bytes() {
+fn the_first_speed_test_comes_early_only_after_far_members_have_sent_plain_bytes() {
     for (name, distance, nar_bytes, wire_bytes, is_early) in [
         ("a first fetch", Far, 100_000, 50_000, true),
         ("a neighbour", Near, 100_000, 50_000, false),
@@ -255,18 +259,18 @@ fn the_first_trial_comes_early_only_after_far_members_have_sent_plain_bytes() {
             is_awaited: true,
             lacks_side: false,
         });
-        assert_eq!(meter.standing(until).is_in_trial, is_early, "{name}");
+        assert_eq!(meter.standing(until).is_in_speed_test, is_early, "{name}");
     }
 }
 
 #[test]
-fn a_handshake_does_not_count_against_the_signer() {
+fn a_handshake_does_not_count_against_the_public_cache() {
     let mut fetch = Fetch {
         handshake: 60,
         ..Fetch::new(Near)
     };
     fetch.run(2, [10, 20]);
-    assert_eq!(fetch.leader(), Signer);
+    assert_eq!(fetch.leader(), PublicCache);
 }
 
 #[test]
@@ -274,9 +278,9 @@ fn the_lead_changes_with_the_rates_and_is_forgotten_after_a_pause() {
     let mut fetch = Fetch::new(Near);
     for (seconds, rates, leader) in [
         (2, [30, 10], Members),
-        (1, [0, 10], Signer),
+        (1, [0, 10], PublicCache),
         (1, [10, 0], Members),
-        (10, [10, 30], Signer),
+        (10, [10, 30], PublicCache),
     ] {
         fetch.run(seconds, rates);
         assert_eq!(fetch.leader(), leader, "{rates:?}");
@@ -286,25 +290,25 @@ fn the_lead_changes_with_the_rates_and_is_forgotten_after_a_pause() {
 }
 
 #[test]
-fn a_trial_stays_open_while_a_side_is_absent() {
-    for (outage, after, leader) in [([1, 0], [1, 10], Signer), ([0, 3], [30, 3], Members)] {
+fn a_speed_test_stays_open_while_a_side_is_absent() {
+    for (outage, after, leader) in [([1, 0], [1, 10], PublicCache), ([0, 3], [30, 3], Members)] {
         let mut fetch = Fetch {
             lacks_side: true,
             ..Fetch::new(Near)
         };
         fetch.run(20, outage);
-        assert!(fetch.meter.standing(fetch.now).is_in_trial);
+        assert!(fetch.meter.standing(fetch.now).is_in_speed_test);
         fetch.lacks_side = false;
         fetch.run(1, after);
-        assert!(!fetch.meter.standing(fetch.now).is_in_trial);
+        assert!(!fetch.meter.standing(fetch.now).is_in_speed_test);
         assert_eq!(fetch.leader(), leader, "{outage:?}");
     }
 }
 
 #[test]
-fn a_signer_that_sent_nothing_in_a_trial_is_soon_tried_again() {
+fn a_public_cache_that_sent_nothing_in_a_speed_test_is_soon_tried_again() {
     let mut fetch = Fetch::new(Near);
     fetch.run(4, [1, 0]);
     fetch.run(4, [1, 10]);
-    assert_eq!(fetch.leader(), Signer);
+    assert_eq!(fetch.leader(), PublicCache);
 }
