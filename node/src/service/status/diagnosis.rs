@@ -134,7 +134,7 @@ pub(crate) async fn not_with_team(
     let queued = held_back
         + findings
             .builds
-            .count(&[OnlyHere::Queued, OnlyHere::NoSigner]);
+            .count(&[OnlyHere::Queued, OnlyHere::NoPublicCache]);
     if diagnosis.served.is_none() && queued == 0 {
         return None;
     }
