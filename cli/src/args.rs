@@ -553,7 +553,7 @@ pub(crate) struct LsArgs {
     /// List the paths on all members and in the bucket
     #[arg(long)]
     pub(crate) cluster: bool,
-    /// Print sizes and times too, and with --cluster who stores each path
+    /// Add sizes and the time of the push; on a terminal also reference count, last use and expiry; with --cluster, who stores each path
     #[arg(short, long)]
     pub(crate) long: bool,
     /// Print JSON, one object per line
@@ -612,7 +612,7 @@ pub(crate) struct QuarantineArgs {
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct RemoveArgs {
-    /// Also remove pinned paths
+    /// Also remove pinned paths, and do not ask about those that other paths need
     #[arg(long)]
     pub(crate) force: bool,
     /// Show what would be removed, without removing it

@@ -88,6 +88,16 @@ impl Ui {
         Waiting::new(&self.bars, step)
     }
 
+    /// Like [`Ui::wait`]. Without a terminal, the step is printed as a line once it takes long.
+    pub(crate) fn wait_aloud(&self, step: &'static str) -> Waiting {
+        let mut waiting = self.wait(step);
+        if !self.terminal {
+            let ui = self.clone();
+            waiting.announce_if_slow(move || ui.note(format_args!("{step}…")));
+        }
+        waiting
+    }
+
     pub(crate) fn shell(&self) -> &Shell {
         &self.shell
     }

@@ -61,8 +61,8 @@ pub use self::gc::{
     GcReply, GcRequest, GcRun, GcStatus, HeldBack,
 };
 pub use self::paths::{
-    AtticNars, Copies, Elsewhere, PATHS_PAGE_MAX, PathPage, PathView, PinnedPath, PushedByReply,
-    PushedByRequest, REMOVE_MAX, RemoveReply, RemoveRequest,
+    AtticNars, Copies, Elsewhere, Only, PATHS_PAGE_MAX, PathPage, PathView, PinnedPath,
+    PushedByReply, PushedByRequest, REMOVE_MAX, RemoveReply, RemoveRequest,
 };
 pub use self::pins::{PinPut, PinView};
 pub use self::push::{

@@ -295,7 +295,9 @@ async fn a_download_without_handles_ends() {
     until("goes on for the other", || client.received() > 1 << 20).await;
     drop(other);
     until("over", || client.stats().running == 0).await;
-    assert_eq!(client.stats().failed, 1);
+    // A download that nobody wants any more has not failed.
+    let stats = client.stats();
+    assert_eq!((stats.completed, stats.failed), (0, 0));
     let left = client.download(&wanted);
     assert!(left.chunk_map().is_none(), "a download of its own");
 }

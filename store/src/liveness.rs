@@ -144,16 +144,7 @@ impl Uses {
         reach: Reach,
         pinned: impl IntoIterator<Item = StorePathHash>,
     ) -> Unused {
-        self.references.sort_unstable();
-        let pinned = pinned
-            .into_iter()
-            .filter_map(|path| self.numbers.get(&path));
-        let mut roots: Vec<(u64, u32)> = pinned.map(|path| (FOR_EVER, *path)).collect();
-        if reach == Reach::Closure {
-            let used = (0..).zip(&self.used_at);
-            roots.extend(used.filter_map(|(path, used_at)| Some(((*used_at)?, path))));
-        }
-        self.propagate(roots);
+        self.propagate(reach, pinned);
         let mut unused = Unused::default();
         for (hash, path) in self.numbers {
             match self.used_at[path as usize] {
@@ -166,8 +157,40 @@ impl Uses {
         unused
     }
 
-    /// Gives each path the latest time among the roots whose closure has it.
-    fn propagate(&mut self, mut roots: Vec<(u64, u32)>) {
+    /// The reference count and the uses of each path, in no order.
+    pub fn summaries(
+        mut self,
+        reach: Reach,
+        pinned: impl IntoIterator<Item = StorePathHash>,
+    ) -> impl Iterator<Item = (StorePathHash, UseSummary)> {
+        let own_uses = self.used_at.clone();
+        self.propagate(reach, pinned);
+        let mut referrers = vec![0; own_uses.len()];
+        for (_, to) in self.references.iter().filter(|(from, to)| from != to) {
+            referrers[*to as usize] += 1;
+        }
+        self.numbers.into_iter().filter_map(move |(hash, path)| {
+            let summary = UseSummary {
+                referrers: referrers[path as usize],
+                used_at: own_uses[path as usize]?,
+                protected_at: self.used_at[path as usize].filter(|time| *time != FOR_EVER),
+            };
+            Some((hash, summary))
+        })
+    }
+
+    /// Gives each path the latest time among the pins and uses that protect it.
+    fn propagate(&mut self, reach: Reach, pinned: impl IntoIterator<Item = StorePathHash>) {
+        self.references.sort_unstable();
+        self.references.dedup();
+        let pinned = pinned
+            .into_iter()
+            .filter_map(|path| self.numbers.get(&path));
+        let mut roots: Vec<(u64, u32)> = pinned.map(|path| (FOR_EVER, *path)).collect();
+        if reach == Reach::Closure {
+            let used = (0..).zip(&self.used_at);
+            roots.extend(used.filter_map(|(path, used_at)| Some(((*used_at)?, path))));
+        }
         // The latest root is on top of the stack, so the first visit to a path decides.
         roots.sort_unstable();
         let mut is_visited = vec![false; self.used_at.len()];
@@ -185,6 +208,17 @@ impl Uses {
             roots.extend(own.map(|(_, to)| (time, *to)));
         }
     }
+}
+
+/// One path of [`Uses::summaries`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UseSummary {
+    /// The number of other paths that refer to it.
+    pub referrers: u64,
+    /// Its own last use.
+    pub used_at: u64,
+    /// The last use that protects it from expiry. `None` if a pin keeps it.
+    pub protected_at: Option<u64>,
 }
 
 /// The result of [`Uses::unused_since`].

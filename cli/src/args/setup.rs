@@ -97,11 +97,11 @@ pub(crate) struct UninstallArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct DoctorArgs {
-    /// Cache or NAME:CACHE to check [default: those that Nix is set to use, else all]; or a store path, a derivation,
+    /// Cache or NAME:CACHE to check [default: those that Nix is set to use, else all]; or a store path, its hash, a derivation,
     /// a link like `./result`, or an output of a flake like `.#app`
     #[arg(value_name = "CACHE|PATH")]
     pub(crate) subject: Option<String>,
-    /// Do not have Nix fetch a test path into its store
+    /// Change nothing: fetch no test path, and neither download nor renew PATH
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Print JSON

@@ -12,7 +12,7 @@ use attic_node_core::api::bucket::{
 use attic_node_core::api::builds::{BuildAdvice, BuildRequest, HookReport, Offer};
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
 use attic_node_core::api::diagnosis::Diagnosis;
-use attic_node_core::api::insight::{About, PathFacts, Progress};
+use attic_node_core::api::insight::{About, Lifetimes, PathFacts, Progress};
 use attic_node_core::api::own_builds::{CopiesQuery, OwnBuilds};
 use attic_node_core::api::pushers::{KnownNode, MemberPushes, Namesake};
 use attic_node_core::api::sharing::{MissingReference, Reservations, ShareChange, SharingStatus};
@@ -278,6 +278,14 @@ impl Client {
         let query = format!("?limit=1&elsewhere=list{}", after.unwrap_or_default());
         let first = self.paths(name, &query).await?.paths.pop();
         Ok(first.filter(|view| *view.info.path.hash() == hash))
+    }
+
+    /// Empty if the node is too old to tell. An older node refuses an unknown route to all but its admin.
+    pub(crate) async fn lifetimes(&self, name: &CacheName) -> Result<Lifetimes> {
+        match self.get(&format!("caches/{name}/lifetimes")).await {
+            Err(error) if matches!(error.status(), Some(401 | 403 | 404)) => Ok(Lifetimes::new()),
+            reply => reply?.json(),
+        }
     }
 
     /// `None` if the cache lacks the path, or the node is too old to tell.

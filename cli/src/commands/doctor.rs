@@ -1,9 +1,12 @@
 //! `doctor`
 
+use std::fs;
 use std::path::Path;
 
+use attic_node_core::api::diagnosis::Diagnosis;
 use attic_node_core::nix_store::derivation::split_outputs;
 use attic_store::cache_name::CacheName;
+use attic_store::{StorePath, StorePathHash};
 
 use crate::args::PathName;
 use crate::args::login::split_subject;
@@ -19,8 +22,19 @@ use crate::steps::sharing;
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let waiting = ui.wait("Checking the node and Nix");
-    let mut report = match args.subject.as_deref().map(parse_subject).transpose()? {
+    let waiting = ui.wait_aloud("Checking the node and Nix");
+    let subject = match args.subject.as_deref() {
+        Some(text) => Some(match path_of_hash(context, text).await? {
+            Some(path) => Subject::Paths(vec![Wanted {
+                path,
+                outputs: Vec::new(),
+                flake: None,
+            }]),
+            None => parse_subject(text)?,
+        }),
+        None => None,
+    };
+    let mut report = match subject {
         Some(Subject::Paths(paths)) => {
             Report::of_paths(
                 ui.shell(),
@@ -62,6 +76,42 @@ enum Subject {
     /// `None` for all caches of a login.
     Cache(Option<CacheName>),
     Paths(Vec<Wanted>),
+}
+
+/// The path that has `text` as its hash part, unless that is the name of a cache. If nobody knows the
+/// path's name, the hash stands in for it.
+async fn path_of_hash(context: &Context, text: &str) -> Result<Option<StorePath>> {
+    let Ok(hash) = text.parse::<StorePathHash>() else {
+        return Ok(None);
+    };
+    let viewer = context.viewer()?;
+    // The report explains a node that does not answer.
+    let caches = viewer
+        .about()
+        .await
+        .map(|about| about.caches)
+        .unwrap_or_default();
+    if caches.iter().any(|cache| cache.view.name.as_str() == text) {
+        return Ok(None);
+    }
+    for cache in &caches {
+        let name = &cache.view.name;
+        if let Ok(Some(view)) = viewer.path(name, hash).await {
+            return Ok(Some(view.info.path));
+        }
+        if let Ok(Diagnosis {
+            served: Some(served),
+            ..
+        }) = viewer.diagnosis(name, &hash).await
+        {
+            return Ok(Some(served.info.path));
+        }
+    }
+    let entries = fs::read_dir("/nix/store").into_iter().flatten().flatten();
+    let mut here =
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse::<StorePath>().ok());
+    let found = here.find(|path| *path.hash() == hash && !path.name().ends_with(".lock"));
+    Ok(found.or_else(|| format!("{hash}-{hash}").parse().ok()))
 }
 
 fn parse_subject(text: &str) -> Result<Subject> {

@@ -3,51 +3,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PathView;
+use attic_node_core::api::insight::Lifetimes;
 use attic_store::store_path::{StoreDir, StorePathHash};
-use serde::Serialize;
 use tokio::task::JoinSet;
 
+use self::printer::Printer;
 use crate::args::{LsArgs, PathName};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
-use crate::format::{bytes, count, date, suffix};
+use crate::format::count;
 use crate::input::cache_paths::all_found;
 use crate::show::path_facts::places;
-use crate::show::pushers;
 use crate::ui::Ui;
+
+mod printer;
 
 pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     let client = context.viewer()?;
     let store_dir = client.cache(&args.cache).await?.store_dir;
     let store_dir: StoreDir = store_dir.parse().unwrap_or_default();
-    let print = |view: &PathView| print(&context.ui, args, &store_dir, view);
     if args.cluster {
         require_cluster_listing(&client, args).await?;
     }
-    if args.long && !args.json && context.ui.data_screen().is_some() {
-        let path = if args.cluster {
-            "PATH (STORED BY)"
-        } else {
-            "PATH"
-        };
-        context
-            .ui
-            .data(row(["PLAIN", "COMPRESSED", "PUSHED", "BY", path]))?;
-    }
+    let mut printer = Printer::new(&context.ui, args, store_dir);
     if args.paths.is_empty() {
-        let mode = if args.cluster { "list" } else { "count" };
-        let mut elsewhere = 0;
-        let mut next = Some(String::new());
-        while let Some(after) = next {
-            let query = format!("?elsewhere={mode}{after}");
-            let page = client.paths(&args.cache, &query).await?;
-            page.paths.iter().try_for_each(print)?;
-            elsewhere += page.elsewhere.unwrap_or(0);
-            next = page.next.map(|after| format!("&after={after}"));
-        }
-        note_elsewhere(&context.ui, args, elsewhere);
-        return Ok(());
+        return list_all(&client, args, printer).await;
     }
     let mut found = look_up(&client, args).await?;
     let mut elsewhere = BTreeMap::new();
@@ -57,12 +38,56 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
             view.copies = None;
         }
     }
-    found.values().try_for_each(print)?;
+    if printer.shows_lifetimes() {
+        printer.lifetimes = lifetimes_of(&client, args, &found).await?;
+    }
+    printer.print_headings()?;
+    printer.print(found.values())?;
     note_elsewhere(&context.ui, args, elsewhere.len() as u64);
     check_named(&client, args, &found, &elsewhere).await
 }
 
 type Paths = BTreeMap<StorePathHash, PathView>;
+
+async fn list_all(client: &Client, args: &LsArgs, mut printer: Printer<'_>) -> Result<()> {
+    if printer.shows_lifetimes() {
+        printer.lifetimes = client.lifetimes(&args.cache).await?;
+    }
+    printer.print_headings()?;
+    let mode = if args.cluster { "list" } else { "count" };
+    let only = if args.long || args.json {
+        ""
+    } else {
+        "&only=names"
+    };
+    let mut elsewhere = 0;
+    let mut next = Some(String::new());
+    while let Some(after) = next {
+        let query = format!("?elsewhere={mode}{only}{after}");
+        let page = client.paths(&args.cache, &query).await?;
+        printer.print_names(&page.names)?;
+        printer.print(&page.paths)?;
+        elsewhere += page.elsewhere.unwrap_or(0);
+        next = page.next.map(|after| format!("&after={after}"));
+    }
+    note_elsewhere(printer.ui, args, elsewhere);
+    Ok(())
+}
+
+/// For a few paths, asking about each is quicker than having the node read the whole cache.
+async fn lifetimes_of(client: &Client, args: &LsArgs, paths: &Paths) -> Result<Lifetimes> {
+    if paths.len() > EXPLAINED_MAX {
+        return Ok(client.lifetimes(&args.cache).await?);
+    }
+    let mut lifetimes = Lifetimes::new();
+    for hash in paths.keys() {
+        // An older node may not let this caller ask.
+        if let Ok(Some(facts)) = client.path_facts(&args.cache, hash).await {
+            lifetimes.insert(*hash, facts.lifetime.summary());
+        }
+    }
+    Ok(lifetimes)
+}
 
 /// An older node would pass its own paths off as the cluster's.
 async fn require_cluster_listing(client: &Client, args: &LsArgs) -> Result<()> {
@@ -159,52 +184,6 @@ async fn look_up(client: &Client, args: &LsArgs) -> Result<Paths> {
         }
         found.insert(*view.info.path.hash(), view);
     }
-}
-
-/// A line of `ls --json`.
-#[derive(Serialize)]
-struct Listed<'a> {
-    /// In full, as Nix's commands take it.
-    store_path: String,
-    #[serde(flatten)]
-    view: &'a PathView,
-}
-
-fn print(ui: &Ui, args: &LsArgs, store_dir: &StoreDir, view: &PathView) -> Result<()> {
-    let path = view.info.path.full(store_dir);
-    if args.json {
-        return ui.json(&Listed {
-            store_path: path,
-            view,
-        });
-    }
-    if !args.long {
-        return ui.data(path);
-    }
-    let path = path
-        + &suffix(
-            view.copies
-                .as_ref()
-                .map(|copies| format!(" ({})", places(copies))),
-        );
-    let nar_size = bytes(view.info.nar_size);
-    let file_size = view.file_size.map_or_else(|| "damaged".to_owned(), bytes);
-    if ui.data_screen().is_some() {
-        let (pushed, pusher) = match &view.pushed_by {
-            Some(pusher) => (date(pusher.at), pushers::name(pusher)),
-            None => (String::new(), "unknown".to_owned()),
-        };
-        return ui.data(row([&nar_size, &file_size, &pushed, &pusher, &path]));
-    }
-    let published = date(view.published_at);
-    ui.data(format_args!(
-        "{nar_size:>11} {file_size:>11}  {published}  {path}"
-    ))
-}
-
-/// A line of `ls -l` on a terminal. The lines are printed as they come, so the widths are fixed.
-fn row([nar_size, file_size, pushed, pusher, path]: [&str; 5]) -> String {
-    format!("{nar_size:>11} {file_size:>11}  {pushed:20}  {pusher:16}  {path}")
 }
 
 const REQUESTS_MAX: usize = 8;

@@ -26,6 +26,9 @@ pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
         quarantine: false,
         how: args.how,
     };
+    if context.ui.can_ask() && !args.how.dry_run && !args.how.force && !args.how.json {
+        removal.confirm_if_needed(context).await?;
+    }
     removal.run(context, &[]).await
 }
 
@@ -174,12 +177,32 @@ struct Removal<'a> {
 }
 
 impl Removal<'_> {
+    /// Asks before a removal after which Nix could not fetch other paths of the cache.
+    async fn confirm_if_needed(&self, context: &Context) -> Result<()> {
+        let ui = &context.ui;
+        let named = self.paths.iter().map(|path| path.hash).collect();
+        let preview = self.send(&context.client()?, &named, true).await?;
+        if preview.needed_by.is_empty() {
+            return Ok(());
+        }
+        ui.note("These paths need what you remove, so Nix could no longer fetch them:");
+        ui.notes(preview.needed_by.iter().map(|path| format!("  {path}")));
+        if ui.ask("Remove it all the same?") {
+            return Ok(());
+        }
+        Err(CliError::Incomplete(
+            "nothing was removed; --force skips the question".to_owned(),
+        ))
+    }
+
     /// Removes `self.paths` and `more`. Paths in `more` need not exist.
     async fn run(&self, context: &Context, more: &[StorePathHash]) -> Result<()> {
         let ui = &context.ui;
         let mut named: BTreeSet<_> = self.paths.iter().map(|path| path.hash).collect();
         named.extend(more);
-        let reply = self.send(&context.client()?, &named).await?;
+        let reply = self
+            .send(&context.client()?, &named, self.how.dry_run)
+            .await?;
         ui.report(self.how.json, &reply, |ui, reply| ui.lines(&reply.removed))?;
         let paths = count(reply.removed.len() as u64, "path");
         let mood = if self.how.dry_run { " would be" } else { "" };
@@ -230,14 +253,19 @@ impl Removal<'_> {
         Ok(())
     }
 
-    async fn send(&self, client: &Client, named: &BTreeSet<StorePathHash>) -> Result<RemoveReply> {
+    async fn send(
+        &self,
+        client: &Client,
+        named: &BTreeSet<StorePathHash>,
+        dry_run: bool,
+    ) -> Result<RemoveReply> {
         let mut whole = RemoveReply::default();
         let named: Vec<_> = named.iter().copied().collect();
         for paths in named.chunks(REMOVE_MAX) {
             let request = RemoveRequest {
                 paths: paths.to_vec(),
                 closure: self.closure,
-                dry_run: self.how.dry_run,
+                dry_run,
                 force: self.how.force,
                 quarantine: self.quarantine,
             };

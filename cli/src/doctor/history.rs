@@ -65,6 +65,22 @@ pub(super) fn pushed_here_first(path: &StorePath) -> Problem {
     )
 }
 
+/// An older node does not tell whether the path has `expired`.
+pub(super) fn removed(what: &str, expired: Option<bool>) -> Problem {
+    let (cause, remedy) = match expired {
+        Some(true) => ("it has expired", "Push it again. Pin it to prevent this."),
+        Some(false) => (
+            "somebody has removed it",
+            "Push it again, unless it was removed for a reason.",
+        ),
+        None => (
+            "it is gone",
+            "Push it again, unless it was removed for a reason.",
+        ),
+    };
+    Error.of(format!("The cache had {what}, but {cause}"), "", remedy)
+}
+
 pub(super) fn quarantined(path: &StorePath) -> Problem {
     Error.of(
         format!("{} was removed from the cache by a quarantine", path.name()),

@@ -111,6 +111,9 @@ impl<'a> Search<'a> {
             problems.extend(self.other_outputs(&wanted.path, &paths).await?);
         }
         facts.extend(keeping);
+        if self.dry_run && !facts.is_empty() {
+            facts.push("With --dry-run, nothing was fetched and Nix was not asked for its plan, since both count as a use".to_owned());
+        }
         Ok((facts, problems))
     }
 
@@ -214,6 +217,7 @@ impl<'a> Search<'a> {
             }
         };
         if !served.is_in_own_store
+            && !self.dry_run
             && let Err(error) = self.client.probe_nar(&cache.name, path.hash()).await
         {
             let title = format!(
@@ -706,11 +710,7 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
             ));
         }
         if diagnosis.removed {
-            found.push(Error.of(
-                format!("The cache had {what}, but it has expired or was removed"),
-                "",
-                "Push it again, unless it was removed for a reason. A pin keeps it.",
-            ));
+            found.push(history::removed(what, diagnosis.expired));
         }
         found.retain(|problem| !problems.contains(problem));
         problems.extend(found);

@@ -22,6 +22,7 @@ use crate::nix::LocalStore;
 use crate::nix::effect::{Settings, daemon_ignores_netrc};
 use crate::nix::installable::FlakeOutput;
 use crate::nix::program::{RunError, nix_command, output_within};
+use crate::nix_conf::is_same_cache;
 use crate::ui::unix_now;
 
 /// The paths that Nix lacks of one subject.
@@ -78,6 +79,10 @@ impl Comparison<'_> {
                 }
             }
         }
+        // Nix would read the narinfos, which renews the paths and has the node download them.
+        if self.dry_run {
+            return None;
+        }
         let started = unix_now();
         let verdict = match self.refused_token().await {
             Some(problem) => Ok(Some(problem)),
@@ -106,9 +111,6 @@ impl Comparison<'_> {
 
     /// Nix has a token of its own, which only a real download tries.
     async fn refused_token(&self) -> Option<Problem> {
-        if self.dry_run {
-            return None;
-        }
         let mut tried = BTreeSet::new();
         for (cache, _) in &self.needs.served {
             if !cache.public
@@ -136,13 +138,14 @@ impl Comparison<'_> {
         }
         let substituter = self.client.endpoint().cache_url(&cache.name)?;
         let signatures = answer.signatures.split(' ');
-        let difference = if self.client.probe_object(&cache.name, url).await.is_err() {
-            "it names a file that the cache no longer has"
-        } else if !is_trusted(self.settings, &substituter, info, signatures) {
-            "it lacks the signature that the path has now"
-        } else {
-            return None;
-        };
+        let difference =
+            if !self.dry_run && self.client.probe_object(&cache.name, url).await.is_err() {
+                "it names a file that the cache no longer has"
+            } else if !is_trusted(self.settings, &substituter, info, signatures) {
+                "it lacks the signature that the path has now"
+            } else {
+                return None;
+            };
         let title = format!("Nix remembers an outdated answer for {}", info.path.name());
         Some(Error.of(title, difference, format!("Run {}.", self.fresh_fetch())))
     }
@@ -160,7 +163,8 @@ impl Comparison<'_> {
                     .cache_url(&cache.name)
                     .unwrap_or_default();
                 if self.settings.has_substituter(&url) {
-                    return Ok(Some(self.remembered_miss(path)));
+                    let problem = unknown_to_daemon(cache, &url);
+                    return Ok(problem.or_else(|| Some(self.remembered_miss(path))));
                 }
                 let title = format!(
                     "Nix does not ask \"{}\", which has {}",
@@ -301,6 +305,22 @@ impl Comparison<'_> {
             .and_then(|value| value.parse().ok())
             .unwrap_or(0)
     }
+}
+
+/// The daemon fetches for an ordinary user, and goes by its own nix.conf.
+fn unknown_to_daemon(cache: &CacheView, url: &str) -> Option<Problem> {
+    let system = Settings::of_conf_dir("/etc/nix").ok()?;
+    let is_allowed = system.has_substituter(url)
+        || system
+            .list("trusted-substituters")
+            .any(|word| is_same_cache(word, url));
+    (!is_allowed && daemon_ignores_netrc()).then(|| {
+        Error.of(
+            format!("The Nix daemon does not ask \"{}\"", cache.name),
+            "its own settings lack that cache, and it does not trust yours",
+            format!("Run `sudo attic-node use {} --system`.", cache.name),
+        )
+    })
 }
 
 /// Whether Nix would take the path from the substituter at `url` with these signatures.

@@ -50,7 +50,7 @@ pub(crate) fn expiry(lifetime: &Lifetime) -> String {
             pins.join(", ")
         ),
         Expiry::After { at } => format!(
-            "It expires after {}, by its uses so far. Each read renews it, also one by `doctor`",
+            "It expires after {}, by its uses so far. Each read renews it, also one by `doctor` without --dry-run",
             date(at)
         ),
         Expiry::NotBefore { at } => format!("It does not expire before {}", date(at)),

@@ -1,5 +1,7 @@
 //! A spinner for long work, which becomes a bar once the amount of work is known.
 
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::Duration;
 
 use attic_node_core::api::insight::Progress;
@@ -8,14 +10,32 @@ use tokio::time::sleep;
 
 /// Disappears when it is dropped, and shows only on a terminal.
 #[derive(Debug)]
-pub(crate) struct Waiting(ProgressBar);
+pub(crate) struct Waiting {
+    bar: ProgressBar,
+    /// Dropping it cancels the line of [`Waiting::announce_if_slow`].
+    announcement: Option<mpsc::Sender<()>>,
+}
 
 impl Waiting {
     pub(super) fn new(bars: &MultiProgress, step: &str) -> Waiting {
-        let waiting = Waiting(bars.add(ProgressBar::new_spinner()));
+        let waiting = Waiting {
+            bar: bars.add(ProgressBar::new_spinner()),
+            announcement: None,
+        };
         waiting.show(step, 0, 0);
-        waiting.0.enable_steady_tick(TICK);
+        waiting.bar.enable_steady_tick(TICK);
         waiting
+    }
+
+    /// Calls `announce` if the wait lasts. It uses a thread, since the work may block the runtime.
+    pub(super) fn announce_if_slow(&mut self, announce: impl FnOnce() + Send + 'static) {
+        let (sender, ended) = mpsc::channel();
+        self.announcement = Some(sender);
+        thread::spawn(move || {
+            if ended.recv_timeout(SILENCE_MAX) == Err(RecvTimeoutError::Timeout) {
+                announce();
+            }
+        });
     }
 
     /// A `total` of 0 means that it is unknown.
@@ -25,17 +45,17 @@ impl Waiting {
             0 => "{spinner} {msg} ({elapsed})",
             _ => "{spinner} {msg} {wide_bar:.green/blue} {human_pos}/{human_len} ({elapsed})",
         };
-        self.0.set_style(
+        self.bar.set_style(
             ProgressStyle::with_template(template).expect("the template is well-formed"),
         );
-        self.0.set_length(total);
-        self.0.set_position(done);
-        self.0.set_message(step.to_owned());
+        self.bar.set_length(total);
+        self.bar.set_position(done);
+        self.bar.set_message(step.to_owned());
     }
 
     /// Counts one more item as done.
     pub(crate) fn advance(&self) {
-        self.0.inc(1);
+        self.bar.inc(1);
     }
 
     /// Awaits `work` on the node, and meanwhile shows the progress that `ask` reports.
@@ -54,15 +74,16 @@ impl Waiting {
         };
         tokio::select! {
             outcome = work => outcome,
-            never = watch, if !self.0.is_hidden() => never,
+            never = watch, if !self.bar.is_hidden() => never,
         }
     }
 }
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        self.0.finish_and_clear();
+        self.bar.finish_and_clear();
     }
 }
 
+const SILENCE_MAX: Duration = Duration::from_millis(2500);
 const TICK: Duration = Duration::from_millis(100);

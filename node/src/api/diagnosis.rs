@@ -29,6 +29,9 @@ pub struct Diagnosis {
     pub bucket_readers: Option<Vec<String>>,
     /// Whether it was removed from the cache.
     pub removed: bool,
+    /// Whether the retention period has removed it. `None` if it was not removed, and from older nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expired: Option<bool>,
     /// Whether that was a quarantine.
     #[serde(default)]
     pub quarantined: bool,

@@ -5,13 +5,14 @@
 //! POST caches/{name}/sample           -> StorePath     for readers of the cache
 //! GET  caches/{name}/search?q=<text>  -> Matches       needs the right to pull; pages with `after`
 //! GET  caches/{name}/paths/{hash}     -> PathReport    needs the right to pull
+//! GET  caches/{name}/lifetimes        -> Lifetimes     needs the right to pull
 //! GET  pushes                         -> [RecentPush]  of the caches that the token may pull
 //! GET  traffic                        -> [SentInHour]  the last 24 hours, oldest first
 //! GET  gc/next                        -> GcReply       a dry run on this node's disk
 //! GET  progress                       -> Progress      of `verify`, `cluster/join` or `cluster/rebuild`
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use attic_store::{CacheName, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
@@ -176,8 +177,36 @@ pub struct Lifetime {
     pub pins: BTreeSet<String>,
     /// The names of the pins of other paths whose closure has it.
     pub referrer_pins: BTreeSet<String>,
+    /// Its last push or read on any member, in seconds since 1970. Older nodes do not tell.
+    #[serde(default)]
+    pub last_used_at: Option<u64>,
     /// When it expires.
     pub expiry: Expiry,
+}
+
+/// The figures of a [`Lifetime`], for a listing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LifetimeSummary {
+    /// See [`Lifetime::reference_count`].
+    pub reference_count: u64,
+    /// See [`Lifetime::last_used_at`].
+    pub last_used_at: Option<u64>,
+    /// See [`Lifetime::expiry`].
+    pub expiry: Expiry,
+}
+
+/// The answer to `GET caches/{name}/lifetimes`.
+pub type Lifetimes = HashMap<StorePathHash, LifetimeSummary>;
+
+impl Lifetime {
+    /// Leaves out the names.
+    pub fn summary(&self) -> LifetimeSummary {
+        LifetimeSummary {
+            reference_count: self.reference_count,
+            last_used_at: self.last_used_at,
+            expiry: self.expiry,
+        }
+    }
 }
 
 /// When a path expires if nobody uses it, or a path that keeps it.

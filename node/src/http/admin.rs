@@ -21,8 +21,8 @@ use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
     CacheCreate, CachePatch, CacheView, Elsewhere, GcReply, GcStatus, KeyImport, KeyRotate,
-    ONLY_ADMIN, PATHS_PAGE_MAX, PathPage, PinView, PushedByReply, PushedByRequest, REMOVE_MAX,
-    RemoveReply, RemoveRequest, Status, UsageReply, VerifyReply, VerifyRequest,
+    ONLY_ADMIN, Only, PATHS_PAGE_MAX, PathPage, PinView, PushedByReply, PushedByRequest,
+    REMOVE_MAX, RemoveReply, RemoveRequest, Status, UsageReply, VerifyReply, VerifyRequest,
 };
 use crate::auth::Caller;
 use crate::caches::CacheError;
@@ -105,7 +105,9 @@ fn is_open_to_guests(server: &Server, method: &Method, path: &str) -> bool {
         .strip_prefix("/caches/")
         .and_then(|below| below.split_once('/'))
     {
-        Some((name, what)) => server.is_public(name) && (what == "paths" || is_for_doctor(what)),
+        Some((name, what)) => {
+            server.is_public(name) && (matches!(what, "paths" | "lifetimes") || is_for_doctor(what))
+        }
         None => matches!(path, "/status" | "/nix-store"),
     }
 }
@@ -149,7 +151,7 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> Opt
     Some(match (method.as_str(), what) {
         // Anyone who may read a cache may see its settings.
         ("GET", "") | ("POST", "sample") => rights.pull || server.is_public(name),
-        ("GET", "paths" | "search") => rights.pull,
+        ("GET", "paths" | "lifetimes" | "search") => rights.pull,
         ("GET", _) if is_for_doctor(what) => rights.pull,
         ("POST", "remove") => rights.delete,
         ("GET", "pins") => rights.pin,
@@ -317,6 +319,7 @@ struct PageQuery {
     after: Option<StorePathHash>,
     limit: Option<usize>,
     elsewhere: Option<Elsewhere>,
+    only: Option<Only>,
 }
 
 async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Reply<PathPage> {
@@ -325,7 +328,7 @@ async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Re
     let limit = page.limit.unwrap_or(usize::MAX).clamp(1, PATHS_PAGE_MAX);
     let page = try_blocking(move || {
         let listing = Listing::new(&server.services, &cache);
-        Ok(listing.page(page.after, limit, page.elsewhere)?)
+        Ok(listing.page(page.after, limit, page.elsewhere, page.only)?)
     });
     Ok(Json(page.await?))
 }

@@ -12,13 +12,15 @@ use serde::Deserialize;
 use crate::api::GcReply;
 use crate::api::diagnosis::Diagnosis;
 use crate::api::failure::Failure;
-use crate::api::insight::{About, Matches, PathReport, Progress, RecentPush, SentInHour};
+use crate::api::insight::{
+    About, Lifetimes, Matches, PathReport, Progress, RecentPush, SentInHour,
+};
 use crate::api::pushers::Namesake;
 use crate::auth::Caller;
 use crate::http::client::own_paths;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
-use crate::service::caches::browse;
+use crate::service::caches::{browse, lifetime};
 use crate::service::state::probes::Freshness;
 use crate::service::status::about;
 use crate::service::status::diagnosis::{diagnose, is_outsider, not_with_team};
@@ -31,6 +33,7 @@ pub(super) fn routes() -> Router<Arc<Server>> {
         .route("/caches/{name}/sample", post(sample))
         .route("/caches/{name}/search", get(search))
         .route("/caches/{name}/paths/{hash}", get(report))
+        .route("/caches/{name}/lifetimes", get(lifetimes))
         .route("/caches/{name}/diagnosis/{hash}", get(diagnosis))
         .route("/caches/{name}/namesakes/{path}", get(namesakes))
         .route("/pushes", get(pushes))
@@ -88,6 +91,15 @@ async fn report(
 ) -> Reply<PathReport> {
     let cache = server.cache(&name)?;
     blocking(move || browse::report(&server.services, &caller, &cache, hash).map(Json)).await
+}
+
+async fn lifetimes(
+    server: Shared,
+    caller: Extension<Caller>,
+    name: Path<String>,
+) -> Reply<Lifetimes> {
+    let cache = server.cache(&name)?;
+    blocking(move || lifetime::of_all_paths(&server.services, &caller, &cache).map(Json)).await
 }
 
 async fn diagnosis(

@@ -1,7 +1,7 @@
 //! Operations on caches and on the paths in them.
 
 pub(crate) mod browse;
-mod lifetime;
+pub(crate) mod lifetime;
 pub(crate) mod listing;
 pub(crate) mod maintenance;
 pub(crate) mod manage;

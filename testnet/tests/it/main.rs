@@ -17,6 +17,7 @@ mod gateway;
 mod gc;
 mod https;
 mod import;
+mod inspect;
 mod layers;
 mod manage;
 mod manual;

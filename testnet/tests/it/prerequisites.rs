@@ -102,7 +102,7 @@ fn tokens_are_refused_until_their_key_can_be_read() {
         node.send(Request::get("/main/nix-cache-info").token(&token))
             .status
     };
-    assert_eq!(status(), 401);
+    assert_eq!(status(), 404);
     assert_reported(&node, "auth.token-keys", "A key in", true);
 
     fs::copy(key.file(), &file).unwrap();
@@ -122,7 +122,7 @@ fn a_missing_secret_of_an_upstream_is_reported_before_any_lookup() {
         upstream.public_key("main"),
     ));
     assert_reported(&node, "upstream", "The secret of an upstream", true);
-    write_private(&file, upstream.token());
+    write_private(&file, &upstream.token());
     assert_reported(&node, "upstream", "The secret of an upstream", false);
 }
 

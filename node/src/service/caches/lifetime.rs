@@ -1,18 +1,19 @@
 //! Derives a path's reference count and its expiry, from the gossiped records and the store. Blocking.
 //!
-//! It follows the references backwards from the path, so it reads only the paths that need it.
+//! For one path it follows the references backwards, so it reads only the paths that need it. For
+//! all paths it reads the cache once.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::Dot;
-use attic_store::liveness::Reach;
+use attic_store::liveness::{Reach, Uses};
 use attic_store::record::Pin;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
-use crate::api::insight::{Expiry, Lifetime};
+use crate::api::insight::{Expiry, Lifetime, LifetimeSummary, Lifetimes};
 use crate::auth::Caller;
 use crate::caches::{Cache, SharedCache};
 use crate::jobs::gc::retention::expires_at;
@@ -34,7 +35,8 @@ pub(super) fn of_path(
 
     // Only the count is exact at any size, since nearly all paths of a cache may need this one.
     walk.deadline = Some(Instant::now() + WALK_MAX);
-    let mut used_at = walk.last_use(path.hash())?;
+    let last_used_at = walk.last_use(path.hash())?;
+    let mut used_at = last_used_at;
     let mut level = referrers.clone();
     while (inherits_uses || !pins.is_empty()) && !level.is_empty() {
         if inherits_uses {
@@ -67,8 +69,71 @@ pub(super) fn of_path(
         referrers,
         pins,
         referrer_pins: names(referrer_pins),
+        last_used_at: Some(last_used_at),
         expiry,
     })
+}
+
+pub(crate) fn of_all_paths(
+    services: &Services,
+    caller: &Caller,
+    cache: &Cache,
+) -> Result<Lifetimes, Failure> {
+    let period = period(&services.local, cache);
+    let pins = services.pins(cache, None)?;
+    let pinned = pins.iter().map(|pin| *pin.path.hash());
+    let mut lifetimes = Lifetimes::new();
+    for (hash, summary) in all_uses(services, cache)?.summaries(cache.settings.reach(), pinned) {
+        let expiry = match (summary.protected_at, period) {
+            (None, _) => Expiry::Pinned,
+            (Some(_), None) => Expiry::Never,
+            (Some(used_at), Some(period)) => Expiry::After {
+                at: expires_at(cache, period, used_at),
+            },
+        };
+        let lifetime = LifetimeSummary {
+            reference_count: summary.referrers,
+            last_used_at: Some(summary.used_at),
+            expiry,
+        };
+        lifetimes.insert(hash, lifetime);
+    }
+    let visible = pins
+        .iter()
+        .filter(|pin| pin.published || *caller == Caller::Admin);
+    // Several revisions of one pin count once.
+    let distinct: BTreeSet<_> = visible.map(|pin| (pin.path.hash(), &pin.name)).collect();
+    for (hash, _) in distinct {
+        if let Some(lifetime) = lifetimes.get_mut(hash) {
+            lifetime.reference_count += 1;
+        }
+    }
+    Ok(lifetimes)
+}
+
+/// The references and last uses of the paths that this node stores, and of those that members announce.
+fn all_uses(services: &Services, cache: &Cache) -> Result<Uses, Failure> {
+    let store = &services.local.store;
+    let mut uses = Uses::default();
+    let mut after = None;
+    loop {
+        let rows = store.paths(&cache.name, after, PAGE)?;
+        let Some(last) = rows.last() else { break };
+        after = Some(*last.info.path.hash());
+        for row in &rows {
+            let references = row.info.references.iter().map(|path| *path.hash());
+            uses.insert(*row.info.path.hash(), store.accessed_at(row)?, references);
+        }
+    }
+    if let Some((shared, cluster)) = services.shared(cache) {
+        for hash in cluster.view.hashes(shared.id) {
+            let announced = cluster.view.path_use(shared.id, &hash);
+            if let Some(path) = announced.map_err(Failure::internal)? {
+                uses.insert(hash, path.used_at.0, path.references);
+            }
+        }
+    }
+    Ok(uses)
 }
 
 /// Several revisions of one pin count once.
@@ -180,5 +245,6 @@ impl<'a> Walk<'a> {
     }
 }
 
+const PAGE: usize = 1024;
 const WALK_MAX: Duration = Duration::from_secs(1);
 const REFERRERS_LISTED_MAX: usize = 10;

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
+use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError, StorePathHash};
 
-use crate::api::{Copies, Elsewhere, PathPage, PathView};
+use crate::api::{Copies, Elsewhere, Only, PathPage, PathView};
 use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -17,8 +18,8 @@ pub(crate) struct Listing<'a> {
     services: &'a Services,
     cache: &'a Cache,
     shared: Option<(SharedCache, Arc<Cluster>)>,
-    /// The holders' names, which are slow to look up for each path.
-    names: RefCell<BTreeMap<NodeId, String>>,
+    /// Each holder's name and whether it is off, which are slow to look up for each path.
+    holders: RefCell<BTreeMap<NodeId, (String, bool)>>,
 }
 
 impl<'a> Listing<'a> {
@@ -27,7 +28,7 @@ impl<'a> Listing<'a> {
             services,
             cache,
             shared: services.shared(cache),
-            names: RefCell::default(),
+            holders: RefCell::default(),
         }
     }
 
@@ -37,6 +38,7 @@ impl<'a> Listing<'a> {
         after: Option<StorePathHash>,
         limit: usize,
         elsewhere: Option<Elsewhere>,
+        only: Option<Only>,
     ) -> Result<PathPage, StoreError> {
         let mut rows = BTreeMap::new();
         if elsewhere.is_some()
@@ -56,10 +58,19 @@ impl<'a> Listing<'a> {
         let next = rows.keys().nth(limit - 1).copied();
         let lists_all = elsewhere == Some(Elsewhere::List);
         let mut paths = Vec::new();
+        let mut names = Vec::new();
         let mut not_here = 0;
         for (hash, row) in rows.into_iter().take(limit) {
             let here = row.is_some();
             not_here += u64::from(!here);
+            if only == Some(Only::Names) {
+                names.extend(match row {
+                    Some(row) => Some(row.info.path),
+                    None if lists_all => self.record(&hash).map(|record| record.info.path),
+                    None => None,
+                });
+                continue;
+            }
             let view = match row {
                 Some(row) => Some(self.stored(row)?),
                 None if lists_all => self.announced(&hash),
@@ -72,6 +83,7 @@ impl<'a> Listing<'a> {
         }
         Ok(PathPage {
             paths,
+            names,
             next,
             elsewhere: elsewhere.and(Some(not_here)),
         })
@@ -90,9 +102,14 @@ impl<'a> Listing<'a> {
     }
 
     /// A listing serves nothing, so it spares the check of the signature.
+    fn record(&self, hash: &StorePathHash) -> Option<PathRecord> {
+        let (shared, cluster) = self.shared.as_ref()?;
+        cluster.view.unverified_path(shared.id, hash)
+    }
+
     fn announced(&self, hash: &StorePathHash) -> Option<PathView> {
         let (shared, cluster) = self.shared.as_ref()?;
-        let record = cluster.view.unverified_path(shared.id, hash)?;
+        let record = self.record(hash)?;
         let pushers = cluster
             .view
             .pushers((shared.id, *hash), &record.info.nar_hash);
@@ -118,12 +135,22 @@ impl<'a> Listing<'a> {
             return copies;
         };
         copies.durable = cluster.view.is_durable(shared.id, *info.path.hash());
-        let mut names = self.names.borrow_mut();
+        let mut holders = self.holders.borrow_mut();
         for node in cluster.view.holders(&info.nar_hash) {
-            let name = names.entry(node).or_insert_with(|| cluster.name_of(node));
+            let (name, is_off) = holders.entry(node).or_insert_with(|| {
+                // In a large cluster, a member that is not connected may only not have been needed.
+                let context = &cluster.context;
+                let may_be_on =
+                    context.answers(&node) || context.network.status().is_on_demand(&node);
+                (cluster.name_of(node), !may_be_on)
+            });
             copies.holders.push(name.clone());
+            if *is_off {
+                copies.holders_off.push(name.clone());
+            }
         }
         copies.holders.sort();
+        copies.holders_off.sort();
         copies
     }
 }

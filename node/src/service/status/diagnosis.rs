@@ -95,10 +95,14 @@ pub(crate) async fn diagnose(
             diagnosis.served = None;
         }
         diagnosis.bucket_readers = bucket_readers(&cluster, shared.id, hash).await;
-        let reason = services.blocking(move |_| cluster.view.removal_reason(shared.id, &hash));
-        diagnosis.quarantined = reason.await == Some(DelReason::Quarantine);
     }
     if diagnosis.served.is_none() {
+        let reason = services
+            .blocking(move |services| removal_reason(services, &cache, hash))
+            .await;
+        diagnosis.removed = reason.is_some();
+        diagnosis.expired = reason.map(|reason| reason == DelReason::Expired);
+        diagnosis.quarantined = reason == Some(DelReason::Quarantine);
         let queue = services.local.data.queue();
         // Only the admin may learn what was built here.
         let is_admin = *caller == Caller::Admin;
@@ -109,6 +113,15 @@ pub(crate) async fn diagnose(
         .await;
     }
     Ok(diagnosis)
+}
+
+/// Outside a cluster, only removals on request are remembered. Blocks.
+fn removal_reason(services: &Services, cache: &Cache, hash: StorePathHash) -> Option<DelReason> {
+    if let Some((shared, cluster)) = services.shared(cache) {
+        return cluster.view.removal_reason(shared.id, &hash);
+    }
+    let removed = services.local.removals.of(&cache.name).ok()?;
+    removed.contains(&hash).then_some(DelReason::Removed)
 }
 
 /// The paths in the closure of a diagnosed path that are not with the team, if there are any.
@@ -134,7 +147,7 @@ pub(crate) async fn not_with_team(
     let queued = held_back
         + findings
             .builds
-            .count(&[OnlyHere::Queued, OnlyHere::NoPublicCache]);
+            .count(&[OnlyHere::Queued, OnlyHere::NoSigner]);
     if diagnosis.served.is_none() && queued == 0 {
         return None;
     }
@@ -154,7 +167,7 @@ async fn ask_members(
     diagnosis: &mut Diagnosis,
 ) {
     let context = cluster.context.clone();
-    let (record, removed, members, audience) = blocking(move || {
+    let (record, members, audience) = blocking(move || {
         let mut members: Vec<NodeId> = context
             .view
             .members()
@@ -163,12 +176,7 @@ async fn ask_members(
             .collect();
         members.retain(|node| *node != context.me && context.view.may_read(*node, cache));
         let audience = context.audience((cache, hash), members.clone());
-        (
-            context.view.path(cache, &hash),
-            context.view.removal_reason(cache, &hash).is_some(),
-            members,
-            audience,
-        )
+        (context.view.path(cache, &hash), members, audience)
     })
     .await;
     let holders: Vec<NodeId> = record
@@ -185,7 +193,6 @@ async fn ask_members(
             .unreachable_holders
             .extend(out_of_reach(cluster, node));
     }
-    diagnosis.removed = removed;
     let audience = &audience;
     let ask = |node: NodeId| async move {
         if !cluster.context.is_connected(&node) {

@@ -323,9 +323,9 @@ fn the_public_cache_is_no_source_without_its_signature_or_if_it_is_turned_off() 
     let own = random_path("own-build", SMALL);
     on.colleague.node.push(&[&own]).succeeds();
     on.until_found(&own);
-    for (world, path) in [(off, signed), (on, own)] {
-        assert_eq!(world.served(&path).other_source, None);
-    }
+    assert_eq!(on.served(&own).other_source, None);
+    let sentence = off.served(&signed).other_source.unwrap();
+    assert!(sentence.contains("is not tried, because `pull-through.public-caches` is false"));
 }
 
 const SMALL: usize = 32 << 10;
