@@ -21,12 +21,15 @@ function render() {
     ...(isSignedIn() && { Overview: overview, Paths: paths }),
     ...(about.admin && { Machines: machines, Tokens: tokens }),
   };
-  const [wanted, ...parts] = (location.hash.slice(1) || "use").split("/");
+  // The page of a cache is for those who want to use it.
+  const isOfCache = !location.pathname.endsWith("/");
+  const [wanted, ...parts] = (location.hash.slice(1) || (isOfCache ? "use" : "overview")).split("/");
   const current = Object.keys(views).find((name) => name.toLowerCase() === wanted);
   const links = Object.keys(views).map((name) =>
     h("a", { href: `#${name.toLowerCase()}`, "aria-current": name === current ? "page" : "false" }, name));
   update(byId("views"), ...(isSignedIn() ? links : []));
-  update(byId("account"), isSignedIn() ? button("Sign out", leave) : h("a", { href: "#overview" }, "Sign in"));
+  update(byId("account"), isSignedIn() ? button("Sign out", leave)
+    : current ? h("a", { href: "#overview" }, "Sign in") : h("a", { href: "#use" }, "Use this cache"));
   update(byId("version"), `attic-node ${about.version} at ${location.host}`);
   byId("view").replaceChildren(h("div", {}, ...(current ? views[current](about, parts) : signInView(about))));
   document.title = `${current ?? "Sign in"} · ${about.machine ?? "attic-node"}`;
@@ -52,12 +55,14 @@ function signInView(about) {
     navigate();
   };
   return [
-    title("Sign in"),
-    card("Paste a token", form([field("Token", token)], "Sign in", submit),
-      note("It stays in this tab, and its rights apply. Machines, tokens and pins need the admin token.")),
-    card("Find the admin token",
-      prose("It is in the data directory on the node's machine. With the usual directory:"),
+    title("Sign in to see this node at work"),
+    note("The dashboard shows the builds and time that the cache has saved, the members and their traffic, and who stores each path."),
+    card("1. Print the admin token",
+      prose("Run this on the node's machine. If the node has another data directory, the file is there."),
       snippet(about.service ? "sudo cat /var/lib/attic-node/admin-token" : "cat ~/.local/share/attic-node/admin-token")),
+    card("2. Paste it", form([field("Token", token)], "Sign in", submit),
+      note("It stays in this tab. Any other token works too, and shows the caches that it may read.")),
+    h("p", {}, "Nix needs no sign-in for a public cache: ", h("a", { href: "#use" }, "see how to set it up"), "."),
   ];
 }
 
@@ -67,7 +72,8 @@ function showHealth(problems) {
   /** @param {Problem} problem */
   const show = ({ severity, title, detail, remedy }) => banner(severity, `${title}.`, detail && note(detail), prose(remedy));
   // A closed laptop is everyday life, so notices are folded away, and no news for somebody who looks for a path.
-  const notices = ["#overview", "#machines"].includes(location.hash) ? problems.filter(({ severity }) => severity === "notice") : [];
+  const isForOperator = ["#overview", "#machines"].includes(location.hash) || (!location.hash && isSignedIn());
+  const notices = isForOperator ? problems.filter(({ severity }) => severity === "notice") : [];
   const isOpen = byId("health").querySelector("details")?.open;
   update(byId("health"),
     isWell && banner("good", "This node is healthy."),

@@ -39,7 +39,7 @@ function troubles(peers) {
     }
   }
   return [...byTitle].map(([title, { severity, names }]) => banner(severity, `${names.join(", ")}: ${title}.`,
-    prose(`\`attic-node status\` on ${names.length > 1 ? "each" : "that"} machine gives the cause and the remedy.`)));
+    prose(`\`sudo attic-node status\` on ${names.length > 1 ? "each" : "that"} machine gives the cause and the remedy.`)));
 }
 
 /** @param {string} whose @param {OwnBuilds | undefined} builds */
@@ -56,7 +56,7 @@ function ownBuilds(whose, builds) {
       .map(([name, state]) => `${name} is ${state === "off" ? "off or paused" : state}`);
     parts.push(`${paths(builds.not_on_server_paths)} not on a server yet: ${servers.join(", ")}`);
   }
-  return [h("p", {}, `Builds of ${whose}: ${parts.join("; ") || "all that were pushed are with the team"}.`)];
+  return parts.length > 0 ? [h("p", {}, `Builds of ${whose}: ${parts.join("; ")}.`)] : [];
 }
 
 /** Only an administrator gets the verdicts of the members, with their savings. */
@@ -67,6 +67,10 @@ export async function headline() {
   const all = verdicts.length > 0 ? verdicts : [{ ...await call("GET status?recent=true"), whose: "this machine" }];
   const silent = verdicts.length > 0 ? peers.filter(({ state }) => state !== "left").length - verdicts.length : 0;
   const builds = all.flatMap(({ whose, own_builds }) => ownBuilds(whose, own_builds));
+  const done = all.filter(({ whose, own_builds }) => own_builds && ownBuilds(whose, own_builds).length === 0);
+  if (done.length > 0) {
+    builds.push(h("p", {}, `Builds of ${done.map(({ whose }) => whose).join(", ")}: all that were pushed are with the team.`));
+  }
   return [
     ...troubles(peers),
     h("section", { class: "headline" }, h("h2", {}, "Saved in the last seven days"), ...savings(all.map((one) => one.savings), silent)),

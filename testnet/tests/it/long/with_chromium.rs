@@ -32,6 +32,9 @@ fn the_page_of_a_service_does_not_advise_its_machine_to_pin_keys() {
     let node = TestNode::on_host(network.place(host), "", &variables);
     let browser = Browser::start(node.place());
     browser.open(&format!("http://localhost:{}", node.address().port()));
+    browser.shows("sudo cat /var/lib/attic-node/admin-token");
+    picture(&browser, "first-visit");
+    browser.press("Use this cache");
     let text = browser.shows("sudo attic-node use main --system");
     assert!(!text.contains(&node.public_key("main")), "{text}");
     assert!(
@@ -50,7 +53,7 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     let site = format!("http://localhost:{}", node.address().port());
     browser.open(&format!("{site}/hidden"));
     browser.shows("No public cache is called");
-    for page in ["/main/", "/"] {
+    for page in ["/main/", "/#use"] {
         browser.open(&format!("{site}{page}"));
         let text = browser.shows(&format!("extra-substituters = {site}/main\n"));
         assert!(
@@ -162,7 +165,6 @@ fn the_overview_shows_who_builds_what_this_machine_waits_for() {
     let node = &nodes[0];
     let browser = Browser::start(nodes[0].place());
     browser.open(&format!("http://localhost:{}", node.address().port()));
-    browser.press("Sign in");
     browser.submit("Token", &node.token());
     assert!(
         !browser
