@@ -62,9 +62,17 @@ impl RunningNode {
         let data_dir = &self.data_dir;
         ui.note(format_args!("✅ Created a cache \"{cache}\" in {data_dir}"));
         ui.note(format_args!(
-            "Nix uses it with these lines in its nix.conf; `attic-node use {cache}` adds them to yours:"
+            "To have your Nix fetch from it, run `attic-node use {cache}`"
         ));
+        // A script gets the lines for nix.conf.
+        if ui.data_screen().is_some() {
+            return Ok(());
+        }
         ui.text(&Substituter { url, public_keys }.nix_conf_lines())
+    }
+
+    pub(crate) fn is_first_start(&self) -> bool {
+        self.node.first_start().is_some()
     }
 
     pub(crate) fn print_addresses(&self, ui: &Ui) {

@@ -73,14 +73,15 @@ impl ListedVerb {
         {
             let _ = writeln!(text, "  {example}");
         }
-        format!("{text}\nManual: docs/{}", self.page)
+        format!("{text}\nIn the repository, see docs/{}", self.page)
     }
 }
 
-const FIRST_VERBS: [&str; 8] = [
+const FIRST_VERBS: [&str; 9] = [
     "demo",
     "install",
     "invite",
+    "join",
     "status",
     "doctor",
     "push",

@@ -162,7 +162,7 @@ async fn fetch_update(ui: &Ui, dir: &Path, ci: &Member, closure: &Closure) -> Re
     Ok(())
 }
 
-/// Removes on bob, and watches the library's reference count on ci.
+/// Removes each application with its closure on bob, and watches the library on ci.
 async fn remove_both_versions(
     ui: &Ui,
     bob: &Member,
@@ -170,34 +170,51 @@ async fn remove_both_versions(
     packages: &Packages,
 ) -> Result<()> {
     let library = &packages.library;
-    let counted = reference_count(&ci.lifetime(library).await?);
+    let mut lifetime = ci.lifetime(library).await?;
+    let counted = lifetime.as_ref().map(reference_count).unwrap_or_default();
     say(
         ui,
         "Counted",
-        format!("the library's references on ci: {counted}"),
+        format!("the paths that need the library, on ci: {counted}"),
     );
     for app in packages.apps() {
-        let before = ci.lifetime(library).await?.reference_count;
-        bob.remove(app).await?;
+        let before = lifetime.map(|lifetime| lifetime.reference_count);
+        let removed = bob.remove_closure(app).await?;
+        let is_library_removed = removed.contains(library);
         until("ci to hear of the removal", async || {
-            Ok(ci.lifetime(library).await?.reference_count < before)
+            let now = ci.lifetime(library).await?;
+            Ok(match now {
+                Some(now) => !is_library_removed && Some(now.reference_count) < before,
+                None => true,
+            })
         })
         .await?;
-        let counted = reference_count(&ci.lifetime(library).await?);
-        let name = app.name();
+        lifetime = ci.lifetime(library).await?;
+        let outcome = match &lifetime {
+            Some(lifetime) => format!(
+                "the library stays, with a count of {}",
+                reference_count(lifetime)
+            ),
+            None => "nothing else needs the library, so it goes too".to_owned(),
+        };
         say(
             ui,
             "Removed",
-            format!("{name} on bob; the reference count on ci fell to {counted}"),
+            format!("{} with --closure on bob: {outcome}", app.name()),
         );
     }
     Ok(())
 }
 
 async fn collect(ui: &Ui, bob: &Member, ci: &Member) -> Result<()> {
-    let (on_bob, on_ci) = tokio::try_join!(bob.collect(), ci.collect())?;
+    let (on_bob, on_ci) = tokio::try_join!(bob.collect_all(), ci.collect_all())?;
     let freed = format!("{} on bob and {} on ci", bytes(on_bob), bytes(on_ci));
-    say(ui, "Freed", format!("{freed}, by garbage collection"));
+    let left = count(bob.stored_paths().await? + ci.stored_paths().await?, "path");
+    say(
+        ui,
+        "Freed",
+        format!("{freed}, by garbage collection; they store {left}"),
+    );
     Ok(())
 }
 

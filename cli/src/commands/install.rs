@@ -150,8 +150,10 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     }
     // If the owner has taken all caches out, there is nothing to check.
     if !wanted.caches.is_empty() || !was_enabled || has_joined {
+        let waiting = ui.wait_aloud("Checking the node and Nix");
         let mut report = Report::make(ui.shell(), &client, None, false).await;
         report.check_publishing(&client).await;
+        drop(waiting);
         report.print(ui)?;
         report.outcome()?;
     }
@@ -191,7 +193,7 @@ async fn start_service(
 /// launchd starts a job only after it has loaded it, and macOS checks a new program before that. Each
 /// try makes a new client, because the node writes its admin token when it first starts.
 async fn await_node(service: &Context) -> Result<()> {
-    let _waiting = service.ui.wait("Waiting for the node");
+    let _waiting = service.ui.wait_aloud("Waiting for the node");
     let begun = Instant::now();
     loop {
         let ask = async {

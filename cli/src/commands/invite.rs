@@ -8,6 +8,7 @@ use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, InviteRequest};
 
 use crate::args::cluster::InviteArgs;
+use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{count, date};
@@ -30,34 +31,27 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     let reply = client.invite(&request).await?;
     announce(ui, &request);
     let is_for_person = !args.json && ui.data_screen().is_some();
-    if is_for_person {
-        ui.note("On the other machine, run:");
+    let options = install_options(&request);
+    if !is_for_person {
+        ui.note(format_args!(
+            "{SECRET} On the other machine: sudo attic-node install TICKET{options}, or attic-node join TICKET"
+        ));
+    } else if ui.shell().place == Place::ByHand {
+        ui.note(format_args!("{SECRET} On the other machine, run this, or `sudo attic-node install TICKET` for a service:"));
+        ui.data(format_args!("attic-node join {}", reply.ticket))?;
+    } else {
+        ui.note(format_args!("{SECRET} On the other machine, run:"));
         ui.data(format_args!(
-            "sudo attic-node install {}{}",
-            reply.ticket,
-            install_options(&request)
+            "sudo attic-node install {}{options}",
+            reply.ticket
         ))?;
     }
-    explain(ui, &request);
-    explain_reach(ui, &request, &reply.ticket);
+    explain_reach(ui, &client, &request, &reply.ticket).await;
 
-    show_port(ui, &client).await;
     // A new cluster does not list the node's caches yet.
     if let Ok(caches) = client.caches().await {
         warn_of_unknown(ui, &unknown_caches(&request, &caches));
         warn_of_unshared(ui, &request.read, &request.write, &caches);
-    }
-    let cluster = client
-        .recent_status()
-        .await
-        .ok()
-        .and_then(|status| status.cluster);
-    if cluster.is_some_and(|cluster| cluster.admins == 1 && !cluster.has_backup) {
-        ui.note(format_args!(
-            "This is the only administrator, and there is no backup: {}, or {}",
-            ui.command("cluster backup FILE"),
-            ui.command("admin add NODE")
-        ));
     }
     if args.json {
         return ui.json(&reply);
@@ -83,40 +77,19 @@ fn announce(ui: &Ui, request: &InviteRequest) {
         None => format!("any number of {}s", request.role),
     };
     let until = date(unix_now().saturating_add(request.expires_seconds));
+    let read = patterns(&request.read);
+    let write = patterns(&request.write) + key_note(request.no_key);
     ui.note(format_args!(
-        "✅ Created a ticket for {whom}, valid until {until}"
+        "✅ Created a ticket for {whom}, valid until {until}. Reads: {read}; writes: {write}"
     ));
 }
 
-fn explain(ui: &Ui, request: &InviteRequest) {
-    let read = patterns(&request.read);
-    let write = patterns(&request.write) + key_note(request.no_key);
-    ui.note(format_args!("Reads: {read}; writes: {write}"));
-    if ui.data_screen().is_some() {
-        ui.note("Anyone can use this ticket: treat it like a password.");
-        if ui.shell().place == Place::ByHand {
-            ui.note("For a node in the foreground, run instead: attic-node join TICKET");
-        }
-        return;
-    }
-    ui.note("Anyone can use this ticket: treat it like a password. On the other machine:");
-    ui.note(
-        "sudo attic-node install TICKET, or for a node in the foreground, attic-node join TICKET",
-    );
-    if !install_options(request).is_empty() {
-        ui.note(format_args!(
-            "For a laptop in an office, add to install:{}",
-            install_options(request)
-        ));
-    }
-    ui.note("With the module for NixOS or nix-darwin: `mesh.ticket-file`, or sudo attic-node join TICKET");
-}
-
-fn explain_reach(ui: &Ui, request: &InviteRequest, ticket: &str) {
+async fn explain_reach(ui: &Ui, client: &Client, request: &InviteRequest, ticket: &str) {
     let public = ticket_public_addresses(ticket);
     if request.uses.is_some() {
-        ui.note("The other machine must reach this one. If it cannot, as from home, add --open, or invite on an administrator within its reach");
-    } else if public.is_empty() {
+        return show_port(ui, client).await;
+    }
+    if public.is_empty() {
         ui.note("The ticket names no public address. To join from home or hosted CI, first add a member that has one, then print a new ticket");
     } else {
         ui.note(format_args!(
@@ -140,3 +113,5 @@ fn unknown_caches(request: &InviteRequest, caches: &[CacheView]) -> Vec<String> 
         .filter(|pattern| !pattern.parse().is_ok_and(is_known));
     unknown.cloned().collect()
 }
+
+const SECRET: &str = "Treat it like a password.";

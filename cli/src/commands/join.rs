@@ -68,10 +68,17 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     let mut up = RunningNode::start(context).await?;
     up.print_addresses(ui);
     let client = context.client()?;
-    let joined = tokio::select! {
+    let mut joined = tokio::select! {
         joined = join(ui, &client, request) => joined,
         () = up.signalled() => Err(CliError::Interrupted),
     };
+    if let Ok(Joined::Now(reply)) = &mut joined
+        && up.is_first_start()
+        && !args.json.json
+    {
+        // Nobody has seen the cache that the cluster's has replaced.
+        reply.dropped.clear();
+    }
     let shown = match joined {
         Ok(joined) => tokio::select! {
             shown = conclude(context, &client, &joined, args) => shown,
@@ -125,7 +132,13 @@ async fn conclude(
 
 async fn show_progress(ui: &Ui, client: &Client, joined: &Joined) -> Result<()> {
     show_joined(ui, client, joined).await;
-    show_port(ui, client).await;
+    if client
+        .cluster()
+        .await
+        .is_ok_and(|cluster| cluster.taken_port.is_some())
+    {
+        show_port(ui, client).await;
+    }
     watch_peers(ui, client).await
 }
 
@@ -145,11 +158,15 @@ async fn show_caches(ui: &Ui, client: &Client, mut caches: Vec<JoinedCache>) -> 
         .filter(|name| !in_use.contains(name))
         .map(CacheName::as_str)
         .collect();
-    if let Some(first) = unused.first() {
-        ui.note(format_args!(
-            "Nix uses {} with these lines in its nix.conf; `attic-node use {first}` adds them to yours:",
-            unused.join(", ")
-        ));
+    // A person needs only the command. A script gets the lines for nix.conf.
+    if ui.data_screen().is_some() {
+        if let Some(first) = unused.first() {
+            ui.note(format_args!(
+                "To have your Nix fetch from {}, run `attic-node use {first}`",
+                unused.join(", ")
+            ));
+        }
+        return Ok(());
     }
     let (urls, keys): (Vec<_>, Vec<_>) = substituters
         .into_values()

@@ -91,8 +91,9 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
         }
     }
     if !lines.is_empty() {
-        lines
-            .push("`attic-node status` on that machine gives the cause and the remedy.".to_owned());
+        lines.push(
+            "`sudo attic-node status` on that machine gives the cause and the remedy.".to_owned(),
+        );
     } else if counted > 1 {
         lines.push(format!(
             "✅ All {counted} members that have answered are healthy"
@@ -235,7 +236,7 @@ fn row(peer: &PeerView) -> [String; 13] {
 
 fn note(peer: &PeerView) -> String {
     if peer.quarantined {
-        return QUARANTINED.to_owned();
+        return FORKED.to_owned();
     }
     let mut notes = Vec::new();
     if peer.admin {
@@ -254,7 +255,7 @@ fn note(peer: &PeerView) -> String {
 
 fn troubles(peer: &PeerView) -> Vec<String> {
     if peer.quarantined {
-        return vec![QUARANTINED.to_owned()];
+        return vec![FORKED.to_owned()];
     }
     let mut notes = Vec::new();
     if peer.pending {
@@ -290,4 +291,4 @@ const HEAD: [&str; 13] = [
     "NAME", "STATE", "ROLE", "VERSION", "RTT", "SENT", "RECEIVED", "BEHIND", "LACKS", "STRIKES",
     "ADDRESS", "PEER", "NOTE",
 ];
-const QUARANTINED: &str = "in quarantine: wrote two logs with one key";
+const FORKED: &str = "ignored: wrote two logs with one key";

@@ -23,9 +23,8 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     }
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.dry_run)?;
-    if args.purge && !args.dry_run {
-        let question = format!("Delete {DATA_DIR}, with all paths and keys of this node?");
-        ui.confirm(args.confirm, question)?;
+    if !args.dry_run && !args.keep_node {
+        confirm(&service, args).await?;
     }
     let filter = push_filter();
     // Nix stops asking the node before the node stops answering.
@@ -68,6 +67,30 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         "✅ This machine no longer uses attic-node"
     });
     Ok(())
+}
+
+/// Asks before the steps that `install` cannot undo. A script may leave a cluster without being asked.
+async fn confirm(service: &Context, args: &UninstallArgs) -> Result<()> {
+    let ui = &service.ui;
+    let mut questions = Vec::new();
+    if ui.can_ask()
+        && let Ok(client) = service.client()
+        && let Ok(cluster) = client.cluster().await
+    {
+        questions.push(format!(
+            "Leave cluster \"{}\", so that this machine needs a new ticket to return?",
+            cluster.name
+        ));
+    }
+    if args.purge {
+        questions.push(format!(
+            "Delete {DATA_DIR}, with all paths and keys of this node?"
+        ));
+    }
+    if questions.is_empty() {
+        return Ok(());
+    }
+    ui.confirm(args.confirm, questions.join("\n"))
 }
 
 async fn clear_nix(service: &Context, changes: Changes<'_>, scope: Scope) -> Result<()> {

@@ -8,7 +8,7 @@ use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, LeaveReply, NodeId};
 
 use crate::client::Client;
-use crate::format::count;
+use crate::format::{count, suffix};
 use crate::ui::Ui;
 
 pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
@@ -59,15 +59,19 @@ pub(crate) async fn show_port(ui: &Ui, client: &Client) {
         .filter(|address| !is_loopback(address))
         .filter_map(port)
         .collect();
-    if let Some(taken) = cluster.taken_port {
-        ui.note(format_args!(
-            "TCP port {taken} was taken, so this node has chosen a free one, and keeps it"
-        ));
-    }
     if !ports.is_empty() {
+        let ports = Vec::from_iter(ports).join(", ");
+        let why = suffix(
+            cluster
+                .taken_port
+                .map(|taken| format!(", since {taken} was taken")),
+        );
         ui.note(format_args!(
-            "Other nodes connect to TCP port {} of this machine: allow it in your firewall (mesh.listen sets another)",
-            Vec::from_iter(ports).join(", ")
+            "Other members connect to TCP port {ports} of this machine{why}"
+        ));
+    } else if let Some(taken) = cluster.taken_port {
+        ui.note(format_args!(
+            "This node listens for members on a free port, since {taken} was taken"
         ));
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::input::members::name_of;
-use crate::show::cluster::{member, name_or_id};
+use crate::show::cluster::name_or_id;
 use crate::ui::Ui;
 
 pub(crate) enum Joined {
@@ -181,8 +181,9 @@ fn show_redeemed(ui: &Ui, name: &str, redeemed: &RedeemReply) {
     }
 }
 
-/// Prints peers as they connect, until all are connected or the wait times out.
+/// Waits until all members are connected, and mentions those that stay away.
 pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
+    let _waiting = ui.wait_aloud("Connecting to the other members");
     let started = Instant::now();
     let mut newest = started;
     let mut connected = BTreeSet::new();
@@ -194,13 +195,6 @@ pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
         for peer in peers.iter().filter(|peer| is_connected(peer)) {
             if connected.insert(peer.node) {
                 newest = Instant::now();
-                let address = peer.address.as_deref().unwrap_or("unknown address");
-                let place = match &peer.via_name {
-                    Some(relay) => format!("through {relay}"),
-                    None => format!("at {address}"),
-                };
-                let name = member(ui, peer.node, peer.name.as_deref());
-                ui.note(format_args!("🔗 {name} {place}"));
             }
         }
         let all = !peers.is_empty() && peers.iter().all(is_connected);
@@ -231,4 +225,4 @@ const WATCH_MAX: Duration = Duration::from_secs(5);
 const QUIET: Duration = Duration::from_millis(500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const LINE_EVERY: Duration = Duration::from_secs(3);

@@ -366,7 +366,7 @@ impl<'a> BatchPusher<'a> {
         for tooling in judgement.private_tooling() {
             if self.named_tooling.insert(tooling.clone()) {
                 ui.note(format_args!(
-                    "{tooling} is private, but counts as shared tooling: whatever a build copies from it is public in \"{cache}\""
+                    "{tooling} is private, but as a small text it holds no build back: whatever a build copies from it is public in \"{cache}\""
                 ));
             }
         }

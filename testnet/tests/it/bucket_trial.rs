@@ -26,7 +26,7 @@ fn the_guides_trial_fetches_an_evicted_path_through_a_node_without_a_key_with_ga
         .replace("\nEND", &format!("\n{without_keeper}\nEND"));
     program::run(shell.args(["-c", &trial]))
         .succeeds()
-        .prints("from the bucket")
+        .prints("the bucket)")
         .prints("from 'http://127.0.0.1:7752/main'")
         .prints("are identical")
         .prints("no member that can read it is on");

@@ -34,7 +34,7 @@ fn join_starts_a_node_that_is_a_member_already() {
     let (begin, end) = ticket.split_at(60);
     let quoted = format!("Hi,\n> attic-node join <{begin}\n> {end}>\n");
     let opened = cluster.join(1, &quoted).succeeds();
-    opened.prints("connect to TCP port 7746 of this machine: allow it in your firewall");
+    assert!(!opened.prints("Joined cluster").stderr.contains("firewall"));
     cluster.join(1, &ticket).succeeds().prints("is in cluster");
     cluster[1].stop();
     let join = cluster[1].cli().start(&["join", &ticket]);

@@ -1,4 +1,4 @@
-//! Two nodes on one machine, as in the README's trial.
+//! Two nodes on one machine, as in the README and in the manual's trial.
 
 use std::fs;
 use std::net::TcpListener;
@@ -38,7 +38,7 @@ fn run_trial(machine: &Netns, folder: &str) -> Outcome {
     let temp = home.join("tmp");
     fs::create_dir(&temp).unwrap();
     chown(&temp, Some(NOBODY), None).unwrap();
-    let trial = example("../README.md", "Try it on one machine");
+    let trial = example("guides/install.md", "A trial");
     let script = dir.path().join("trial");
     fs::write(&script, format!("cd {clone:?}\n{trial}")).unwrap();
 
@@ -61,7 +61,7 @@ fn run_trial(machine: &Netns, folder: &str) -> Outcome {
 }
 
 #[test]
-fn the_readmes_trial_prints_the_file_without_a_warning_and_can_be_pasted_again() {
+fn the_trial_prints_the_file_without_a_warning_and_can_be_pasted_again() {
     let machine = machine();
     for folder in ["target/debug", "target/release"] {
         let outcome = run_trial(&machine, folder);
@@ -75,7 +75,7 @@ fn the_readmes_trial_prints_the_file_without_a_warning_and_can_be_pasted_again()
 }
 
 #[test]
-fn the_readmes_trial_ends_with_a_message_if_a_node_does_not_start() {
+fn the_trial_ends_with_a_message_if_a_node_does_not_start() {
     run_trial(&machine(), "elsewhere")
         .prints("not found")
         .prints("The trial has failed");
@@ -84,6 +84,38 @@ fn the_readmes_trial_ends_with_a_message_if_a_node_does_not_start() {
         let _taken = take_port(&machine, port);
         run_trial(&machine, "target/debug").prints("The trial has failed");
     }
+}
+
+#[test]
+fn the_readmes_commands_fetch_through_a_second_node() {
+    let machine = machine();
+    let dir = temp_dir();
+    let folder = dir_of_nobody(dir.path(), "debug");
+    fs::copy(program::attic_node(), folder.join("attic-node")).unwrap();
+    let terminal = |commands: &str| {
+        let mut shell = machine.command("setpriv");
+        shell.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]);
+        shell.args(["--clear-groups", "env", "-i", "PATH=/usr/bin:/bin"]);
+        shell.arg(format!("HOME={}", folder.display()));
+        shell.args(["sh", "-ec", commands]).current_dir(&folder);
+        shell
+    };
+    let block = example("../README.md", "Two nodes by hand");
+    let [up, invite, join, rest] = block.splitn(4, '\n').collect::<Vec<_>>()[..] else {
+        panic!("{block}");
+    };
+    let a = program::start(&mut terminal(&format!("exec {up}")));
+    a.wait_for_stderr("Serving on");
+    let invited = program::run(&mut terminal(invite)).succeeds();
+    assert!(invited.stderr.lines().count() <= 3, "{invited}");
+    let b = program::start(&mut terminal(&format!("exec {join}")));
+    b.wait_for_stderr("Joined cluster");
+    program::run(&mut terminal(rest))
+        .succeeds()
+        .prints("from 'http://127.0.0.1:7752/main'")
+        .prints("Hello from node a");
+    b.terminate().succeeds();
+    a.terminate().succeeds();
 }
 
 #[test]

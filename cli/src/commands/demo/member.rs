@@ -107,38 +107,34 @@ impl Member {
         Ok(page.paths.len() as u64)
     }
 
-    pub(super) async fn lifetime(&self, path: &StorePath) -> Result<Lifetime> {
-        match self.client.path_facts(&self.cache, path.hash()).await? {
-            Some(facts) => Ok(facts.lifetime),
-            None => Err(CliError::Incomplete(format!("the cache has lost {path}"))),
-        }
+    /// `None` if the cache does not have the path.
+    pub(super) async fn lifetime(&self, path: &StorePath) -> Result<Option<Lifetime>> {
+        let facts = self.client.path_facts(&self.cache, path.hash()).await?;
+        Ok(facts.map(|facts| facts.lifetime))
     }
 
-    pub(super) async fn remove(&self, path: &StorePath) -> Result<()> {
+    /// Does what `rm --closure` does. Returns the removed paths.
+    pub(super) async fn remove_closure(&self, path: &StorePath) -> Result<Vec<StorePath>> {
         let request = RemoveRequest {
             paths: vec![*path.hash()],
-            closure: false,
+            closure: true,
             dry_run: false,
             force: false,
             quarantine: false,
         };
-        self.client.remove(&self.cache, &request).await?;
-        Ok(())
+        Ok(self.client.remove(&self.cache, &request).await?.removed)
     }
 
-    /// Collects until a NAR is gone, since a transfer may still hold it. Returns the freed bytes.
-    pub(super) async fn collect(&self) -> Result<u64> {
+    /// Collects until no chunk is left, since a transfer may still hold some. Returns the freed bytes.
+    pub(super) async fn collect_all(&self) -> Result<u64> {
         let request = GcRequest {
             full: true,
             ..GcRequest::default()
         };
         let mut freed_bytes = 0;
-        let mut dropped_nars = 0;
         until("the space to be freed", async || {
-            let reply = self.client.gc(&request).await?;
-            freed_bytes += reply.freed_bytes;
-            dropped_nars += reply.dropped_nars;
-            Ok(dropped_nars > 0 && reply.leased_packs == 0)
+            freed_bytes += self.client.gc(&request).await?.freed_bytes;
+            Ok(self.client.status().await?.store.chunks == 0)
         })
         .await?;
         Ok(freed_bytes)

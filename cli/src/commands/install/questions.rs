@@ -57,4 +57,4 @@ async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<Offer
 const NEW_CACHES_QUESTION: &str = "\
 Nix can also use the public caches that the cluster gains later, without asking.
 Whoever may create or write such a cache can then run code on this machine.
-Follow new caches?";
+Trust caches that are added later?";

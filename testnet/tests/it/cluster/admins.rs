@@ -113,7 +113,10 @@ fn a_removed_or_leaving_administrator_gives_the_key_up() {
         .run_ok(&["admin", "add", &cluster[2].id(), "--no-confirm"])
         .prints("✅");
     cluster[1].run_ok(&["leave", "--no-confirm"]);
-    cluster[2].run_ok(&["invite"]).prints("only administrator");
+    cluster[2].run_ok(&["invite"]);
+    cluster[2]
+        .run(&["status"])
+        .prints("one administrator and no backup");
 }
 
 #[test]

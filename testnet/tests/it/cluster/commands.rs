@@ -168,7 +168,7 @@ fn invite_and_join_answer_in_json() {
 }
 
 #[test]
-fn join_shows_the_members_and_prints_the_lines_for_nix_alone() {
+fn join_counts_the_absent_members_and_prints_the_lines_for_nix_alone() {
     let founder = office();
     founder.run_ok(&["cache", "create", "tools"]);
     until("the cache to be shared", || {
@@ -186,14 +186,14 @@ fn join_shows_the_members_and_prints_the_lines_for_nix_alone() {
     );
     assert_eq!(joined.stdout, lines);
     let id = founder.id();
-    let mut notes = joined.stderr.lines();
-    let link = notes.find(|line| line.starts_with("🔗") && line.contains(&id));
-    let has_address = link.is_some_and(|line| line.contains(" at /ip4/127.0.0.1/tcp/"));
-    assert!(has_address, "{joined}");
     joined
         .prints(&format!("Joined cluster \"office\", admitted by {id}"))
-        .prints("1 connected, 1 away")
-        .prints("attic-node use main");
+        .prints("1 connected, 1 away");
+    let again = desk
+        .cli()
+        .command(&["join", &ticket(&founder), "--share-store=false"]);
+    let shown = run_on_terminal(&again).prints("attic-node use main");
+    assert!(!shown.stdout.contains("extra-substituters"), "{shown}");
 }
 
 /// One of these refusals is a 504, which other commands retry.

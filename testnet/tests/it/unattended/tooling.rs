@@ -45,7 +45,7 @@ fn a_build_with_a_private_setup_hook_is_sent_and_the_log_names_the_hook() {
     builder
         .flush()
         .succeeds()
-        .prints("-hook is private, but counts as shared tooling");
+        .prints("-hook is private, but as a small text it holds no build back");
     builder.build(&package("referrer", &format!("echo ${{{hook}}} > $out")));
     builder.flush().fails();
     assert_eq!(builder.names_in_main(), ["app"]);

@@ -291,7 +291,9 @@ fn forged_records_change_nothing_and_are_seen() {
                         .seen_by(&cluster, node)
                         .filter(|peer| peer.quarantined)
                 });
-                cluster[node].run_ok(&["peers"]).prints("in quarantine");
+                cluster[node]
+                    .run_ok(&["peers"])
+                    .prints("ignored: wrote two logs");
             }
         }
     }
