@@ -612,7 +612,7 @@ pub(crate) struct QuarantineArgs {
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct RemoveArgs {
-    /// Also remove pinned paths, and do not ask about those that other paths need
+    /// Also remove pinned paths, and do not ask on a terminal about those that other paths need
     #[arg(long)]
     pub(crate) force: bool,
     /// Show what would be removed, without removing it

@@ -177,9 +177,22 @@ impl Running {
             command: self.command.clone(),
             status: output.status,
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+            stderr: without_slow_steps(&String::from_utf8_lossy(&output.stderr)),
         }
     }
+}
+
+/// The program names these steps only if they take long, which depends on the machine's load.
+fn without_slow_steps(stderr: &str) -> String {
+    let steps = [
+        "Checking the node and Nix…\n",
+        "Connecting to the other members…\n",
+        "Waiting for the node…\n",
+    ];
+    stderr
+        .split_inclusive('\n')
+        .filter(|line| !steps.contains(line))
+        .collect()
 }
 
 /// A failed test leaves no process behind.

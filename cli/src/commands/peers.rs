@@ -45,6 +45,21 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
         ))?;
     }
     let mut team = team_lines(&all);
+    // The node's own fault may be why the others are away.
+    if all.iter().all(|peer| peer.verdict.is_none())
+        && let Ok(status) = client.recent_status().await
+    {
+        let faults = status
+            .problems
+            .iter()
+            .filter(|problem| problem.severity != Severity::Notice);
+        team.extend(faults.map(|problem| {
+            format!(
+                "⚠️ this machine: {}; see `sudo attic-node status`",
+                problem.title
+            )
+        }));
+    }
     if let Some(screen) = ui.data_screen() {
         team = team.iter().flat_map(|line| screen.wrap("", line)).collect();
     }

@@ -26,7 +26,7 @@ pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
         quarantine: false,
         how: args.how,
     };
-    if context.ui.can_ask() && !args.how.dry_run && !args.how.force && !args.how.json {
+    if context.ui.can_ask() && !args.how.dry_run && !args.how.force {
         removal.confirm_if_needed(context).await?;
     }
     removal.run(context, &[]).await

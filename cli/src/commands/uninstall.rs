@@ -1,8 +1,9 @@
 //! `uninstall`
 
-use attic_node_core::api::ErrorKind;
+use attic_node_core::api::{ClusterView, ErrorKind};
 
 use crate::args::setup::UninstallArgs;
+use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::machine::apply::{Restart, save_cluster_key};
@@ -76,6 +77,7 @@ async fn confirm(service: &Context, args: &UninstallArgs) -> Result<()> {
     if ui.can_ask()
         && let Ok(client) = service.client()
         && let Ok(cluster) = client.cluster().await
+        && (args.purge || !is_last_admin(&client, &cluster).await)
     {
         questions.push(format!(
             "Leave cluster \"{}\", so that this machine needs a new ticket to return?",
@@ -91,6 +93,16 @@ async fn confirm(service: &Context, args: &UninstallArgs) -> Result<()> {
         return Ok(());
     }
     ui.confirm(args.confirm, questions.join("\n"))
+}
+
+/// Without `--purge`, the last administrator stays in its cluster.
+async fn is_last_admin(client: &Client, cluster: &ClusterView) -> bool {
+    let brief = client
+        .recent_status()
+        .await
+        .ok()
+        .and_then(|status| status.cluster);
+    cluster.issuer && brief.is_some_and(|cluster| cluster.admins == 1)
 }
 
 async fn clear_nix(service: &Context, changes: Changes<'_>, scope: Scope) -> Result<()> {

@@ -301,9 +301,11 @@ impl<'a> Search<'a> {
         let mut diagnoses = Vec::new();
         for cache in self.caches {
             let mut diagnosis = match self.viewer.diagnosis(&cache.name, path.hash()).await {
-                // Without a right, a public cache still says whether it has the path.
+                // Without a right, a public cache still says whether it has the path, but renews it.
                 Err(error)
-                    if error.is(ErrorKind::Forbidden) || error.is(ErrorKind::Unauthorized) =>
+                    if !self.dry_run
+                        && (error.is(ErrorKind::Forbidden)
+                            || error.is(ErrorKind::Unauthorized)) =>
                 {
                     let served = self.served_to_anybody(cache, path).await;
                     Diagnosis {
@@ -388,7 +390,9 @@ impl<'a> Search<'a> {
         let packages_only = push_filter().packages_only
             || (self.client.is_of_machine()
                 && diagnoses.iter().any(|diagnosis| diagnosis.packages_only));
-        if !packages_only || !is_here(path) {
+        // A build that the cache has had did not stay, since a package or a push by hand has sent it.
+        let was_sent = diagnoses.iter().any(|diagnosis| diagnosis.removed);
+        if !packages_only || was_sent || !is_here(path) {
             return Ok(None);
         }
         let Some(facts) = shell::facts_if_no_package(path)? else {
@@ -509,14 +513,24 @@ impl<'a> Search<'a> {
     }
 
     async fn untrusted(&self, cache: &CacheView, info: &PathInfo) -> Option<Problem> {
-        let narinfo = self
-            .client
-            .narinfo(&cache.name, info.path.hash())
-            .await
-            .ok()?;
-        let signatures = narinfo
-            .lines()
-            .filter_map(|line| line.strip_prefix("Sig: "));
+        let signatures = if self.dry_run {
+            // Reading the narinfo would renew the path. It may have the cache's signature besides these.
+            if self.settings?.has_key(&cache.public_key) {
+                return None;
+            }
+            info.signatures.iter().map(ToString::to_string).collect()
+        } else {
+            let narinfo = self
+                .client
+                .narinfo(&cache.name, info.path.hash())
+                .await
+                .ok()?;
+            let lines = narinfo
+                .lines()
+                .filter_map(|line| line.strip_prefix("Sig: "));
+            lines.map(str::to_owned).collect::<Vec<_>>()
+        };
+        let signatures = signatures.iter().map(String::as_str);
         let url = self.client.endpoint().cache_url(&cache.name)?;
         if is_trusted(self.settings?, &url, info, signatures.clone()) {
             return None;

@@ -110,8 +110,12 @@ async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<Joined
 
 /// Joins for `install`, which sets Nix up itself. Returns false if the node was a member already.
 pub(crate) async fn for_install(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<bool> {
-    let joined = join(ui, client, request).await?;
+    let mut joined = join(ui, client, request).await?;
     joined.check_complete()?;
+    if let Joined::Now(reply) = &mut joined {
+        // `install` gives Nix the new key, so an empty cache that was replaced is no news.
+        reply.dropped.clear();
+    }
     show_joined(ui, client, &joined).await;
     watch_peers(ui, client).await?;
     Ok(matches!(joined, Joined::Now(_)))

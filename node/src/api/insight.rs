@@ -177,7 +177,8 @@ pub struct Lifetime {
     pub pins: BTreeSet<String>,
     /// The names of the pins of other paths whose closure has it.
     pub referrer_pins: BTreeSet<String>,
-    /// Its last push or read on any member, in seconds since 1970. Older nodes do not tell.
+    /// Its last push or read on any member, in seconds since 1970. Members announce a read as the end
+    /// of its hour, which may be in the future. Older nodes do not tell.
     #[serde(default)]
     pub last_used_at: Option<u64>,
     /// When it expires.

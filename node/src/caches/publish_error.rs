@@ -24,8 +24,9 @@ pub(crate) enum PublishError {
     Unsigned(String),
     /// This node lacks the cache's key, and the path has no cache signature.
     #[error(
-        "this node does not have the key of cache {0}: it has not come yet, or an \
-         administrator has to run `sudo attic-node member set NODE --write {0}`"
+        "this node does not have the key of cache {0}: if it has left its cluster, join \
+         again; otherwise the key has not come yet, or an administrator \
+         has to run `sudo attic-node member set NODE --write {0}`"
     )]
     NoKey(CacheName),
     /// This node is out of the cluster that has the cache.

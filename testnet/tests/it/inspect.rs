@@ -82,11 +82,15 @@ fn a_long_listing_shows_counts_and_expiry_and_marks_holders_that_are_off() {
 }
 
 #[test]
-fn a_dry_run_of_doctor_takes_a_hash_and_downloads_nothing() {
+fn a_dry_run_of_doctor_takes_a_hash_and_neither_renews_nor_downloads() {
     let (cluster, _, app) = server_and_laptop("dry");
     cluster[1]
         .run(&["doctor", "--dry-run", hash_of(&app)])
         .prints("serves dry-app from another member");
+    cluster[0]
+        .run(&["doctor", "--dry-run", &app])
+        .prints("serves dry-app from this node's disk");
+    assert_eq!(cluster[0].status().narinfo_hits, 0);
     let status = cluster[1].status();
     assert_eq!((status.narinfo_hits, status.store.chunks), (0, 0));
 }
@@ -106,4 +110,14 @@ fn rm_asks_only_on_a_terminal_and_doctor_then_says_that_it_was_removed() {
     node.run(&["doctor", &library])
         .prints("somebody has removed it");
     on_terminal(&node, &["rm", "main", &app]).succeeds();
+}
+
+#[test]
+fn doctor_says_what_it_waits_for_without_a_terminal() {
+    let node = TestNode::start();
+    node.freeze();
+    let doctor = node.cli().start(&["doctor"]);
+    doctor.wait_for_stderr("Checking the node and Nix…");
+    node.thaw();
+    doctor.wait();
 }

@@ -151,7 +151,8 @@ impl<'a> Printer<'a> {
 
 fn lifetime_cells(lifetime: &LifetimeSummary, now: u64) -> [String; 3] {
     let used = match lifetime.last_used_at {
-        Some(at) => format!("{} ago", elapsed(now.saturating_sub(at))),
+        Some(at) if at > now => "this hour".to_owned(),
+        Some(at) => format!("{} ago", elapsed(now - at)),
         None => UNKNOWN.to_owned(),
     };
     let expires = match lifetime.expiry {

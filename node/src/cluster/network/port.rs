@@ -19,7 +19,7 @@ pub(crate) fn choose(local: &Local) -> Result<Option<SocketAddr>, ClusterFileErr
     {
         ClusterFiles::new(&local.data).write_port(port)?;
         let taken = address.port();
-        tracing::info!("TCP port {taken} is taken: members connect to port {port} from now on");
+        tracing::debug!("TCP port {taken} is taken: members connect to port {port} from now on");
         address.set_port(port);
     }
     Ok(Some(address))

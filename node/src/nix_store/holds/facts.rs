@@ -109,7 +109,9 @@ impl NoPackageReason {
                 "its derivation has `preferLocalBuild` or `allowSubstitutes = false`"
             }
             Self::NoSrc => "its derivation has no `src`",
-            Self::SrcIsNotSourceCode => "its `src` is neither a source directory nor a download",
+            Self::SrcIsNotSourceCode => {
+                "its `src` or `srcs` has something other than source directories and downloads"
+            }
             Self::MissingSrc => "its `src` is not in this Nix store",
             Self::MissingDerivation => "its derivation is not in this Nix store",
         }

@@ -91,15 +91,6 @@ fn build(machine: &Machine, name: &str) -> String {
     )))
 }
 
-/// On a busy machine, a command still says what it waits for.
-#[track_caller]
-fn assert_no_step(outcome: &Outcome) {
-    assert!(
-        outcome.stderr.lines().all(|line| line.ends_with('…')),
-        "{outcome}"
-    );
-}
-
 #[track_caller]
 fn printed(outcome: Outcome) -> String {
     outcome.succeeds().stdout.trim().to_owned()

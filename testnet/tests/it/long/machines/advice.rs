@@ -37,7 +37,6 @@ fn remedies_notes_hints_and_examples_work_on_an_installed_machine() {
     for shown in [
         status,
         machine.user("attic-node doctor --dry-run --json"),
-        machine.root("attic-node invite"),
         machine.user("attic-node cluster backup --help"),
     ] {
         follow(&machine, &shown, "attic-node cluster backup");

@@ -84,12 +84,13 @@ fn status(machine: &Machine) -> BuildsStatus {
 }
 
 /// Takes a second, and on a machine with `/etc/hold` until that is gone. Fails on one with
-/// `/etc/fail`. The output names the machine that built it. Its source tree makes it a package.
+/// `/etc/fail`. The output names the machine that built it. Its `src` makes it a package.
 fn slow(name: &str) -> String {
     derivation(
         name,
-        "/bin/sleep 1; while [ -e /etc/hold ]; do /bin/sleep 0.1; done; [ ! -e /etc/fail ] && /bin/cat /etc/who > $out # ${/etc/skel}",
+        "/bin/sleep 1; while [ -e /etc/hold ]; do /bin/sleep 0.1; done; [ ! -e /etc/fail ] && /bin/cat /etc/who > $out",
     )
+    .replacen("{ ", "{ src = /etc/skel; ", 1)
 }
 
 /// Prints the contents of the output.

@@ -24,7 +24,7 @@ fn install_follows_the_data_to_another_place() {
         old = new;
     }
     machine.root_ok("journalctl -u attic-node | grep 'cannot write.*sudo attic-node install'");
-    super::assert_no_step(&machine.root_ok("attic-node install"));
+    assert_eq!(machine.root_ok("attic-node install").stderr, "");
     let inside = "nsenter -m -t $(systemctl show -P MainPID attic-node)";
     machine
         .root(&format!("{inside} touch /srv/x"))
@@ -130,7 +130,12 @@ fn install_gives_the_program_to_root_and_warns_of_a_folder_that_a_user_owns() {
         printed(machine.root(&format!("stat -c '%U %a' {program}"))),
         "root 755"
     );
-    super::assert_no_step(&machine.root_ok("chown root /usr/local/bin; attic-node install"));
+    assert_eq!(
+        machine
+            .root_ok("chown root /usr/local/bin; attic-node install")
+            .stderr,
+        ""
+    );
 }
 
 #[test]

@@ -96,7 +96,7 @@ fn without_a_package_install_can_be_tried_repeated_and_undone() {
         machine.root_ok("umask 077; /mnt/attic-node install"),
         PROVEN,
     );
-    super::assert_no_step(&machine.root_ok("attic-node install"));
+    assert_eq!(machine.root_ok("attic-node install").stderr, "");
     machine
         .root_ok("attic-node uninstall --purge --dry-run")
         .prints("would remove /var/lib/attic-node");

@@ -49,7 +49,7 @@ fn launchd_runs_the_jobs_from_install_to_uninstall() {
         machine.root_ok("/mnt/attic-node install --push main"),
         PROVEN,
     );
-    super::assert_no_step(&machine.root_ok("attic-node install"));
+    assert_eq!(machine.root_ok("attic-node install").stderr, "");
     await_path(&machine, &build(&machine, "first"));
     machine.user("attic-node status").succeeds();
     shows(machine.user("attic-node doctor").succeeds(), PROVEN);

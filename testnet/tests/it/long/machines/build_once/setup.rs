@@ -175,7 +175,8 @@ fn a_command_that_began_before_it_was_turned_off_still_builds() {
     machine
         .root_ok("attic-node build-once off")
         .prints("stays for the Nix commands that are running");
-    machine.root_ok("echo > /etc/gate");
+    // Nix may close the pipe as soon as it is open, so writing to it could fail.
+    machine.root_ok(": > /etc/gate");
     assert_eq!(printed(running.wait()), "anna");
     until("the command's worker to end", || {
         machine
