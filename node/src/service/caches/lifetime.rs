@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_p2p::directory::PathUse;
 use attic_p2p::ids::Dot;
 use attic_store::liveness::{Reach, Uses};
 use attic_store::record::Pin;
@@ -126,12 +127,11 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<Uses, Failure> {
         }
     }
     if let Some((shared, cluster)) = services.shared(cache) {
-        for hash in cluster.view.hashes(shared.id) {
-            let announced = cluster.view.path_use(shared.id, &hash);
-            if let Some(path) = announced.map_err(Failure::internal)? {
-                uses.insert(hash, path.used_at.0, path.references);
-            }
-        }
+        let insert = |path: PathUse| uses.insert(path.hash, path.used_at.0, path.references);
+        cluster
+            .view
+            .each_use(shared.id, insert)
+            .map_err(Failure::internal)?;
     }
     Ok(uses)
 }
