@@ -16,7 +16,8 @@ use crate::config::{Config, TlsConfig, UnixSocket, UpstreamConfig};
 use crate::sys::access_key;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
-use crate::sys::tls::{Certificate, read_certified_key};
+use crate::sys::tls::Certificate;
+use crate::sys::tls::server::read_certified_key;
 
 /// Something that the configuration names, and that does not work now.
 pub struct Unmet {

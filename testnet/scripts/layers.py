@@ -24,6 +24,7 @@ LAYERS = [
     ["data_dir", "nix_conf", "push_queue"],
     ["api", "config", "metrics"],
     ["auth", "bucket", "caches", "exchange", "nix_store", "pasted"],
+    ["prerequisites"],
     ["local"],
     ["cluster"],
     ["download"],

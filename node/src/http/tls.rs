@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::config::TlsConfig;
 use crate::sys::log::chain;
 use crate::sys::stamp::Stamp;
-use crate::sys::tls::read_certified_key;
+use crate::sys::tls::server::read_certified_key;
 
 pub(crate) fn acceptor(files: &TlsConfig) -> TlsAcceptor {
     let seen = stamps(files);

@@ -3,37 +3,14 @@
 //! The inventory has all local builds, and each is judged only when a member asks for it. To judge all
 //! takes seconds, so the count keeps its results, and takes a little time after each refresh.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-
-use attic_store::StorePathHash;
 
 use crate::caches::Caches;
 use crate::nix_store::NixStore;
 use crate::nix_store::holds::local_builds::is_packages_only;
+use crate::nix_store::scan::BuildCount;
 use crate::nix_store::shared_builds::InputsVersion;
-
-#[derive(Default)]
-pub(super) struct BuildCount {
-    /// The circumstances of the results, with `--packages-only`.
-    version: Option<(InputsVersion, bool)>,
-    is_offered: BTreeMap<StorePathHash, bool>,
-    unjudged: BTreeSet<StorePathHash>,
-}
-
-impl BuildCount {
-    /// Takes the builds of a new inventory. A deleted one may have been the referrer or the `src` of
-    /// another, so all are judged again then.
-    pub(super) fn set_builds(&mut self, builds: &BTreeSet<StorePathHash>) {
-        if self.is_offered.keys().any(|build| !builds.contains(build)) {
-            self.is_offered.clear();
-        }
-        self.unjudged = builds.clone();
-        self.unjudged
-            .retain(|build| !self.is_offered.contains_key(build));
-    }
-}
 
 impl NixStore {
     /// Judges some more builds. The others do not count yet.

@@ -1,11 +1,14 @@
 //! When the Nix store was last read, and in which state.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use attic_store::StorePathHash;
+
 use crate::caches::privacy::PrivacyVersion;
-use crate::nix_store::build_count::BuildCount;
 use crate::nix_store::catalog::Version;
 use crate::nix_store::rules::Rules;
+use crate::nix_store::shared_builds::InputsVersion;
 
 #[derive(Default)]
 pub(super) struct Scan {
@@ -13,6 +16,28 @@ pub(super) struct Scan {
     pub(super) paused_until: Option<Instant>,
     pub(super) probed_at: Option<Instant>,
     pub(super) build_count: BuildCount,
+}
+
+/// Which local builds members can get, as far as they have been judged.
+#[derive(Default)]
+pub(super) struct BuildCount {
+    /// The circumstances of the results, with `--packages-only`.
+    pub(super) version: Option<(InputsVersion, bool)>,
+    pub(super) is_offered: BTreeMap<StorePathHash, bool>,
+    pub(super) unjudged: BTreeSet<StorePathHash>,
+}
+
+impl BuildCount {
+    /// Takes the builds of a new inventory. A deleted one may have been the referrer or the `src` of
+    /// another, so all are judged again then.
+    pub(super) fn set_builds(&mut self, builds: &BTreeSet<StorePathHash>) {
+        if self.is_offered.keys().any(|build| !builds.contains(build)) {
+            self.is_offered.clear();
+        }
+        self.unjudged = builds.clone();
+        self.unjudged
+            .retain(|build| !self.is_offered.contains_key(build));
+    }
 }
 
 impl Scan {

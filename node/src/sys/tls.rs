@@ -21,11 +21,10 @@ use rustls::{
 };
 
 pub(crate) use self::certificate::Certificate;
-pub(crate) use self::server::read_certified_key;
 use crate::sys::text;
 
 mod certificate;
-mod server;
+pub(crate) mod server;
 
 /// Settings for a client that trusts `extra` and the system's certificates, which `SSL_CERT_FILE`
 /// and `SSL_CERT_DIR` replace. These are read at the first handshake, so plain HTTP needs none.
