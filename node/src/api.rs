@@ -61,7 +61,7 @@ pub use self::gc::{
     GcReply, GcRequest, GcRun, GcStatus, HeldBack,
 };
 pub use self::paths::{
-    AtticNars, Copies, Elsewhere, Only, PATHS_PAGE_MAX, PathPage, PathView, PinnedPath,
+    AtticNars, Copies, Elsewhere, PATHS_PAGE_MAX, PageField, PathPage, PathView, PinnedPath,
     PushedByReply, PushedByRequest, REMOVE_MAX, RemoveReply, RemoveRequest,
 };
 pub use self::pins::{PinPut, PinView};

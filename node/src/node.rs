@@ -27,8 +27,8 @@ use crate::http::state::Server;
 use crate::http::{Endpoint, Socket, tls};
 use crate::jobs;
 use crate::local::Local;
-use crate::node::listeners::{Address, Binding, LateOpener, SocketPath};
-use crate::prerequisites::{Unmet, unmet_prerequisites};
+use crate::node::listeners::{LateOpener, ListenAddress, ListenerBinding, SocketPath};
+use crate::prerequisites::{UnmetPrerequisite, unmet_prerequisites};
 use crate::provider::nix_store::StoreWatcher;
 use crate::service::Services;
 use crate::service::members::declared::{Declared, close_private_caches};
@@ -94,7 +94,7 @@ impl Node {
     async fn start_all(config: Config) -> Result<Node, StartError> {
         let open_files = raise_open_files();
         let (config, key_files) = blocking(move || {
-            for Unmet { problem, .. } in unmet_prerequisites(&config) {
+            for UnmetPrerequisite { problem, .. } in unmet_prerequisites(&config) {
                 tracing::warn!(cause = problem.detail, "{}", problem.title);
             }
             let key_files = KeyFileReader::new(&config.auth);
@@ -110,9 +110,12 @@ impl Node {
             let opened = crate::bucket::s3::open(&s3).await?;
             let _ = services.local.bucket.set(opened);
         }
-        let tcp = Binding::open(http.listen).await?;
+        let tcp = ListenerBinding::open(http.listen).await?;
         let https = match &http.tls {
-            Some(config) => Some((Binding::open(config.listen).await?, tls::acceptor(config))),
+            Some(config) => Some((
+                ListenerBinding::open(config.listen).await?,
+                tls::acceptor(config),
+            )),
             None => None,
         };
         let unix = open_unix(&http.unix_socket, &data).await?;
@@ -136,7 +139,8 @@ impl Node {
         services.set_starting();
         let server = Server::new(&services);
         let endpoint = |socket, tls| Endpoint::new(&server, socket, tls);
-        let (local, address) = (Arc::clone(&services.local), tcp.address);
+        let local = Arc::clone(&services.local);
+        let address = tcp.address;
         // Local clients send the admin token to the address in this file, so the port must be ours first.
         let publish = move || write_address(&local, address);
         node.serve(tcp, endpoint(Socket::Tcp, None), connections_max, publish);
@@ -152,7 +156,7 @@ impl Node {
             node.serve(unix, endpoint(Socket::Unix, None), connections_max, || {});
         }
         if let Some(path) = &http.guest_socket {
-            match Binding::open(SocketPath(path.clone())).await {
+            match ListenerBinding::open(SocketPath(path.clone())).await {
                 Ok(guests) => node.serve(guests, endpoint(Socket::Guest, None), GUESTS_MAX, || {}),
                 Err(error) => tracing::warn!(cause = chain(&error), "no socket for guests"),
             }
@@ -240,9 +244,9 @@ impl Node {
     }
 
     /// Serves at an address, at once or when it appears. `on_open` runs before its first request.
-    fn serve<A: Address>(
+    fn serve<A: ListenAddress>(
         &mut self,
-        binding: Binding<A>,
+        binding: ListenerBinding<A>,
         endpoint: Endpoint,
         connections_max: usize,
         on_open: impl FnOnce() + Send + 'static,
@@ -353,15 +357,17 @@ pub(crate) fn store_options(config: &StoreConfig) -> Options {
 async fn open_unix(
     wanted: &UnixSocket,
     data: &DataDir,
-) -> Result<Option<Binding<SocketPath>>, ListenError> {
+) -> Result<Option<ListenerBinding<SocketPath>>, ListenError> {
     match wanted {
         UnixSocket::Off => Ok(None),
-        UnixSocket::At(path) => Binding::open(SocketPath(path.clone())).await.map(Some),
+        UnixSocket::At(path) => ListenerBinding::open(SocketPath(path.clone()))
+            .await
+            .map(Some),
         UnixSocket::InDataDir if data.socket().as_os_str().len() > SOCKET_PATH_LEN_MAX => {
             tracing::warn!("no unix socket: the data directory's path is too long for one");
             Ok(None)
         }
-        UnixSocket::InDataDir => Ok(Binding::open(SocketPath(data.socket()))
+        UnixSocket::InDataDir => Ok(ListenerBinding::open(SocketPath(data.socket()))
             .await
             .inspect_err(|error| {
                 tracing::warn!(

@@ -20,7 +20,7 @@ use crate::sys::tls::Certificate;
 use crate::sys::tls::server::read_certified_key;
 
 /// Something that the configuration names, and that does not work now.
-pub struct Unmet {
+pub struct UnmetPrerequisite {
     /// The key of the configuration.
     pub key: &'static str,
     /// The cause and its remedy.
@@ -28,7 +28,7 @@ pub struct Unmet {
 }
 
 /// All but the bucket's key, which the bucket's own status covers.
-pub fn unmet_prerequisites(config: &Config) -> Vec<Unmet> {
+pub fn unmet_prerequisites(config: &Config) -> Vec<UnmetPrerequisite> {
     let http = &config.http;
     let mut all = Vec::new();
     let listeners = [
@@ -61,7 +61,7 @@ pub fn unmet_prerequisites(config: &Config) -> Vec<Unmet> {
         all.extend(upstream_secret(config, upstream).map(|problem| ("upstream", problem)));
     }
     all.into_iter()
-        .map(|(key, problem)| Unmet { key, problem })
+        .map(|(key, problem)| UnmetPrerequisite { key, problem })
         .collect()
 }
 

@@ -33,7 +33,7 @@ use crate::source::bucket::BucketSource;
 use crate::source::nix_stores::NixStores;
 use crate::source::own_store::OwnStore;
 use crate::source::peers::PeerSource;
-use crate::source::race::Races;
+use crate::source::race::RaceFinder;
 use crate::source::race::reader::RaceReader;
 use crate::source::race::running::Race;
 use crate::source::race::sides::Sides;
@@ -59,7 +59,7 @@ pub(crate) struct ClusterSources {
     pub(crate) peers: Arc<PeerSource>,
     pub(crate) bucket: Arc<BucketSource>,
     pub(crate) nix_stores: Arc<NixStores>,
-    pub(crate) races: Races,
+    pub(crate) races: RaceFinder,
 }
 
 /// Whether this machine's Nix store is a source for a client. It is hidden from the machine's own.

@@ -34,7 +34,11 @@ impl Owner {
             UnixSocket::InDataDir => Some(data.socket()),
         };
         Owner {
-            socket: socket.filter(|_| is_absent(address.ip())),
+            socket: if is_absent(address.ip()) {
+                socket
+            } else {
+                None
+            },
             data,
             address,
         }

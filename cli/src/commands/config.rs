@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use attic_node_core::config::{Config, Layers, defaults_text};
 use attic_node_core::data_dir::DataDir;
-use attic_node_core::prerequisites::{Unmet, bucket_key_fault, unmet_prerequisites};
+use attic_node_core::prerequisites::{UnmetPrerequisite, bucket_key_fault, unmet_prerequisites};
 
 use crate::args::ConfigVerb;
 use crate::context::Context;
@@ -28,7 +28,7 @@ pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<()> {
             let config = layers.config()?;
             warn_of_unknown_caches(ui, &config);
             warn_of_patterns(ui, &config);
-            for Unmet { problem, .. } in unmet_prerequisites(&config) {
+            for UnmetPrerequisite { problem, .. } in unmet_prerequisites(&config) {
                 ui.warn(format_args!(
                     "{}: {}. {}",
                     problem.title, problem.detail, problem.remedy

@@ -76,7 +76,11 @@ fn is_activation_running() -> bool {
             .trim()
             .parse()
             .ok()?;
-        Pid::from_raw(id).filter(|_| age < ACTIVATION_MAX)
+        if age < ACTIVATION_MAX {
+            Pid::from_raw(id)
+        } else {
+            None
+        }
     };
     process().is_some_and(|process| test_kill_process(process).is_ok())
 }

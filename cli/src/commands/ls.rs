@@ -7,7 +7,7 @@ use attic_node_core::api::insight::Lifetimes;
 use attic_store::store_path::{StoreDir, StorePathHash};
 use tokio::task::JoinSet;
 
-use self::printer::Printer;
+use self::printer::ListingPrinter;
 use crate::args::{LsArgs, PathName};
 use crate::client::Client;
 use crate::context::Context;
@@ -26,7 +26,7 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     if args.cluster {
         require_cluster_listing(&client, args).await?;
     }
-    let mut printer = Printer::new(&context.ui, args, store_dir);
+    let mut printer = ListingPrinter::new(&context.ui, args, store_dir);
     if args.paths.is_empty() {
         return list_all(&client, args, printer).await;
     }
@@ -49,7 +49,7 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
 
 type Paths = BTreeMap<StorePathHash, PathView>;
 
-async fn list_all(client: &Client, args: &LsArgs, mut printer: Printer<'_>) -> Result<()> {
+async fn list_all(client: &Client, args: &LsArgs, mut printer: ListingPrinter<'_>) -> Result<()> {
     if printer.shows_lifetimes() {
         printer.lifetimes = client.lifetimes(&args.cache).await?;
     }

@@ -24,7 +24,7 @@ pub struct AtticNars {
 pub struct PathPage {
     /// At most the requested number, and at most [`PATHS_PAGE_MAX`].
     pub paths: Vec<PathView>,
-    /// In place of `paths`, if the request has [`Only::Names`], which older nodes ignore.
+    /// In place of `paths`, if the request has [`PageField::Names`], which older nodes ignore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<StorePath>,
     /// The `after=` value for the next page; absent on the last page.
@@ -49,7 +49,7 @@ pub enum Elsewhere {
 /// The part of each path to which a [`PathPage`] is limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Only {
+pub enum PageField {
     /// Its store path.
     Names,
 }
@@ -79,7 +79,7 @@ pub struct Copies {
     pub here: bool,
     /// The names of the other members that do, connected or not.
     pub holders: Vec<String>,
-    /// Those of them that are off, or out of this node's reach.
+    /// The holders that are off, or out of this node's reach.
     #[serde(default)]
     pub holders_off: Vec<String>,
     /// Whether the bucket does.

@@ -21,7 +21,7 @@ use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
     CacheCreate, CachePatch, CacheView, Elsewhere, GcReply, GcStatus, KeyImport, KeyRotate,
-    ONLY_ADMIN, Only, PATHS_PAGE_MAX, PathPage, PinView, PushedByReply, PushedByRequest,
+    ONLY_ADMIN, PATHS_PAGE_MAX, PageField, PathPage, PinView, PushedByReply, PushedByRequest,
     REMOVE_MAX, RemoveReply, RemoveRequest, Status, UsageReply, VerifyReply, VerifyRequest,
 };
 use crate::auth::Caller;
@@ -319,7 +319,7 @@ struct PageQuery {
     after: Option<StorePathHash>,
     limit: Option<usize>,
     elsewhere: Option<Elsewhere>,
-    only: Option<Only>,
+    only: Option<PageField>,
 }
 
 async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Reply<PathPage> {

@@ -27,7 +27,7 @@ pub struct ListenError {
 }
 
 /// A place at which the node can listen.
-pub(super) trait Address: Display + Clone + Send + Sync + 'static {
+pub(super) trait ListenAddress: Display + Clone + Send + Sync + 'static {
     type Listener: Listener<Addr: ClientAddress>;
 
     /// Returns the listener with its address, in which the system may have chosen the port.
@@ -38,13 +38,13 @@ pub(super) trait Address: Display + Clone + Send + Sync + 'static {
 }
 
 /// An address with its listener, which is `None` while the address is missing.
-pub(super) struct Binding<A: Address> {
+pub(super) struct ListenerBinding<A: ListenAddress> {
     pub(super) address: A,
     pub(super) listener: Option<A::Listener>,
 }
 
-impl<A: Address> Binding<A> {
-    pub(super) async fn open(address: A) -> Result<Binding<A>, ListenError> {
+impl<A: ListenAddress> ListenerBinding<A> {
+    pub(super) async fn open(address: A) -> Result<ListenerBinding<A>, ListenError> {
         let (listener, address) = match address.bind().await {
             Ok((listener, bound)) => (Some(listener), bound),
             Err(error) if address.may_appear(&error) => (None, address),
@@ -53,18 +53,18 @@ impl<A: Address> Binding<A> {
                 return Err(ListenError { address, source });
             }
         };
-        Ok(Binding { address, listener })
+        Ok(ListenerBinding { address, listener })
     }
 }
 
 /// Tries a missing address until it can be opened, and then hands the listener to its server.
-pub(super) struct LateOpener<A: Address> {
+pub(super) struct LateOpener<A: ListenAddress> {
     address: A,
     to_server: Option<oneshot::Sender<A::Listener>>,
     tries: u32,
 }
 
-impl<A: Address> LateOpener<A> {
+impl<A: ListenAddress> LateOpener<A> {
     pub(super) fn new(address: A, to_server: oneshot::Sender<A::Listener>) -> LateOpener<A> {
         LateOpener {
             address,
@@ -74,7 +74,7 @@ impl<A: Address> LateOpener<A> {
     }
 }
 
-impl<A: Address> Worker for LateOpener<A> {
+impl<A: ListenAddress> Worker for LateOpener<A> {
     type Error = ListenError;
 
     fn name(&self) -> &'static str {
@@ -82,7 +82,7 @@ impl<A: Address> Worker for LateOpener<A> {
     }
 
     async fn step(&mut self) -> Result<Duration, ListenError> {
-        let Some(listener) = Binding::open(self.address.clone()).await?.listener else {
+        let Some(listener) = ListenerBinding::open(self.address.clone()).await?.listener else {
             self.tries = self.tries.saturating_add(1);
             return Ok(BACKOFF.pause(self.tries - 1));
         };
@@ -95,7 +95,7 @@ impl<A: Address> Worker for LateOpener<A> {
     }
 }
 
-impl Address for SocketAddr {
+impl ListenAddress for SocketAddr {
     type Listener = axum::serve::TapIo<TcpListener, fn(&mut tokio::net::TcpStream)>;
 
     async fn bind(&self) -> io::Result<(Self::Listener, SocketAddr)> {
@@ -116,7 +116,7 @@ impl Address for SocketAddr {
 #[derive(Clone)]
 pub(super) struct SocketPath(pub(super) PathBuf);
 
-impl Address for SocketPath {
+impl ListenAddress for SocketPath {
     type Listener = UnixListener;
 
     async fn bind(&self) -> io::Result<(UnixListener, SocketPath)> {

@@ -59,7 +59,7 @@ use crate::source::chunks::holders::ClusterHolders;
 use crate::source::cluster_path::ClusterPaths;
 use crate::source::nix_stores::{MemberStoreWatcher, NixStores};
 use crate::source::peers::PeerSource;
-use crate::source::race::Races;
+use crate::source::race::RaceFinder;
 use crate::source::upstream::delegate::Delegates;
 use crate::sys::task::blocking;
 
@@ -444,7 +444,7 @@ fn sources(
     );
     let finder = Arc::clone(finder);
     let sources = ClusterSources {
-        races: Races::new(Arc::clone(&finder), Arc::clone(&resolver.upstreams)),
+        races: RaceFinder::new(Arc::clone(&finder), Arc::clone(&resolver.upstreams)),
         view: context.view.clone(),
         peers: Arc::new(PeerSource { finder, paths }),
         bucket,

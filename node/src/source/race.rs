@@ -1,4 +1,4 @@
-//! A path that members or the bucket have may also come from its *public cache*: the upstream or the
+//! A path that members or the bucket have may also come from the upstream or the
 //! [public cache](crate::source::public_caches) that has signed it. Whichever is faster delivers.
 //!
 //! [`choice`] measures both sides and decides. A [`Race`](running::Race) follows that with an ordinary
@@ -38,7 +38,7 @@ pub(crate) mod sides;
 mod splice;
 
 /// Finds the public caches of the members' paths.
-pub(crate) struct Races {
+pub(crate) struct RaceFinder {
     finder: Arc<Finder>,
     upstreams: Arc<Upstreams>,
     public_caches: PublicCaches,
@@ -54,10 +54,10 @@ type ServedBuild = (u32, StorePathHash, NarHash);
 /// A public cache, or `None` for the upstreams.
 type MeterKey = (Option<Url>, Distance);
 
-impl Races {
-    pub(crate) fn new(finder: Arc<Finder>, upstreams: Arc<Upstreams>) -> Races {
+impl RaceFinder {
+    pub(crate) fn new(finder: Arc<Finder>, upstreams: Arc<Upstreams>) -> RaceFinder {
         let local = Arc::clone(&finder.context.local);
-        Races {
+        RaceFinder {
             public_caches: PublicCaches::new(local, Arc::clone(&upstreams)),
             meters: Mutex::default(),
             served: Mutex::new(recent(SERVED_FOR, SERVED_MAX)),

@@ -12,7 +12,7 @@ use crate::show::path_facts::places;
 use crate::show::pushers;
 use crate::ui::{Ui, unix_now};
 
-pub(super) struct Printer<'a> {
+pub(super) struct ListingPrinter<'a> {
     pub(super) ui: &'a Ui,
     /// Lacks the paths that are newer than it, and all paths if the node is too old.
     pub(super) lifetimes: Lifetimes,
@@ -41,8 +41,8 @@ struct Listed<'a> {
     lifetime: Option<&'a LifetimeSummary>,
 }
 
-impl<'a> Printer<'a> {
-    pub(super) fn new(ui: &'a Ui, args: &LsArgs, store_dir: StoreDir) -> Printer<'a> {
+impl<'a> ListingPrinter<'a> {
+    pub(super) fn new(ui: &'a Ui, args: &LsArgs, store_dir: StoreDir) -> ListingPrinter<'a> {
         let format = if args.json {
             Format::Json
         } else if !args.long {
@@ -52,7 +52,7 @@ impl<'a> Printer<'a> {
         } else {
             Format::PipedColumns
         };
-        Printer {
+        ListingPrinter {
             ui,
             lifetimes: Lifetimes::new(),
             format,

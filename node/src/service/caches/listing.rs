@@ -9,7 +9,7 @@ use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError, StorePathHash};
 
-use crate::api::{Copies, Elsewhere, Only, PathPage, PathView};
+use crate::api::{Copies, Elsewhere, PageField, PathPage, PathView};
 use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -38,7 +38,7 @@ impl<'a> Listing<'a> {
         after: Option<StorePathHash>,
         limit: usize,
         elsewhere: Option<Elsewhere>,
-        only: Option<Only>,
+        only: Option<PageField>,
     ) -> Result<PathPage, StoreError> {
         let mut rows = BTreeMap::new();
         if elsewhere.is_some()
@@ -63,7 +63,7 @@ impl<'a> Listing<'a> {
         for (hash, row) in rows.into_iter().take(limit) {
             let here = row.is_some();
             not_here += u64::from(!here);
-            if only == Some(Only::Names) {
+            if only == Some(PageField::Names) {
                 names.extend(match row {
                     Some(row) => Some(row.info.path),
                     None if lists_all => self.record(&hash).map(|record| record.info.path),
