@@ -1,8 +1,8 @@
-//! The local view of the cluster's bucket: its packs, their contents, and reads.
+//! The node's view of the cluster's S3 bucket: an index of the packs in it, and reads through that index.
 //!
-//! The bucket index is on local disk, so lookups cost no request. It is built from pack trailers.
-//! Packs are discovered by listing at startup and periodically, and in between from keepers'
-//! durability announcements. The index may be stale: data may be gone, and is verified before use.
+//! The index is on local disk, so lookups cost no request. It is built from pack trailers. Packs are discovered by
+//! listing the bucket at startup and periodically, and in between from the journals of the keepers (the members that
+//! may write the bucket). The index may be stale, so data may be gone, and is verified before use.
 
 use crate::bucket::losses::Losses;
 use crate::sys::recent::recent;
@@ -48,7 +48,9 @@ pub(crate) mod refresh;
 mod runs;
 pub(crate) mod s3;
 
-/// A bucket and its local index.
+/// The cluster's bucket, with its local index and all that this node knows about damage, losses and outages.
+///
+/// Downloads and the provider read through it. The workers in `durable/` refresh the index and write packs.
 pub(crate) struct SharedBucket {
     pub(crate) remote: Arc<dyn Bucket>,
     /// Display name: `s3://bucket/prefix`.
@@ -57,9 +59,9 @@ pub(crate) struct SharedBucket {
     pub(crate) index: BucketIndex,
     pub(crate) outage: Outage,
     pub(crate) losses: Losses,
-    /// An entry of this node's own journal that was in the bucket.
+    /// The key of an entry of this node's own journal that was seen in the bucket.
     pub(crate) own_entry: Mutex<Option<String>>,
-    /// Whether the journals were read for the logs since the start, or that has failed.
+    /// Whether the log records in the keepers' journals have been read since startup, or reading them has failed.
     pub(crate) has_read_news: AtomicBool,
     /// For each keeper, the entry of its journal up to which all packs are indexed.
     read: Mutex<BTreeMap<NodeId, String>>,
@@ -73,7 +75,6 @@ pub(crate) struct SharedBucket {
     packs_indexed: AtomicU64,
     /// Notified on a durability announcement, an index miss or a failed request.
     pub(crate) refresh_due: Notify,
-    /// Notified on an index miss.
     pub(crate) missed: Notify,
     /// Recent index misses and when each first occurred.
     misses: Mutex<Recent<ManifestId, Instant>>,
@@ -130,7 +131,7 @@ impl SharedBucket {
         })
     }
 
-    /// Runs `work` on the blocking pool.
+    /// Runs `work` on the blocking thread pool.
     pub(crate) async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&SharedBucket) -> T + Send + 'static,
@@ -159,14 +160,14 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// An entry of a journal is gone, or a path that a keeper has just made durable.
+    /// Records a sign of data loss: a journal entry is gone, or a path that a keeper has just made durable.
     pub(crate) async fn note_loss(self: &Arc<Self>) {
         self.blocking(|shared| shared.losses.note_sign()).await;
         self.refresh_due.notify_one();
     }
 
-    /// Drops a pack from the index. A keeper may have collected it, so this raises no alarm: the
-    /// jobs first look whether a path lacks it.
+    /// Drops a pack that no longer exists from the index. A keeper may have collected it, so this does not count as a
+    /// loss until the workers find a path that needs it.
     fn note_vanished(&self, pack: PackId) {
         tracing::debug!(%pack, "a pack is not in the bucket any more");
         self.index.forget(pack);
@@ -175,7 +176,7 @@ impl SharedBucket {
         self.damage_found.notify_one();
     }
 
-    /// Like `note_vanished`, and has a keeper look at it, which may not list the packs for a while.
+    /// Like `forget_vanished_pack`, but also has a keeper verify the pack, since its next listing may be far off.
     fn report_vanished(&self, pack: PackId) {
         self.suspect(pack);
         self.note_vanished(pack);
@@ -287,7 +288,7 @@ impl SharedBucket {
                 if matches!(error, BucketError::InvalidResponse { .. }) {
                     self.suspect(*pack);
                 }
-                // Fetches now skip the bucket, until the index task finds that it answers.
+                // Fetches now skip the bucket, until the index worker finds that it responds again.
                 self.refresh_due.notify_one();
                 Err(error)
             }
@@ -399,11 +400,10 @@ pub(crate) async fn read_entry(
 }
 
 const REQUESTS_MAX: usize = 16;
-/// The next start takes a request for each pack that the index had only in memory.
+/// The index is flushed after this many packs. After a crash, each unflushed pack costs one request.
 const UNSAVED_PACKS_MAX: u64 = 32;
-/// A key that is never written.
 const NO_OBJECT: &str = "check/none";
-/// An entry with its signature.
+/// The maximum size of a journal entry with its signature.
 const ENTRY_OBJECT_LEN_MAX: u64 = ENTRY_LEN_MAX as u64 + 64;
 /// Lifetime and maximum number of cached index misses.
 const MISS_TTL: Duration = Duration::from_secs(30);

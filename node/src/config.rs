@@ -1,8 +1,7 @@
 //! Node configuration: one TOML file, overlaid by `ATTIC_NODE_…` variables and flags.
 //!
-//! [`keys`] declares every key once. [`Layers`] tracks each value and its origin; [`Config`] is
-//! the validated result. An unknown key is refused, suggesting the nearest known name, so a typo is
-//! never silently ignored.
+//! [`keys`] declares every key once. [`ConfigLayers`] tracks each value and its origin; [`Config`] is the validated
+//! result. An unknown key is refused with a suggestion of the nearest known name, so a typo is never ignored.
 //!
 //! Nothing here reads the process environment: the caller hands it in.
 
@@ -54,8 +53,8 @@ pub struct Config {
     pub(crate) cluster: ClusterConfig,
     /// `[nix-store]`
     pub nix_store: NixStoreConfig,
-    /// A pattern of `nix-store.exclude` that matches no name. The node then offers no path, since
-    /// it cannot tell which were meant, but it starts: Nix relies on it.
+    /// The error about a pattern of `nix-store.exclude` that cannot match any name. The node then offers no path, since
+    /// it cannot tell which were meant. It still starts, because Nix relies on it.
     pub(crate) exclude_fault: Option<ConfigError>,
     /// The patterns that look like regular expressions, each with its key.
     pub regex_like: Vec<(&'static str, RegexLike)>,
@@ -82,7 +81,7 @@ impl Config {
         self.store.size_cap
     }
 
-    /// Only a node that runs for other users than its own has a socket for guests.
+    /// Whether the node runs as a service for all users of the machine. Only such a node has a guest socket.
     pub(crate) fn is_of_service(&self) -> bool {
         self.http.guest_socket.is_some()
     }
@@ -92,7 +91,7 @@ impl Config {
         self.pull_through.proxies.clone()
     }
 
-    /// Reads, overlays and checks. Fails with the first thing that is wrong.
+    /// Reads, overlays and validates the settings. Fails with the first error.
     pub fn load(sources: &Sources) -> Result<Config, ConfigError> {
         Layers::read(sources)?.config()
     }
@@ -132,7 +131,7 @@ impl UpstreamConfig {
         }
     }
 
-    /// The http URL of its files, and the credentials for them.
+    /// The HTTP URL of the upstream's files, and the credentials for them.
     pub(crate) fn root_and_login(&self) -> (Url, Option<Login>) {
         let (root, source) = if self.url.scheme() == "s3" {
             let (root, region) = bucket_location(&self.url).expect("the configuration was checked");
@@ -150,16 +149,16 @@ impl UpstreamConfig {
         (root, login)
     }
 
-    /// Whether the node signs in there.
+    /// Whether the node authenticates to this upstream.
     pub(crate) fn is_private(&self) -> bool {
         self.netrc_file.is_some() || self.token_file.is_some() || self.url.scheme() == "s3"
     }
 }
 
-/// The sources of settings.
+/// The inputs of the configuration: a file, the environment and flags.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// File named on the command line: must exist. `None` searches the usual places.
+    /// The file named on the command line, which must exist. `None` searches the default locations.
     pub file: Option<PathBuf>,
     /// The process environment.
     pub env: BTreeMap<OsString, OsString>,
@@ -168,7 +167,7 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// No file, no environment: the defaults and `flags`. For tests and tools.
+    /// Uses only the defaults and `flags`, without an environment. For tests and tools.
     pub fn only(flags: Vec<(&'static str, String)>) -> Sources {
         Sources {
             file: None,
@@ -235,9 +234,9 @@ impl Sources {
 /// An XDG base directory in which the program has a default.
 #[derive(Clone, Copy, Debug)]
 pub struct BaseDir {
-    /// The variable that names it.
+    /// The environment variable that names the directory.
     pub variable: &'static str,
-    /// Its place below the home directory, without that variable.
+    /// The path below the home directory that is used if the variable is unset.
     pub in_home: &'static str,
 }
 
@@ -257,6 +256,7 @@ impl BaseDir {
 /// The value and origin of every key that is set.
 #[derive(Debug, Default)]
 pub struct Layers {
+    /// The settings of all sections except the repeated `[[table]]`s.
     top: Table,
     /// Each `[[table]]` with its name, in the order of the file.
     tables: Vec<(&'static str, Table)>,
@@ -271,7 +271,7 @@ pub struct Layers {
 }
 
 impl Layers {
-    /// Reads the file and overlays environment and flags. Keys are checked, values not yet.
+    /// Reads the file, and overlays the environment and the flags. It checks the keys, but not yet the values.
     pub fn read(sources: &Sources) -> Result<Layers, ConfigError> {
         let layers = Layers::read_all(sources)?;
         layers.faults.first().cloned().map_or(Ok(layers), Err)
@@ -314,8 +314,7 @@ impl Layers {
         self.default_data_dir.is_some() || self.top.set.contains_key("data-dir")
     }
 
-    /// Takes `dir` for the data directory, unless a variable or a flag names one. An invalid value in
-    /// the file stays.
+    /// Uses `dir` as the data directory, unless a variable or a flag names one. An invalid value in the file is kept.
     pub fn replace_data_dir(&mut self, dir: &Path) {
         match self.top.set.get_mut("data-dir") {
             None => self.default_data_dir = Some(dir.to_owned()),
@@ -354,8 +353,8 @@ impl Layers {
 
         for pattern in nix.exclude.clone() {
             if let Some(found) = RegexLike::find(&pattern) {
-                // Both readings are withheld, as the wrong one could offer a secret. But nobody shares
-                // a store to exclude all of it.
+                // The pattern is excluded both as a glob and as the regular expression that was probably meant, since a
+                // wrong guess could offer a secret. The exception is `*`: nobody shares a store to exclude all of it.
                 if found.meant != "*" {
                     nix.exclude.push(format!("*{}*", found.meant));
                 }
@@ -501,7 +500,7 @@ fn exclude_fault(table: &Table, patterns: &[String]) -> Option<ConfigError> {
     Some(table.bad_value("nix-store.exclude", pattern, wanted))
 }
 
-/// Section `[s3]`, if it names a bucket. Without one, its two periods go unchecked.
+/// Parses section `[s3]`, if it names a bucket. Otherwise `grace` and `scrub-period` are not checked.
 fn bucket(table: &Table) -> Result<Option<S3Config>, ConfigError> {
     let table = &table.with_unquoted("s3.");
     if !table.set.contains_key("s3.bucket") {
@@ -562,7 +561,7 @@ pub fn defaults_text() -> String {
 }
 
 const NO_DATA_DIR: &str = "no data directory: neither `data-dir` nor XDG_DATA_HOME nor HOME is set";
-/// Every upstream may be queried for every path.
+/// The number is limited because every upstream may be queried for every path.
 const UPSTREAMS_MAX: usize = 16;
 
 #[cfg(test)]

@@ -83,7 +83,7 @@ mod upload;
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     pub(crate) server: Arc<Server>,
-    /// Everything that is not an object of a cache.
+    /// The routes for everything that is not an object of a cache.
     pub(crate) routes: Router,
     socket: Socket,
     pub(crate) tls: Option<TlsAcceptor>,
@@ -114,7 +114,7 @@ impl Endpoint {
     }
 }
 
-/// Answers the requests of one connection.
+/// The hyper service that handles the requests of one connection.
 pub(crate) struct ConnectionService {
     endpoint: Endpoint,
     activity: Arc<Activity>,
@@ -149,7 +149,7 @@ impl Service<Request<Incoming>> for ConnectionService {
     }
 }
 
-/// Answers a request and counts the answer.
+/// Handles a request, and records its response in the metrics and in a tracing span.
 async fn answer(endpoint: Endpoint, request: Request<Incoming>) -> Response<Body> {
     let span = debug_span!(
         target: TRACED,
@@ -203,7 +203,7 @@ async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route,
         return (Route::Probe, page);
     }
     if endpoint.tls.is_some() {
-        // Handlers read the scheme in one place, whether a proxy or this node ended TLS.
+        // Handlers read the scheme from this header, whether a proxy or this node terminated TLS.
         let https = HeaderValue::from_static("https");
         request.headers_mut().insert("x-forwarded-proto", https);
     }
@@ -230,14 +230,13 @@ async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route,
     (route, uncached(response.map(Body::routed)))
 }
 
-/// An answer of the API depends on the caller's token, and a proxy may keep any that does not forbid it.
+/// Forbids caching. An API response depends on the caller's token, and a proxy may otherwise store it.
 fn uncached(mut response: Response<Body>) -> Response<Body> {
     let no_store = HeaderValue::from_static("no-store");
     response.headers_mut().insert(CACHE_CONTROL, no_store);
     response
 }
 
-/// A request for an object of a cache.
 async fn cache_request(
     server: &Arc<Server>,
     request: Request<Incoming>,

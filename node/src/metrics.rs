@@ -1,4 +1,4 @@
-//! Prometheus metrics.
+//! Declares the node's Prometheus metrics, and encodes them for `/metrics`.
 //!
 //! Every series exists from the start, at 0, so that rates and alerts work on an idle node.
 //! Hot-path counters are found by index, without a lock.
@@ -35,7 +35,7 @@ pub(crate) struct Metrics {
     pub(crate) narinfo_misses: Counter,
     /// Bytes of NARs sent, compressed as sent.
     pub(crate) nar_sent: Counter,
-    /// Bytes that members need not send, as they sent deltas.
+    /// Bytes that members did not have to send, because they sent deltas.
     pub(crate) delta_saved: Counter,
     pub(crate) push: PushMetrics,
     pub(crate) gc: GcMetrics,
@@ -68,8 +68,8 @@ pub(crate) struct UpstreamMetrics {
     pub(crate) label: UpstreamLabel,
 }
 
-/// The label `url`. Everybody can read the metrics, so a private upstream goes by its place in the
-/// configuration.
+/// The value of the label `url`. Everybody can read the metrics, so a private upstream is named only by its position in
+/// the configuration.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UpstreamLabel {
     place: usize,
@@ -212,7 +212,7 @@ impl Metrics {
         }
     }
 
-    /// Counters for upstreams, in the same order. Those with the same URL share theirs.
+    /// Registers the metrics of upstreams, and returns them in the same order. Upstreams with one URL share theirs.
     pub(crate) fn add_upstreams(&mut self, urls: &[String]) -> Vec<UpstreamMetrics> {
         type ByUrl<M> = Family<[(&'static str, UpstreamLabel); 1], M>;
         let registry = &mut self.registry;
@@ -249,7 +249,7 @@ impl Metrics {
         self.requests[route as usize][usize::from(status / 100).clamp(2, 5) - 2].inc();
     }
 
-    /// Requests that a build or a push has waited for.
+    /// The number of requests so far that a build or a push has waited for.
     pub(crate) fn client_requests(&self) -> u64 {
         let routes = [
             Route::Narinfo,
@@ -282,8 +282,8 @@ impl Metrics {
         with_full_names(&self.encoded(), "", "counter").replace("# EOF\n", "")
     }
 
-    /// All metrics as OpenMetrics. There a counter `x_total` also claims the name `x`, which the older
-    /// gauges of the cluster have, so those counters go without a type.
+    /// All metrics as OpenMetrics. In that format, a counter `x_total` also claims the name `x`. The cluster's older
+    /// gauges have those names, so its counters are declared without a type.
     pub(crate) fn open_metrics(&self) -> String {
         with_full_names(&self.encoded(), "attic_node_mesh_", "unknown")
     }

@@ -1,4 +1,4 @@
-//! The files from which Nix takes its settings, and the lines in them. Does not run Nix.
+//! Finds Nix's configuration files and reads the settings in them, without running Nix.
 //!
 //! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in
 //! `users.cc`.
@@ -14,11 +14,11 @@ use self::syntax::lines;
 pub mod installed;
 pub mod syntax;
 
-/// One line that sets something.
+/// A line of a nix.conf that assigns a value to a setting.
 pub struct Assignment {
     /// `FILE:LINE`, or the name of a variable.
     pub place: String,
-    /// Without the prefix `extra-`.
+    /// The setting's name, without the prefix `extra-`.
     pub name: String,
     /// Whether it has that prefix, and so adds to the earlier value.
     pub is_extra: bool,
@@ -88,7 +88,7 @@ pub(crate) fn system_assignments() -> Option<Vec<Assignment>> {
 }
 
 /// The lines of a file and of those that it includes; `None` if it exists and cannot be read. An
-/// unreadable include is skipped, as it usually holds only `access-tokens`.
+/// unreadable include is skipped, as it usually has only `access-tokens`.
 pub(crate) fn assignments_in(file: &Path) -> Option<Vec<Assignment>> {
     let mut all = Vec::new();
     match fs::read(file) {
@@ -100,7 +100,7 @@ pub(crate) fn assignments_in(file: &Path) -> Option<Vec<Assignment>> {
     Some(all)
 }
 
-/// The value that `lines` leave a setting with, which has these names and this default.
+/// The words of a setting after `lines` are applied to its `default`. `names` are the setting's aliases.
 pub(crate) fn words<'a>(lines: &'a [Assignment], names: &[&str], default: &'a str) -> Vec<&'a str> {
     let mut words = vec![default];
     for line in lines.iter().filter(|line| names.contains(&&*line.name)) {
@@ -112,7 +112,7 @@ pub(crate) fn words<'a>(lines: &'a [Assignment], names: &[&str], default: &'a st
     words
 }
 
-/// The keys that any line has this user's Nix trust. `root` is `/`, or where a container has its host's files.
+/// All keys that any line tells this user's Nix to trust. `root` is `/`, or where a container mounts its host.
 pub fn trusted_keys(root: &Path) -> Vec<PublicKey> {
     let mut all = assignments(&KEY_SETTINGS);
     if root != Path::new("/") {
@@ -163,7 +163,7 @@ fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignmen
 }
 
 pub(crate) const KEY_SETTINGS: [&str; 2] = ["trusted-public-keys", "binary-cache-public-keys"];
-/// Ends a circle of includes.
+/// This limit ends a cycle of includes.
 const INCLUDE_DEPTH_MAX: usize = 8;
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! This machine's own Nix store, as a source of NARs and chunks. Blocking, and only reads.
+//! Offers the paths in this machine's own Nix store (`/nix/store`) to the other members, and reads their NARs.
 //!
-//! The `catalog` lists valid paths, `rules` choose those to offer, and the `inventory` holds them as
-//! filters for the other members. Before a path is read, `checked` compares it with the catalog.
+//! `catalog` lists the valid paths, `rules` chooses those to offer, and `inventory` encodes them as compact filters for
+//! the other members. Before a path is read, `checks` compares its files with Nix's record of it. All of this blocks on
+//! the disk, and never writes to the Nix store.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -54,6 +55,7 @@ mod session;
 mod shared_builds;
 mod switch;
 
+/// This machine's Nix store as a source of NARs and chunks. It decides which paths a cache's readers may get.
 pub(crate) struct NixStore {
     pub(crate) switch: Switch,
     privacy: Arc<Privacy>,
@@ -63,10 +65,10 @@ pub(crate) struct NixStore {
     checks: Checks,
     builds: SharedBuilds,
     inventory: RwLock<Arc<Inventory>>,
-    /// How many local builds of the inventory are known not to be withheld.
+    /// The number of local builds in the inventory that are known to be offered.
     offered_builds: AtomicU64,
     scan: Mutex<Scan>,
-    /// Only `unreadable` and `shut_out` are set.
+    /// The current errors. Only the fields `unreadable` and `shut_out` are set.
     errors: Mutex<OfferStatus>,
 }
 
@@ -93,7 +95,7 @@ impl NixStore {
         self.switch.state() == ShareState::On
     }
 
-    /// Empty unless the store is shared now.
+    /// The offered paths. The inventory is empty unless the store is shared now.
     pub(crate) fn inventory(&self) -> Arc<Inventory> {
         if self.is_on() {
             Arc::clone(&self.inventory.read())
@@ -132,7 +134,9 @@ impl NixStore {
             .collect()
     }
 
-    /// The rights of the member that asks do not matter: it passes the path on to all readers of `cache`.
+    /// The narinfo of a path, if it is offered to the readers of `cache`. A local build gets the cache's signature.
+    ///
+    /// The rights of the requesting member do not matter, because it passes the path on to all readers of `cache`.
     fn offer(
         &self,
         rules: &Rules,
@@ -161,7 +165,7 @@ impl NixStore {
             }
             sign(cache, &mut info);
         }
-        // The rules go by names, and a key that has ended may have the name of a valid one.
+        // The rules compare only key names, and a retired key may have the same name as a valid one.
         if scope != Scope::AllMembers && cache.settings.public && !has_valid_signature(cache, &info)
         {
             return None;
@@ -184,7 +188,7 @@ impl NixStore {
                 .has_bad_input(&self.catalog, knowledge, cache, build)
     }
 
-    /// Decides on an output that Nix has yet to build. `None` if the store does not tell its inputs.
+    /// Applies the push policy to an output that Nix has yet to build. `None` if its inputs cannot be found.
     pub(crate) fn judge_unbuilt(
         &self,
         cache: &Cache,
@@ -208,7 +212,7 @@ impl NixStore {
         Some(decision.ok()?.verdict)
     }
 
-    /// Whether a path is offered to the readers of `cache`, and why not.
+    /// Reports whether a path is offered to the readers of `cache`, and if not, why.
     pub(crate) fn explain(
         &self,
         caches: &Caches,
@@ -262,7 +266,8 @@ impl NixStore {
             .is_some()
     }
 
-    /// Also protects the path from Nix's collector for some seconds, so call it for each piece.
+    /// Compares a path's files with `info`. It also protects the path from Nix's garbage collector for some seconds, so
+    /// call it for each piece.
     pub(crate) fn check(&self, info: &PathInfo, check: Check) -> Outcome {
         self.catalog.protect(&info.path);
         self.checks.check(&self.catalog, info, check)
@@ -272,8 +277,7 @@ impl NixStore {
         self.checks.piece(&self.catalog, checked, number)
     }
 
-    /// The newest builds in the family of `path` that are offered to the readers of `cache`, from
-    /// new to old.
+    /// The newest versions of the package of `path` that are offered to the readers of `cache`, newest first.
     pub(crate) fn offered_family(
         &self,
         caches: &Caches,
@@ -285,8 +289,8 @@ impl NixStore {
         self.all_offered(caches, cache, &newest)
     }
 
-    /// Finds chunks of `path` in another build of it. Only an offered path is used: a writer of
-    /// `cache` could otherwise read any file whose hash it knows.
+    /// Returns a function that reads chunks by id from `path`, or else from another version of its package. Only an
+    /// offered path is used: a writer of `cache` could otherwise read any file whose hash it knows.
     pub(crate) fn chunks_like(
         &self,
         caches: &Caches,
@@ -302,7 +306,7 @@ impl NixStore {
         }
     }
 
-    /// The paths that are offered, or would be if sharing were on, perhaps `with_builds`.
+    /// The paths that are offered, or would be if sharing were on. `with_builds` overrides the choice to share builds.
     pub(crate) fn list(
         &self,
         caches: &Caches,
@@ -316,8 +320,8 @@ impl NixStore {
         })
     }
 
-    /// The builds for the readers of `cache` that are `wanted`, in order. Downloads from public
-    /// upstreams are left out. [`NixStore::all_offered`] may still refuse some.
+    /// The sorted hashes of the builds that are offered to the readers of `cache` and that `is_selected` accepts.
+    /// Downloads from public upstreams are left out. [`LocalNixStore::all_offered`] may still refuse some.
     pub(crate) fn find_builds(
         &self,
         caches: &Caches,
@@ -361,7 +365,7 @@ impl NixStore {
         }
     }
 
-    /// The cache whose readers are offered what is built here, now.
+    /// The cache whose readers are currently offered this machine's builds, if any.
     pub(crate) fn builds_cache(&self, caches: &Caches) -> Option<Arc<Cache>> {
         let is_offered = self.is_on() && self.errors.lock().unreadable.is_none();
         let scope = self.rules(caches).local_builds?;
@@ -374,7 +378,7 @@ impl NixStore {
         }
     }
 
-    /// Whether one of these paths is not offered because of its name.
+    /// Whether any of these paths is withheld because of its name.
     pub(crate) fn withholds(&self, paths: &[StorePath]) -> bool {
         paths
             .iter()
@@ -385,13 +389,13 @@ impl NixStore {
         matches!(self.catalog.find(path.hash()), Ok(Some(_)))
     }
 
-    /// The paths among these that are valid. None if the store cannot be read.
+    /// The paths among these that are valid. The list is empty if the store cannot be read.
     pub(crate) fn valid_among(&self, hashes: &[StorePathHash]) -> Vec<PathInfo> {
         let valid = self.catalog.find_all(hashes).unwrap_or_default();
         valid.iter().filter_map(Details::parse).collect()
     }
 
-    /// The paths and all that they need. `None` unless they are valid.
+    /// The paths and all that they refer to. `None` unless all of them are valid.
     pub(crate) fn closure(&self, paths: &[StorePath]) -> Option<Vec<PathInfo>> {
         let closure = self
             .catalog
@@ -427,7 +431,7 @@ impl NixStore {
         self.rules_with(caches, self.switch.builds() == Some(true))
     }
 
-    /// The rules go by the names of keys, which a tenant chooses freely.
+    /// Builds the rules from the caches in use. Others are omitted: the rules trust key names, which a tenant chooses.
     fn rules_with(&self, caches: &Caches, shares_builds: bool) -> Rules {
         let mut used: Vec<_> = caches.snapshot().values().cloned().collect();
         self.privacy.retain_used(&mut used);
@@ -439,7 +443,7 @@ impl NixStore {
     }
 }
 
-/// The owner's choices, with which a node would start on this data. Only `state` and `builds` are set.
+/// The sharing choices that are saved in this data directory or configured. Only `state` and `builds` are set.
 pub fn saved_offer(data: &DataDir, config: &NixStoreConfig) -> OfferStatus {
     let switch = Switch::open(data.sharing(), config);
     OfferStatus {
@@ -460,7 +464,7 @@ pub fn preview(config: &Config, with_builds: bool) -> io::Result<BTreeSet<StoreP
     })
 }
 
-/// A cache outside the cluster has no readers that a Nix store could offer a private path to.
+/// Whether the readers of `cache` are within `audience`. A cache outside the cluster gets only public paths.
 fn is_for_readers(audience: &Audience, cache: &Cache) -> bool {
     match cache.settings.shared_as {
         Some(id) => audience.includes(id),
@@ -502,6 +506,6 @@ fn list(
     Ok(&paths - &left_out)
 }
 
-/// A client waits while a path is cut into chunks, to be searched or to serve as a base.
+/// The largest NAR that is searched for chunks or used as a delta base. A client waits while it is cut into chunks.
 pub(crate) const SEARCHED_LEN_MAX: u64 = 1 << 30;
 const FAMILY_LEN_MAX: usize = 4;

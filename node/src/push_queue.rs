@@ -1,5 +1,7 @@
-//! The files of the queue of builds to push. The command line writes them. The node looks, and
-//! removes roots that are too old.
+//! The on-disk format of the queue of builds to push, and the node's checks on its progress.
+//!
+//! Nix's post-build-hook appends to the queue, and a worker of the command line pushes from it, one *turn* at a time.
+//! The node reads the queue, and removes garbage collector roots that are too old.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -19,7 +21,7 @@ pub mod reservations;
 pub mod roots;
 pub mod stayed;
 
-/// One line of the files.
+/// One line of a queue file, as JSON.
 #[derive(Serialize, Deserialize)]
 pub struct Record {
     /// The path to push.
@@ -49,7 +51,7 @@ pub struct QueueEntry {
     /// Reason for the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Why the last attempt has held it back, if it has.
+    /// Why the last attempt has held the path back, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold: Option<Hold>,
     /// The private and quarantined paths that it was built with, if it is held back.
@@ -57,7 +59,7 @@ pub struct QueueEntry {
     pub held_for: DirectInputs,
 }
 
-/// Paths, each with the derivation that makes it.
+/// The direct inputs of a build, each with the derivation that makes it.
 pub type DirectInputs = BTreeMap<StorePath, Option<StorePath>>;
 
 impl QueueEntry {
@@ -69,8 +71,7 @@ impl QueueEntry {
         }
     }
 
-    /// Fills in the hold of an entry that has it only in words: one of an older version, or the refusal
-    /// of a member that signs.
+    /// Derives `hold` from the text of `reason`. Entries of older versions, and refusals by a signer, have only that.
     fn complete_hold(&mut self) {
         if self.hold.is_none()
             && let Some(reason) = &self.reason
@@ -138,7 +139,7 @@ pub(crate) fn has_stopped_worker(dir: &Path) -> bool {
     dir.join(TARGET).exists() && !roots::has_worker(dir)
 }
 
-/// Whether the builds in a queue get pushed.
+/// The entries of a queue, and why they are not being pushed, if they are stuck.
 #[derive(Debug, Default)]
 pub(crate) struct QueueHealth {
     pub(crate) entries: BTreeMap<StorePath, QueueEntry>,
@@ -147,7 +148,7 @@ pub(crate) struct QueueHealth {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum QueueStall {
-    /// The cause may name private paths and caches.
+    /// Pushes fail for this cause, which may name private paths and caches.
     Failing(String),
     NoWorker,
     /// A worker does not end its turn.
@@ -155,7 +156,7 @@ pub(crate) enum QueueStall {
 }
 
 impl QueueHealth {
-    /// Reads the whole queue, which need not exist. Blocks.
+    /// Reads the entire queue, which need not exist. Blocks on the disk.
     pub(crate) fn of(dir: &Path, now: u64) -> QueueHealth {
         let mut entries = BTreeMap::new();
         for name in RECORD_FILES {
@@ -213,7 +214,7 @@ fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Opt
     }
 }
 
-/// A worker that meets this brief lock tries again.
+/// Whether a worker is in its turn. The test takes the lock briefly, and a worker that meets it tries again.
 fn is_in_turn(dir: &Path) -> bool {
     File::open(dir.join(LOCK))
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
@@ -221,16 +222,16 @@ fn is_in_turn(dir: &Path) -> bool {
 
 /// The records that hooks add.
 pub const INCOMING: &str = "incoming";
-/// The same, while a worker reads them.
+/// The incoming records, while a worker reads them.
 pub const TAKEN: &str = "taken";
 /// All other records.
 pub const PENDING: &str = "pending";
-/// Held by the worker whose turn it is.
+/// The worker whose turn it is holds a lock on this file.
 pub const LOCK: &str = "lock";
-/// Where the last worker has pushed to, and with which filter.
+/// The cache that the last worker has pushed to, and its filter.
 pub const TARGET: &str = "target";
 /// Records go from the first file to the last, and are in two of them for a moment.
 pub const RECORD_FILES: [&str; 3] = [INCOMING, TAKEN, PENDING];
-/// Enough for a worker to restart, or to try again a few times.
+/// A delay shorter than this is not reported. It is enough for a worker to restart, or to try again a few times.
 const GRACE_SECONDS: u64 = 15;
 const TURN_SECONDS_MAX: u64 = 30 * 60;

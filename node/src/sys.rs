@@ -1,4 +1,4 @@
-//! Small tools that know nothing about the node.
+//! Small building blocks that know nothing about the node: files, clocks, compression, HTTP and TLS clients, and tasks.
 
 pub(crate) mod access_key;
 pub mod clock;

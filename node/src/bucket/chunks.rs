@@ -1,4 +1,4 @@
-//! Answers requests for chunks from the bucket, as a peer would.
+//! Serves a download's chunk requests from the bucket, so that the download can treat the bucket like a peer.
 //!
 //! Frames are checked against the manifest before they are passed on, so damage causes a read of
 //! another copy rather than a ban. Nearby chunks in a pack are read with one request.
@@ -31,10 +31,10 @@ use crate::sys::task::{joined, spawn};
 /// The bucket's pseudo node id. No node has this key.
 pub(crate) const BUCKET: NodeId = NodeId::from_bytes([0xff; 32]);
 
-/// Answers downloads from a bucket.
+/// Handles the requests of the chunk exchange protocol by reading from the bucket.
 pub(crate) struct BucketChunks {
     shared: Arc<SharedBucket>,
-    /// Bytes of chunks in memory, shared with the links to peers.
+    /// The memory budget for received chunks, which is shared with the links to peers.
     memory: Arc<Semaphore>,
     /// Limits chunk requests in flight.
     reads: Semaphore,
@@ -61,7 +61,7 @@ impl BucketChunks {
         }
     }
 
-    /// Starts a request. Answers go to `listener`.
+    /// Starts a request. Its responses go to `listener`.
     pub(crate) fn send(self: &Arc<Self>, request: Request, listener: &Listener) -> Call {
         let source = Arc::clone(self);
         let caller = Caller::new(BUCKET, listener);
@@ -76,7 +76,7 @@ impl BucketChunks {
         Call::of_task(call, task.abort_handle())
     }
 
-    /// What the bucket has of a NAR. `None` also if it fails.
+    /// Describes which parts of a NAR the bucket has. Returns `None` if the manifest is missing or cannot be read.
     pub(crate) async fn copy_of(&self, object: Object) -> Option<LocalCopy> {
         let located = self.locate(object).await.ok()??;
         Some(LocalCopy {
@@ -162,7 +162,7 @@ impl BucketChunks {
         Ok(())
     }
 
-    /// Reads one run and hands on its chunks.
+    /// Reads one run of neighbouring chunks, verifies them, and sends them to the caller.
     async fn read(
         &self,
         run: Run<u32>,
@@ -196,7 +196,7 @@ impl BucketChunks {
         }
         if !missing.is_empty() {
             self.located.lock().forget(&located.object);
-            // There may be other copies.
+            // The bucket may have other copies of the missing chunks.
             self.locate(located.object).await?;
         }
         for chunk in missing {
@@ -205,7 +205,7 @@ impl BucketChunks {
         Ok(())
     }
 
-    /// Locates a NAR's chunks. `None` if the bucket lacks its manifest.
+    /// Locates a NAR's chunks. `None` if its manifest is missing from the bucket.
     async fn locate(&self, object: Object) -> Result<Option<Arc<Located>>, ReadError> {
         // Incomplete entries expire, as missing chunks may appear.
         if let Some(known) = self.located.lock().find(&object, Instant::now())

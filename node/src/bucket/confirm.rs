@@ -1,7 +1,7 @@
-//! Confirms that the bucket has whole NARs: the packs with their manifests and chunks can be read.
+//! Confirms that the bucket has complete NARs, by checking that every pack with their manifests and chunks can be read.
 //!
-//! The index may be stale, and a keeper's word is old. A confirmation takes two requests for each
-//! pack, and reads the manifests that this node lacks together where they lie together.
+//! The index and a keeper's "durable" record may both be out of date. A confirmation takes two requests for each pack.
+//! Manifests that this node does not have are read from the bucket, with one request for neighbouring ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::bucket::{ReadError, SharedBucket, at_once};
 pub(crate) type WantedNars = BTreeMap<ManifestId, Option<Manifest>>;
 
 impl SharedBucket {
-    /// The NARs among `nars` that are whole. The packs in `seen` are not asked for, and newly found
-    /// packs are added to it.
+    /// Returns those of `nars` that are complete in the bucket. The packs in `seen` are not checked again, and newly
+    /// confirmed packs are added to it.
     pub(crate) async fn confirm(
         self: &Arc<Self>,
         nars: WantedNars,
@@ -33,7 +33,7 @@ impl SharedBucket {
             self.read_marks().await?;
         }
         let mut undelivered = BTreeSet::new();
-        // Each round drops a pack from the index, and a collection may have moved its chunks.
+        // If a pack is gone, it leaves the index and the lookup is repeated: a collection may have moved its chunks.
         let needs = loop {
             let manifests = Arc::clone(&manifests);
             let needs = self
@@ -65,7 +65,7 @@ impl SharedBucket {
         Ok(whole)
     }
 
-    /// The packs among `packs` that exist. The others leave the index.
+    /// Returns those of `packs` that exist, and drops the others from the index.
     pub(crate) async fn existing(
         self: &Arc<Self>,
         packs: &BTreeSet<PackId>,
@@ -110,7 +110,7 @@ impl SharedBucket {
         Ok(delivered)
     }
 
-    /// The packs that each NAR needs. Leaves out a NAR of which the index lacks a part. Blocks.
+    /// The packs that each NAR needs. Omits a NAR whose manifest or chunks are not all indexed. Blocks on the disk.
     fn needs(
         &self,
         manifests: &BTreeMap<ManifestId, Manifest>,
@@ -141,7 +141,7 @@ impl SharedBucket {
         Ok(Some(packs))
     }
 
-    /// Reads the manifests that `nars` lacks. Leaves out those that the bucket lacks too.
+    /// Returns the manifests of `nars`, and reads the missing ones from the bucket. Omits those that it cannot find.
     async fn with_manifests(
         self: &Arc<Self>,
         nars: WantedNars,

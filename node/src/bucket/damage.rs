@@ -1,4 +1,6 @@
-//! Tracks suspect packs, verifies them, and marks the damaged ones in the bucket.
+//! Tracks in memory which packs in the bucket are damaged or suspected to be. `verify.rs` checks the suspects.
+//!
+//! A keeper publishes confirmed damage as a *mark*: an empty object in the bucket that is named after the pack.
 
 use crate::sys::recent::recent;
 
@@ -19,7 +21,7 @@ pub(crate) struct Damage {
     pub(super) marked: BTreeSet<PackId>,
     /// Packs awaiting verification by a keeper, with their failure counts.
     pub(crate) suspects: BTreeMap<PackId, u32>,
-    /// Packs with copies that are being avoided, and since when.
+    /// Packs in which a bad copy of a chunk or manifest is being avoided, and since when.
     pub(super) doubted: BTreeMap<PackId, Instant>,
     /// Recently verified packs.
     pub(super) examined: Recent<PackId, ()>,
@@ -66,7 +68,6 @@ impl Damage {
         *failures
     }
 
-    /// Records that a pack was verified.
     pub(super) fn examined(&mut self, pack: PackId) {
         self.suspects.remove(&pack);
         self.examined.keep(pack, (), 1, Instant::now());
@@ -90,7 +91,7 @@ impl Damage {
         self.marked = marked;
     }
 
-    /// Removes and returns the packs whose doubt expired without confirmed damage.
+    /// Removes and returns the packs that have been avoided for [`AVOIDED_FOR`] without confirmed damage.
     pub(crate) fn expired_suspicions(&mut self) -> Vec<PackId> {
         let is_over = |(pack, since): &(&PackId, &Instant)| {
             !self.packs.contains(pack) && since.elapsed() >= AVOIDED_FOR
@@ -106,7 +107,6 @@ impl Damage {
     }
 }
 
-/// Key prefix of damage marks: one empty object per pack.
 pub(super) const DAMAGED: &str = "damaged/";
 /// Maximum suspects awaiting verification.
 const SUSPECTS_MAX: usize = 4096;

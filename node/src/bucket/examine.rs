@@ -1,4 +1,5 @@
-//! Checks suspect packs, and marks the damaged ones in the bucket.
+//! Verifies packs in the bucket that are suspected of damage, and publishes confirmed damage to the other members as
+//! *marks*: empty objects in the bucket that are named after the pack.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +25,6 @@ pub(crate) enum Examined {
     All,
     /// Some suspects failed and need another read.
     Again,
-    /// The bucket does not answer.
     Unanswered,
 }
 
@@ -51,8 +51,8 @@ impl SharedBucket {
         is_new
     }
 
-    /// Queues packs reported by a member, except recently verified or unindexed ones. Returns
-    /// `false` if not all fit. Blocks on the disk.
+    /// Queues packs that a member has reported, except recently verified or unindexed ones. Returns `false` if the
+    /// queue has no space for all of them. Blocks on the disk.
     pub(crate) fn receive_suspects(&self, mut packs: Vec<PackId>) -> bool {
         let known = self.index.packs();
         let now = Instant::now();
@@ -141,8 +141,8 @@ impl SharedBucket {
         back.is_ok_and(|back| back == given)
     }
 
-    /// Reads a whole pack and returns its damaged copies; an empty list if it is damaged as a whole.
-    /// `None` if it is intact or deleted.
+    /// Reads a pack and returns the key and location of each damaged chunk or manifest in it. The list is empty if the
+    /// entire pack is unusable. Returns `None` if the pack is intact or deleted.
     async fn examine(
         &self,
         pack: PackId,
@@ -248,7 +248,7 @@ mod tests {
         (dir, remote, shared, packs)
     }
 
-    /// A server that cannot read an object any more answers with an error, each time.
+    /// A server that cannot read an object any more responds with an error, each time.
     #[tokio::test]
     async fn a_repeatedly_unreadable_pack_counts_as_damaged() {
         let (_dir, remote, shared, [first, _]) = suspicious().await;

@@ -1,4 +1,5 @@
-//! Finds entries in a keeper's journal without listing all of it, since journals only grow.
+//! Finds entries in a keeper's journal, the numbered objects in the bucket that record what that member has written.
+//! A journal only grows, so these searches avoid listing all of it.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::journal::{before_entry, journal_prefix, read_entry_key};
@@ -57,7 +58,7 @@ pub(crate) async fn last_entry(
     Ok(JournalEnd { last, lacks_hint })
 }
 
-/// Lists the entries after a key, until there are `enough` or the journal ends. Skips other objects.
+/// Lists the entries after a key, until there are at least `count_min` or the journal ends. Skips other objects.
 pub(super) async fn entries_after(
     remote: &dyn Bucket,
     keeper: &NodeId,
@@ -88,7 +89,7 @@ pub(crate) fn number_of(key: &str) -> u64 {
     read_entry_key(key).map_or(0, |(_, number)| number)
 }
 
-/// The length of a page of S3.
+/// The search first skips one page of an S3 listing.
 const FIRST_STEP: u64 = 1000;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Notices that the bucket has lost objects, or is another one.
+//! Detects that the bucket has lost objects, or that the configuration now names a different bucket.
 //!
-//! A collection never deletes a journal's entries, so one that is gone shows a loss. A pack that is
-//! gone shows one only if a live path needs it. From then on a path counts as durable only if the index
-//! has it, until no path is missing.
+//! Garbage collection never deletes journal entries, so a missing entry is a *sign* of a loss. A missing pack is a sign
+//! only if a live path needs it. After a sign, a path counts as durable only if the bucket index has it. That lasts
+//! until no path is missing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::sys::file::{Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
-/// The methods that change it block on the disk.
+/// Tracks the signs of data loss in the bucket, and remembers a loss across restarts. Writes block on the disk.
 pub(crate) struct Losses {
     dir: PathBuf,
     /// The server and the name of the configured bucket.
@@ -24,9 +24,9 @@ pub(crate) struct Losses {
 struct LossState {
     /// Where this node has last seen the cluster's objects.
     known_address: Option<String>,
-    /// Signs of a loss since the start.
+    /// The number of signs of a loss since startup.
     signs: u64,
-    /// Their number when the last complete listing began.
+    /// The value of `sign_count` when the last complete listing began.
     listed_after: u64,
     /// Complete listings of the packs since the start.
     listings: u64,
@@ -36,7 +36,7 @@ struct LossState {
     /// The last listing has found no pack. In a new cluster that is no loss.
     is_empty: bool,
     missing_paths: u64,
-    /// The first few of them.
+    /// The names of the first few missing paths.
     named: Vec<String>,
 }
 
@@ -60,7 +60,7 @@ impl Losses {
         }
     }
 
-    /// Whether a keeper's word that a path is durable has to be checked in the index.
+    /// Whether a keeper's record that a path is durable has to be checked against the index.
     pub(crate) fn is_suspected(&self) -> bool {
         let state = self.state.lock();
         state.is_open || state.is_empty
@@ -101,7 +101,7 @@ impl Losses {
         self.state.lock().named.clone()
     }
 
-    /// `None` if this node has never seen the cluster's objects in any bucket.
+    /// Whether the cluster's objects were last seen in the configured bucket. `None` if this node has never seen any.
     pub(crate) fn is_same_bucket(&self) -> Option<bool> {
         let state = self.state.lock();
         state
@@ -110,7 +110,7 @@ impl Losses {
             .map(|known| *known == self.address)
     }
 
-    /// The configured bucket has objects of the cluster.
+    /// Records that the configured bucket has objects of the cluster.
     pub(crate) fn note_objects_found(&self) {
         if self.is_same_bucket() != Some(true) {
             self.state.lock().known_address = Some(self.address.clone());
@@ -126,7 +126,7 @@ impl Losses {
         self.save(MARK, "");
     }
 
-    /// A listing that began after `signs` has ended.
+    /// Records a completed listing of the packs. `sign_count` is the number of signs when it began.
     pub(super) fn note_listed(&self, signs: u64, is_empty: bool) {
         let mut state = self.state.lock();
         state.listed_after = state.listed_after.max(signs);
@@ -138,7 +138,7 @@ impl Losses {
         self.state.lock().is_empty = false;
     }
 
-    /// A count of the missing paths that began after `signs` has ended.
+    /// Records a count of the missing paths that began at `sign_count` signs. An outdated count is ignored.
     pub(crate) fn note_count(&self, signs: u64, missing_paths: u64, named: Vec<String>) {
         let mut state = self.state.lock();
         if state.signs != signs || state.listed_after != signs {
@@ -152,7 +152,7 @@ impl Losses {
             tracing::warn!(missing_paths, "the bucket lacks paths that were durable");
             self.save(MARK, "");
         } else if missing_paths == 0 && was_open {
-            // If it stays, the next start counts again.
+            // If the file cannot be removed, the next start just counts the paths again.
             let _ = fs::remove_file(self.dir.join(MARK));
         }
     }
@@ -165,7 +165,7 @@ impl Losses {
 }
 
 const ADDRESS: &str = "address";
-/// Exists while paths may be missing, so that a start without the bucket knows it.
+/// This file exists while paths may be missing, so that a node knows of the loss even if it starts in an outage.
 const MARK: &str = "lacks-objects";
 
 #[cfg(test)]

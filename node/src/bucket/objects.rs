@@ -164,5 +164,5 @@ async fn begin(bucket: Arc<S3Bucket>, key: String) -> Result<(u64, Bytes), Bucke
     }
 }
 
-/// Bytes in memory for each object that is open.
+/// The bytes that one request reads, and so the memory that an open object takes.
 const PART_LEN: u64 = 4 << 20;

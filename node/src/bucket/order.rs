@@ -1,4 +1,4 @@
-//! Tests whether a server lists keys in order. Otherwise a rebuild could not find what it holds.
+//! Tests whether an S3 server lists keys in order. If it does not, a cluster cannot be rebuilt from the bucket.
 
 use attic_store::bucket::{Bucket, BucketError, Operation};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ pub(crate) async fn check(bucket: &dyn Bucket) -> Result<(), BucketError> {
         keys(&*client, &folder).await
     };
     let listed = listed.await;
-    // An object that stays takes one byte.
+    // A failed deletion leaves only one byte behind.
     join_all(written.iter().map(|key| client.delete(key))).await;
     written.sort();
     if listed? != written {
@@ -38,7 +38,7 @@ pub(crate) async fn check(bucket: &dyn Bucket) -> Result<(), BucketError> {
     Ok(())
 }
 
-/// Written in this order, so that a listing by age is wrong in either direction.
+/// The objects are written in this order, so that a listing by age is wrong in either direction.
 const NAMES: [&str; 4] = ["c", "a", "d", "b"];
-/// The listing takes two pages.
+/// This is small enough that the listing takes two pages.
 const PAGE_LEN: u16 = 3;

@@ -7,11 +7,10 @@ use parking_lot::Mutex;
 
 use crate::sys::log::chain;
 
-/// The current outage, if any.
+/// Tracks the current outage, if any, to decide which failures are logged as warnings.
 #[derive(Default)]
 pub(crate) struct Outage(Mutex<Option<Started>>);
 
-/// The kind of request that was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,
@@ -20,7 +19,6 @@ pub(crate) enum Access {
 
 struct Started {
     at: Instant,
-    /// When the last line was logged.
     logged: Instant,
     failures: u64,
     /// If writes failed, a successful read does not end the outage.

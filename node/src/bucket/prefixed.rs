@@ -1,4 +1,4 @@
-//! The part of a bucket whose keys begin with a prefix, as a bucket.
+//! Wraps a bucket so that all keys get a prefix. Each cluster uses this to keep to its own part of a bucket.
 
 use std::ops::Range;
 use std::sync::Arc;

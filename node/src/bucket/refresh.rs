@@ -1,4 +1,7 @@
 //! Builds and refreshes the index of the bucket's packs. Progress is kept after an error.
+//!
+//! Each keeper (a member that writes the bucket) appends to a journal in it, whose entries name new packs and carry
+//! segments of the members' logs. A refresh reads the new entries, or lists all packs if that is cheaper.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +24,7 @@ use crate::sys::log::chain;
 /// The log segments in consecutive entries of a journal.
 pub(crate) struct Stretch {
     pub(crate) keeper: NodeId,
-    /// The entry before them; `None` at the journal's start.
+    /// The key of the entry before this span; `None` at the start of the journal.
     pub(crate) after: Option<String>,
     pub(crate) last: String,
     pub(crate) segments: Vec<Vec<u8>>,
@@ -33,7 +36,6 @@ impl SharedBucket {
         self.read.lock().get(keeper).cloned()
     }
 
-    /// Records the completion of a refresh started at `begun`.
     fn mark_refreshed(&self, begun: Instant) {
         self.refreshed
             .send_modify(|looked| *looked = (*looked).max(Some(begun)));
@@ -81,7 +83,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Refreshes the index from a full listing, in place of all that `keepers` have journaled so far.
+    /// Refreshes the index from a full listing, and skips the entries that `keepers` have journaled so far.
     ///
     /// A pack is written before the entry that names it, so a later listing has it.
     pub(crate) async fn skip_journals(
@@ -148,7 +150,7 @@ impl SharedBucket {
         mut on_read: impl FnMut(Stretch),
     ) -> Result<(), ReadError> {
         if self.read.lock().is_empty() && (keepers.is_empty() || self.own_entry.lock().is_some()) {
-            // No other request would show an outage, or a loss.
+            // Without this probe, no request would be sent that could detect an outage or a loss.
             self.probe().await?;
         }
         // The last entries of a former keeper may be unread.
@@ -188,7 +190,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Reads some of the entries after `after` that a listing has taken the place of. `None` if there are none.
+    /// Reads the next batch of the entries after `after` that a full listing has skipped. `None` if there are none.
     pub(crate) async fn read_skipped(
         self: &Arc<Self>,
         keeper: NodeId,
@@ -244,7 +246,7 @@ impl SharedBucket {
         Ok((stretch, packs))
     }
 
-    /// Indexes the packs that exist, unless they are `known`.
+    /// Indexes those packs of `unknown` that exist and are not in `known`, and adds all of them to `known`.
     async fn index_named(
         self: &Arc<Self>,
         mut unknown: BTreeSet<PackId>,
@@ -297,7 +299,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Reads pack trailers and returns the failures.
+    /// Indexes packs from their trailers, and returns the packs that cannot be read.
     async fn read_ends(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Vec<Unread> {
         let mut ends = at_once(self, packs, |shared, (pack, len)| async move {
             shared.contents(pack, len).await
@@ -314,7 +316,7 @@ impl SharedBucket {
         unread
     }
 
-    /// The contents of a pack of `len` bytes.
+    /// Reads the table of contents from the end of a pack of `len` bytes.
     async fn contents(&self, pack: PackId, len: u64) -> Result<PackContents, BucketError> {
         let key = pack.object_key();
         let mut from = len.saturating_sub(PACK_END_LEN);
@@ -347,20 +349,19 @@ fn batches(entries: &[Object]) -> impl Iterator<Item = &[Object]> {
     })
 }
 
-/// A pack whose trailer could not be read.
 struct Unread {
     pack: PackId,
     len: u64,
     error: BucketError,
 }
 
-/// The last key of each journal at the last listing. It shortens the next search, and shows a loss.
+/// This file has each journal's last key at the last listing. It shortens the next search, and reveals a loss.
 const JOURNAL_ENDS: &str = "journal-ends";
-/// Fewer new entries are read, however small the bucket is.
+/// With fewer new entries than this, they are always read and not skipped, however small the bucket is.
 const SKIPPED_ENTRIES_MIN: usize = 32;
-/// New packs are indexed between two such readings.
+/// Skipped entries are read in batches of this size, so that new packs can be indexed in between.
 const SKIPPED_AT_ONCE: usize = 256;
-/// Listing so many packs takes about as long as one more entry: pages come one after the other.
+/// Listing this many packs takes about as long as reading one more entry, because pages are listed sequentially.
 const LISTED_PACKS_PER_ENTRY: usize = 128;
 /// Limits how many long entries are in memory together.
 const ENTRY_BYTES_AT_ONCE: u64 = 8 << 20;

@@ -27,6 +27,7 @@ impl SharedBucket {
     }
 }
 
+/// A byte range of one pack that a single request reads, and the items in it.
 #[derive(Clone)]
 pub(super) struct Run<T> {
     pub(super) pack: PackId,
@@ -35,14 +36,14 @@ pub(super) struct Run<T> {
 }
 
 impl<T> Run<T> {
-    /// The bytes of one item, from those of the whole range.
+    /// Returns the bytes of one item, given the bytes of the run's entire range.
     pub(super) fn cut(&self, bytes: &Bytes, place: &BucketPlace) -> Bytes {
         let start = (u64::from(place.offset) - self.range.start) as usize;
         bytes.slice(start..start + place.len as usize)
     }
 }
 
-/// The runs are ordered by their first item.
+/// Groups neighbouring items into runs, which are ordered by their first item.
 pub(super) fn runs<T>(items: Vec<(T, BucketPlace)>) -> Vec<Run<T>> {
     let mut runs: Vec<Run<T>> = Vec::new();
     for (item, place) in items {
@@ -70,9 +71,8 @@ pub(super) fn runs<T>(items: Vec<(T, BucketPlace)>) -> Vec<Run<T>> {
 
 /// Largest gap between items, in bytes, that one request spans.
 const GAP_MAX: u64 = 128 << 10;
-/// Bytes of one request.
 const RUN_LEN_MAX: u64 = 4 << 20;
-/// Runs that an item may continue: chunks of a few packs may alternate.
+/// An item may extend any of this many latest runs, because a NAR's chunks may alternate between a few packs.
 const RUNS_LOOKED_AT: usize = 4;
 
 #[cfg(test)]

@@ -18,12 +18,12 @@ pub enum S3Error {
     /// The configuration is invalid.
     #[error("[s3] in the configuration")]
     Options(#[from] S3OptionsError),
-    /// A variable of AWS's tools is malformed, which only a restart can change.
+    /// An `AWS_…` environment variable is malformed. Only a restart can change that.
     #[error("access key of the bucket")]
     Credentials(#[from] io::Error),
 }
 
-/// Opens the bucket without sending a request. Blocks on the disk.
+/// Returns the bucket and its display name, without sending a request. Blocks on the disk.
 pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), S3Error> {
     let credentials = credentials(config).await?;
     let bucket = S3Bucket::new(options(config, credentials))?;
@@ -31,7 +31,7 @@ pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String),
     Ok((Arc::new(bucket), name))
 }
 
-/// The bucket is down for as long as a key file or a profile cannot be read.
+/// Sets up the credentials. An unreadable key file or profile is no error: the bucket is down until it can be read.
 async fn credentials(config: &S3Config) -> io::Result<Credentials> {
     let credentials = match config.key_files.clone() {
         // The bucket's errors show only the root cause, so that has to name the file.

@@ -1,4 +1,4 @@
-//! Errors of a configuration, and the origins of values that they name.
+//! The error type of the configuration, and the origin of a setting (file and line, variable or flag) that it names.
 
 use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::path::PathBuf;
@@ -15,12 +15,11 @@ pub struct ConfigError {
     pub(super) message: String,
 }
 
-/// The source of a value.
 #[derive(Clone, Debug, Default)]
 pub(super) enum Origin {
     #[default]
     Default,
-    /// Counted from 1.
+    /// A file and a line in it, counted from 1.
     Line(PathBuf, usize),
     Variable(String),
     Flag(&'static str),

@@ -1,4 +1,4 @@
-//! Every configuration key, once: its description, type, default and check.
+//! Declares every configuration key once, with its description, type, default and check.
 //!
 //! The file format, the environment variables, `config show` and the typed sections all follow from
 //! this table.
@@ -407,7 +407,7 @@ pub(crate) struct TlsConfig {
 /// Sections that repeat, as `[[name]]`. Variables and flags cannot set their keys.
 pub(super) const LISTS: [&str; 3] = ["upstream", "cache", "oidc"];
 
-/// The keys outside of [`LISTS`].
+/// The keys outside of [`REPEATED_SECTIONS`].
 pub(super) fn single_keys() -> impl Iterator<Item = &'static Key> {
     KEYS.iter().filter(|key| !LISTS.contains(&key.section))
 }

@@ -1,4 +1,4 @@
-//! Reads settings from their sources without checking values.
+//! Reads settings from the TOML file, the environment and the flags. It checks the names of keys, but not their values.
 
 use std::fs;
 use std::ops::Range;
@@ -117,7 +117,7 @@ impl Layers {
     /// `ATTIC_NODE_SIZE_CAP` does. Others are ignored.
     fn read_variable(&mut self, name: &str, value: &str) {
         let end = match name.strip_prefix(ENV_PREFIX) {
-            // The endpoint belongs to the CLI, although it is also the end of a key.
+            // `ATTIC_NODE_ENDPOINT` is the CLI's variable, although `ENDPOINT` is also the end of a key.
             None | Some("ENDPOINT") => return,
             Some(words) => format!("_{words}"),
         };
@@ -165,7 +165,7 @@ fn scalar(value: &DeValue<'_>) -> Option<String> {
     }
 }
 
-/// List items are separated by commas or white space.
+/// Converts the text of a variable or flag. List items are separated by commas or white space.
 fn from_text(key: &Key, text: &str) -> Setting {
     let items = text.split(',').flat_map(str::split_whitespace);
     match key.default {

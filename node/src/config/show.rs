@@ -1,4 +1,4 @@
-//! Settings as the text of a configuration file, documented.
+//! Formats the settings as a commented configuration file, for `attic-node config show`.
 
 use crate::config::keys::{KEYS, LISTS, single_keys};
 use crate::config::table::{Key, Preset, Setting, Table, toml_list, toml_value};

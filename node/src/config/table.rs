@@ -1,4 +1,4 @@
-//! Unchecked settings with their origins, and the checks that turn them into values.
+//! Stores settings as unparsed text with their origins, and parses them into the typed values of `keys.rs`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,13 +17,12 @@ pub(super) struct Key {
     pub(super) doc: &'static str,
 }
 
-/// The default of a key.
 #[derive(Clone, Copy)]
 pub(super) enum Preset {
     Text(&'static str),
     EmptyList,
     ListOf(&'static str),
-    /// No value; holds an example.
+    /// The key has no default. The text is an example for the documentation.
     Unset(&'static str),
 }
 
@@ -96,7 +95,7 @@ impl Table {
         }
     }
 
-    /// The same, with the values of the keys that begin with `prefix` [unquoted](unquote).
+    /// Returns a copy in which the values of the keys that begin with `prefix` are [unquoted](unquote).
     pub(super) fn with_unquoted(&self, prefix: &str) -> Table {
         let mut table = self.clone();
         for (name, (setting, _)) in &mut table.set {
@@ -114,7 +113,7 @@ impl Table {
         origin.unwrap_or(&self.origin).refuse(name, value, wanted)
     }
 
-    /// Checks two files of which neither is of use without the other.
+    /// Checks that two keys that name files are either both set or both unset.
     pub(super) fn check_pair(&self, first: &str, second: &str) -> Result<(), ConfigError> {
         let (lacking, other) = match [first, second].map(|name| self.set.contains_key(name)) {
             [true, false] => (second, first),
@@ -130,11 +129,11 @@ impl Table {
     }
 }
 
-/// One key of a table.
+/// One key of a table. Its methods parse the value, and are the checks that `keys.rs` names.
 pub(super) struct ConfigEntry<'a> {
     table: &'a Table,
     name: String,
-    /// As set, or the default.
+    /// The value that was set, or else the default.
     text: Option<String>,
 }
 

@@ -34,7 +34,7 @@ fn message(file: &str, env: Env) -> String {
 fn defaults_are_valid_and_their_text_is_a_configuration() {
     let defaults = load("", &[]).unwrap();
     let mut written = load(&defaults_text(), &[]).unwrap();
-    // A port in the file is the owner's choice, even if it is the default one.
+    // A port in the file is the operator's choice, even if it is the default one.
     assert!(written.cluster.is_listen_set);
     written.cluster.is_listen_set = false;
     assert_eq!(defaults, written);

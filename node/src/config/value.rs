@@ -1,4 +1,4 @@
-//! Text forms of configuration values: durations, sizes, counts. Pure.
+//! Parses the text of configuration values: durations, sizes, paths, addresses, URLs and so on.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use attic_store::{CacheName, PublicKey};
 use hyper::Uri;
 use url::{Host, Url};
 
-/// A value, or a phrase that describes the accepted ones.
+/// The parsed value, or a phrase for the error message that describes which values are accepted.
 pub(super) type Parsed<T> = Result<T, String>;
 
 fn require<T>(value: T, is_valid: bool, wanted: &str) -> Parsed<T> {
@@ -81,20 +81,20 @@ pub(crate) fn timeout(text: &str) -> Parsed<Duration> {
     require(timeout, !timeout.is_zero(), "more than zero")
 }
 
-/// A time for which Nix is kept waiting. It stops using a cache that takes longer than 30 s.
+/// Reads a time for which Nix is kept waiting. Nix stops using a cache that takes longer than 30 s.
 pub(crate) fn deadline(text: &str) -> Parsed<Duration> {
     let time = duration(text)?;
     let fits = !time.is_zero() && time <= Duration::from_secs(30);
     require(time, fits, "more than zero, at most 30s: Nix waits for it")
 }
 
-/// Nothing fits under a smaller cap.
+/// Reads a size cap of at least 1 MiB. Nothing would fit under a smaller one.
 pub fn size_cap(text: &str) -> Parsed<u64> {
     let wanted = "1 MiB or more; leave it out for no limit";
     size(text).and_then(|cap| require(cap, cap >= 1 << 20, wanted))
 }
 
-/// At lower rates, peers time out on a single chunk.
+/// Reads a rate of at least 64 KiB a second. At lower rates, peers time out on a single chunk.
 pub(crate) fn upload_rate(text: &str) -> Parsed<u64> {
     size(text).and_then(|rate| require(rate, rate >= 65536, "65536 bytes a second or more"))
 }
@@ -293,7 +293,7 @@ pub(crate) fn server_url(text: &str) -> Parsed<String> {
     require(text.trim_end_matches('/').to_owned(), fits, wanted)
 }
 
-/// The SDK takes the text as it is, so it must need no escaping.
+/// Reads the URL of an S3 server. The SDK uses the text as it is, so it must need no escaping.
 pub(crate) fn s3_endpoint(text: &str) -> Parsed<String> {
     let url = server_url(text)?;
     let fits = url.parse::<Uri>().is_ok();
@@ -378,7 +378,7 @@ pub(crate) fn upstream_url(text: &str) -> Parsed<Url> {
     Ok(url)
 }
 
-/// Refuses the parameters of an `s3://` URL that would change what Nix reads, but are not followed.
+/// Refuses the parameters of an `s3://` URL that would change what Nix reads, but that a node does not implement.
 ///
 /// **Source**: "S3 Binary Cache Store" in Nix's manual.
 fn check_bucket_parameters(url: &Url) -> Parsed<()> {
@@ -400,7 +400,7 @@ fn check_bucket_parameters(url: &Url) -> Parsed<()> {
     Ok(())
 }
 
-/// They concern writing, or Nix's own caching and scheduling.
+/// These parameters concern only writing, or Nix's own caching and scheduling.
 const HARMLESS_PARAMETERS: [&str; 19] = [
     "buffer-size",
     "compression",
@@ -441,7 +441,7 @@ pub(crate) fn bucket_location(url: &Url) -> Parsed<(Url, String)> {
         return Err("a URL without profile: set AWS_PROFILE, or access-key-id-file".to_owned());
     }
     let region = parameter("region").unwrap_or_else(|| "us-east-1".to_owned());
-    // It stands in a header of each request.
+    // The region is sent in a header of each request.
     if region.is_empty() || !region.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err("a URL with a region such as eu-central-1".to_owned());
     }
@@ -493,7 +493,6 @@ fn split_digits(text: &str) -> (&str, &str) {
 
 /// Decimal places allowed in a size.
 const FRACTION_DIGITS_MAX: usize = 18;
-/// In milliseconds.
 const DAY: u64 = 86_400_000;
 /// Linux's `TCP_CA_NAME_MAX`, without the NUL.
 const ALGORITHM_LEN_MAX: usize = 15;

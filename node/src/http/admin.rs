@@ -1,7 +1,7 @@
-//! The admin API: caches, paths, pins, collection, verification. See [`crate::api`].
+//! The admin API: caches, paths, pins, garbage collection, verification. See [`crate::api`] for its types.
 //!
-//! Except for pushes, every route needs the admin token or a token with a [right](may_ask) on the
-//! cache concerned. This is checked before routing.
+//! Except for pushes, every route needs the admin token or a token with a [right](has_cache_right) on the cache
+//! concerned. This is checked before routing.
 
 use std::sync::Arc;
 
@@ -96,7 +96,7 @@ async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-/// The handlers leave out what is private.
+/// Whether a local user without a token may send this request. The handlers omit what is private.
 fn is_open_to_guests(server: &Server, method: &Method, path: &str) -> bool {
     if method != Method::GET {
         return matches!(path, "/nix-store/private" | "/queue/reservations");
@@ -112,6 +112,7 @@ fn is_open_to_guests(server: &Server, method: &Method, path: &str) -> bool {
     }
 }
 
+/// Whether this is a route below `/caches/{name}/` that `attic-node doctor` uses to explain one path.
 fn is_for_doctor(route: &str) -> bool {
     matches!(
         route.split_once('/'),
@@ -130,9 +131,9 @@ fn check_caller(
     let has_token =
         || matches!(caller, Caller::Token(token) if services.revocation_reason(token).is_none());
     let is_allowed = match path {
-        // These show each caller only what it may see.
+        // These routes show each caller only what it may see.
         "/about" | "/pushes" => Some(true),
-        // The handlers go by the token's rights.
+        // The handlers of these routes check the token's rights themselves.
         "/caches" | "/tokens/pull-only" => Some(has_token()),
         _ => may_ask(server, caller, method, path),
     };
@@ -162,7 +163,7 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> Opt
     })
 }
 
-/// Refuses settings that a token holder may not change. Quota and sharing are admin-only.
+/// Refuses settings that the caller's token may not change. Only the admin may change quota and sharing.
 fn check_settings(rights: &Rights, caller: &Caller, patch: &CachePatch) -> Result<(), Failure> {
     if *caller == Caller::Admin {
         return Ok(());

@@ -1,4 +1,4 @@
-//! The API used by attic's client: `/_api/v1/…`.
+//! The API that the client of attic, another Nix cache server, uses: `/_api/v1/…`.
 //!
 //! The differences from attic are server-side: an uploaded NAR is stored like any other, signatures
 //! by known keys are verified, and an inaccessible cache looks like a nonexistent one. A caller
@@ -51,7 +51,7 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
         .fallback(async || Failure::new(ErrorKind::NotFound, "no such route"))
 }
 
-/// A failure using attic's error names.
+/// A failure that is sent with attic's error names.
 struct Refusal(Failure);
 
 impl<E: Into<Failure>> From<E> for Refusal {
@@ -97,7 +97,7 @@ fn denial(rights: &Rights) -> Failure {
     }
 }
 
-/// The authenticated caller. Others are refused before their body is read.
+/// Returns the authenticated caller. Others are refused before their body is read.
 fn known(server: &Server, headers: &HeaderMap) -> Result<Caller, Failure> {
     match caller(server, headers) {
         caller @ (Caller::Admin | Caller::Token(_)) => Ok(caller),
@@ -105,7 +105,7 @@ fn known(server: &Server, headers: &HeaderMap) -> Result<Caller, Failure> {
     }
 }
 
-/// Which of these paths a cache lacks.
+/// Queries which of these paths are missing from a cache.
 #[derive(Deserialize)]
 struct MissingPathsRequest {
     cache: String,
@@ -135,7 +135,7 @@ async fn missing_paths(server: Shared, request: Request) -> Result<Json<Value>, 
                 missing.push(hash);
             }
         }
-        // The client treats these as pushed.
+        // The client treats the present paths as pushed, so they are announced again.
         let push = server.services.own_push(&caller);
         server.local.publisher.reannounce(&cache, &present, &push)?;
         for hash in present {
@@ -179,7 +179,7 @@ async fn upload_path(server: Shared, request: Request) -> Result<Json<UploadRepl
     let nar_size_max = server.local.config.store.nar_size_max;
     let mut body = server.body(&head, body, nar_size_max.saturating_add(preamble_len))?;
     let nar_len = announced_len(&head.headers).map(|len| len.saturating_sub(preamble_len));
-    // Before taking a permit, so slow or unauthorized clients do not block others.
+    // The preamble is read before a permit is taken, so slow or unauthorized clients do not block others.
     let (preamble, begun) = body.read_front(preamble_len as usize).await?;
     let path = in_header.map_or_else(|| parse_path(&preamble), Ok)?;
     check(&server, &caller, &path.cache, |rights| rights.push)?;
@@ -217,7 +217,7 @@ async fn upload_path(server: Shared, request: Request) -> Result<Json<UploadRepl
     }))
 }
 
-/// The upload's metadata if a header has it, or else its length as a preamble of the body.
+/// Returns the upload's metadata if a header has it, or else the length of the body's preamble that has it.
 fn announced(headers: &HeaderMap) -> Result<(Option<UploadedPath>, u64), Failure> {
     if let Some(len) = headers.get(PREAMBLE_LEN_HEADER) {
         return match len.to_str().map(str::parse) {
@@ -399,8 +399,8 @@ fn base_url(server: &Server, headers: &HeaderMap) -> String {
     format!("{scheme}://{}/", text(HOST.as_str()).unwrap_or("localhost"))
 }
 
-/// Settings from attic's client. Creation sends all but the retention period; an update sends those
-/// the user gave, and always the period.
+/// The settings that attic's client sends. To create a cache, it sends all but the retention period. To update one, it
+/// sends those that the user gave, and always the period.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Settings {

@@ -1,8 +1,7 @@
-//! Serves NARs in a compression that a client expects but the store does not hold.
+//! Serves NARs under the URLs of an attic server that this node has replaced, in the compression that attic used.
 //!
-//! Nix caches a narinfo for 30 days, including the NAR's URL and compression. These may come from a
-//! `nix copy` upload, or from an attic server previously at this address. The NAR is recompressed
-//! per request, so its length is unknown and downloads cannot resume.
+//! Nix caches a narinfo for 30 days, including the NAR's URL and compression, so it still requests those URLs. A NAR in
+//! xz or brotli is recompressed for each request, so its length is unknown and the download cannot resume.
 
 use std::sync::Arc;
 
@@ -121,5 +120,5 @@ pub(super) async fn note_attic_nars(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// For a hundred thousand paths.
+/// This request size is enough for a hundred thousand paths.
 const NARS_LEN_MAX: u64 = 8 << 20;

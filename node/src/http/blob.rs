@@ -1,7 +1,6 @@
-//! Validation of small uploaded objects. Pure.
+//! Validates the small objects that Nix uploads besides NARs: logs, realisations, build traces and debug links.
 //!
-//! They are stored verbatim, and clients rely on them to locate debug information and derivation
-//! outputs.
+//! They are stored verbatim, and clients rely on them to locate debug information and derivation outputs.
 
 use attic_store::StorePath;
 use serde::Deserialize;

@@ -1,4 +1,4 @@
-//! Response bodies.
+//! The body type of all HTTP responses: bytes in memory, a streamed NAR, or the body from an axum route.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -20,7 +20,6 @@ use crate::resolve::delivery::NarReader;
 use crate::service::savings::Fetch;
 use crate::sys::log::chain;
 
-/// Any body the node sends.
 pub(crate) struct Body {
     content: Content,
     /// Marks the connection as busy until the body is dropped.
@@ -129,7 +128,7 @@ pub(crate) enum NarBody {
 }
 
 impl NarBody {
-    /// The next block and its source, with `left` bytes to go.
+    /// Returns the next block and its origin. `remaining` is the number of bytes that are still to be sent.
     async fn next(&mut self, left: u64) -> Result<Option<(Origin, Bytes)>, NarBodyError> {
         match self {
             NarBody::Store(reader) => {

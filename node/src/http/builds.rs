@@ -1,4 +1,5 @@
-//! The routes of [`crate::api::builds`]. Outside a cluster, the advice is always to build.
+//! The admin routes by which Nix's build hook avoids building what another member is already building.
+//! [`crate::api::builds`] has their types. Outside a cluster, the advice is always to build.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection.
+//! Identifies the client of a connection: its address, whether it is Nix, and whether it runs on this machine.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::resolve::OwnPaths;
 /// The client of one connection. Its requests carry it as an extension.
 pub(super) struct Client {
     ip: Option<IpAddr>,
-    /// The sessions that this connection keeps alive.
+    /// The fetch-ahead sessions that this connection keeps alive.
     sessions: Mutex<Vec<Arc<Session>>>,
 }
 
@@ -47,7 +47,7 @@ impl Client {
     }
 }
 
-/// A request of Nix or Lix.
+/// A request whose `User-Agent` is Nix or Lix.
 pub(super) struct NixRequest<'a> {
     client: &'a Client,
     user_agent: &'a str,
@@ -74,7 +74,7 @@ impl<'a> NixRequest<'a> {
         self.client.ip
     }
 
-    /// The client's session, which begins with its first request.
+    /// The client's fetch-ahead session for this cache, which begins with its first request.
     pub(super) fn session(&self, all: &FetchAhead, cache: &Cache) -> Option<Arc<Session>> {
         self.hold(all.find_or_begin(self.key(cache))?)
     }
@@ -100,8 +100,10 @@ impl<'a> NixRequest<'a> {
     }
 }
 
-/// The machine's own Nix has its store already, and wants another copy for a repair. Docker Desktop
-/// and QEMU also connect from the loopback address, but their guests ask for another host.
+/// Decides whether this client may be served paths from this machine's own Nix store.
+///
+/// The local Nix already has that store, and requests such a path only to repair it, so it needs another copy. Guests
+/// of Docker Desktop and QEMU also connect from the loopback address, but they send another `Host`.
 pub(super) fn own_paths(head: &Parts) -> OwnPaths {
     let host = head.headers.get(HOST);
     if is_from_loopback(head) && host.is_none_or(|host| is_loopback(host.as_bytes())) {
@@ -111,7 +113,7 @@ pub(super) fn own_paths(head: &Parts) -> OwnPaths {
     }
 }
 
-/// A proxy shows by its headers, or as nginx by HTTP/1.0.
+/// Whether the client is local and not a proxy. A proxy is recognised by its headers, or by HTTP/1.0 as nginx uses.
 fn is_from_loopback(head: &Parts) -> bool {
     let proxy_headers = [
         "x-forwarded-for",
@@ -142,7 +144,7 @@ fn user_agent(headers: &HeaderMap) -> Option<&str> {
     headers.get(USER_AGENT)?.to_str().ok()
 }
 
-/// For one connection. Nix uses the same one for all caches of a node.
+/// The maximum sessions of one connection. Nix uses the same connection for all caches of a node.
 const SESSIONS_MAX: usize = 16;
 const USER_AGENT_LEN_MAX: usize = 128;
 

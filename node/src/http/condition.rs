@@ -1,4 +1,4 @@
-//! Range and conditional requests. Pure.
+//! Evaluates the HTTP headers `Range`, `If-Range` and `If-None-Match`.
 //!
 //! **Source**: RFC 9110, sections 13 and 14. Malformed and multiple ranges are ignored, as the RFC
 //! allows: the full response is always valid, and many ranges gain nothing.

@@ -1,4 +1,4 @@
-//! Per-connection activity tracking and timeouts.
+//! Tracks the activity of each HTTP connection, to find those that have timed out.
 //!
 //! The connection's task records reads, writes and requests in atomics. The accept loop
 //! periodically closes connections that timed out, so requests need no timers.
@@ -20,9 +20,8 @@ pub(crate) struct Activity {
     start: Instant,
     /// Requests whose response is not fully sent.
     requests: AtomicU32,
-    /// Arrival of the first byte of an incomplete request head.
+    /// When the first byte of an incomplete request head arrived.
     head_since: AtomicU64,
-    /// Time of the last read or write.
     moved_at: AtomicU64,
     /// When the client stopped reading.
     blocked_since: AtomicU64,
@@ -33,15 +32,14 @@ pub(crate) struct Activity {
 /// Time limits for a client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// To send the head of a request, from its first byte; for the first one, from connecting.
+    /// The time to send the head of a request, from its first byte. For the first request, it counts from connecting.
     pub(crate) head: Duration,
-    /// To begin another request.
+    /// The time to begin another request.
     pub(crate) idle: Duration,
-    /// To read any bytes of a response.
+    /// The time to read any bytes of a response.
     pub(crate) send: Duration,
 }
 
-/// The state of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionState {
     /// A request is in flight.
@@ -50,7 +48,7 @@ pub(crate) enum ConnectionState {
     Idle(u64),
     /// Reading a request head since this time.
     Head(u64),
-    /// Timed out.
+    /// The connection must be closed, for this reason.
     Close(&'static str),
 }
 
@@ -76,7 +74,7 @@ impl Activity {
         Busy(Arc::clone(self))
     }
 
-    /// Notes that a request with a body was refused, perhaps before its end.
+    /// Records that a request with a body was refused, perhaps before its end.
     pub(crate) fn refuse(&self) {
         self.refused.store(true, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! Response headers for caching and visibility.
+//! Builds the responses for objects of a cache, with their headers for caching and visibility.
 
 use bytes::Bytes;
 use hyper::header::{
@@ -12,7 +12,7 @@ use crate::http::condition::none_match;
 
 pub(crate) const NAR_TYPE: HeaderValue = HeaderValue::from_static("application/x-nix-nar");
 
-// Constants, because `from_static` would otherwise check each byte for each response.
+// These are constants, because `from_static` would otherwise check each byte for each response.
 const VISIBILITY: HeaderName = HeaderName::from_static("x-attic-cache-visibility");
 const PUBLIC: HeaderValue = HeaderValue::from_static("public");
 const PUBLIC_NO_CACHE: HeaderValue = HeaderValue::from_static("public, no-cache");
@@ -40,8 +40,8 @@ pub(crate) fn is_known(headers: &HeaderMap, etag: &[u8]) -> bool {
     known.is_some_and(|known| none_match(known.as_bytes(), etag))
 }
 
-/// A mutable object, or 304 when the client has it. Always revalidating costs a round trip without
-/// a body, but makes removals and pushes visible at once.
+/// A response with a mutable object, or 304 if the client has it. The client must always revalidate it, which costs a
+/// round trip without a body, but makes removals and pushes visible at once.
 pub(crate) fn revalidated(
     cache: &Cache,
     content_type: HeaderValue,

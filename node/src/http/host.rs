@@ -1,8 +1,7 @@
-//! The `Host` allowlist. Pure.
+//! The allowlist for the `Host` header, which prevents DNS rebinding.
 //!
-//! Prevents DNS rebinding: a web page can resolve its own name to this machine's loopback address
-//! and then reach the node as its own origin. Those requests carry the page's name; an IP address
-//! or `localhost` cannot be rebound.
+//! A web page can resolve its own name to this machine's loopback address, and then reach the node as its own origin.
+//! Those requests carry the page's name. An IP address or `localhost` cannot be rebound.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -33,7 +32,7 @@ pub(super) fn is_loopback(authority: &[u8]) -> bool {
     }
 }
 
-/// A port that is not a number stays, and no allowed name has one.
+/// Strips a numeric port. Any other suffix stays, so that the host matches no allowed name.
 fn without_port(authority: &str) -> &str {
     let before_digits = authority.trim_end_matches(|last: char| last.is_ascii_digit());
     before_digits.strip_suffix(':').unwrap_or(authority)

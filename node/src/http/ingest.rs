@@ -1,8 +1,7 @@
-//! Request bodies: into memory when small, into a blocking reader when large.
+//! Reads request bodies within limits of size and time: small ones into memory, large ones through a blocking reader.
 //!
-//! A NAR arrives on an async task and is stored on a blocking thread. A channel of a few pieces
-//! between them applies backpressure and bounds memory. A client disconnect is always an error,
-//! never mistaken for the end of the body.
+//! A NAR arrives on an async task and is stored on a blocking thread. A short channel between them applies backpressure
+//! and bounds memory. A client disconnect is always an error, never mistaken for the end of the body.
 
 use std::time::Duration;
 
@@ -25,7 +24,7 @@ use crate::sys::task::blocking;
 pub(crate) struct LimitedBody {
     body: Body,
     len_max: u64,
-    /// Longest pause between two pieces.
+    /// The longest allowed pause between two parts of the body.
     pub(crate) idle: Duration,
 }
 

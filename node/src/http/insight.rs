@@ -1,4 +1,5 @@
-//! The routes of [`crate::api::insight`].
+//! The admin routes with which the web page and the CLI inspect a node: search, details and diagnosis of a path, recent
+//! pushes and traffic. [`crate::api::insight`] has their types.
 
 use std::sync::Arc;
 

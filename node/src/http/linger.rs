@@ -1,4 +1,4 @@
-//! Closing a connection whose client is still sending.
+//! Closes a connection whose client is still sending, without losing the response.
 //!
 //! A response can precede the end of its request, as when an upload is too large. Closing a socket
 //! with unread bytes sends a reset, which can overtake the response. So the node closes only its
@@ -52,9 +52,9 @@ impl Linger {
     }
 }
 
-/// Longest pause of a client that has not ended its side.
+/// The longest pause of a client that has not closed its side.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// For the whole rest of a request.
+/// The longest time for which the rest of a request is drained.
 const TIME_MAX: Duration = Duration::from_secs(30);
 const SCRATCH_LEN: usize = 16 << 10;
 const READS_PER_POLL: usize = 64;

@@ -1,4 +1,5 @@
-//! The routes of [`crate::api::admins`].
+//! The admin routes that manage members' rights and the cluster key: adding and removing administrators, backup,
+//! restore, and *refounding* (moving to a new cluster with a new key). [`crate::api::admins`] has their types.
 
 use std::sync::Arc;
 
@@ -62,7 +63,7 @@ async fn note_backup(server: Shared) -> Reply<Nothing> {
 
 async fn restore(server: Shared, request: Request) -> Reply<RestoreReply> {
     let BackupText { backup } = server.json(request).await?;
-    // Spawned, like the next, so that it finishes even if the client disconnects.
+    // This and `refound` are spawned, so that they finish even if the client disconnects.
     let restoring = spawn(async move { backup::restore(&server.services, &backup).await });
     joined(restoring.await).map(Json)
 }

@@ -1,15 +1,15 @@
 //! Serves `nar/<hash>.nar.zst` and `nar/<hash>.nar`.
 //!
-//! `.nar.zst` is the stored frames one after the other, so a given range is the same bytes on every
-//! node that holds the NAR, today and after a restart: a download cut anywhere resumes anywhere.
+//! `.nar.zst` is the concatenation of the stored zstd frames. A range is therefore the same bytes on every node that
+//! has the NAR, also after a restart, and an interrupted download can resume on any node.
 //!
 //! Before sending the status line, the node locates every chunk, checks that each pack exists and
 //! is long enough, and reads and verifies the first block. Corrupt chunks are refetched from the
-//! cluster, even mid-response ([`Repair`]). If no source has them, the connection is aborted
+//! cluster, even mid-response ([`NarRepair`]). If no source has them, the connection is aborted
 //! without sending wrong bytes, and the NAR is a 404 until pushed again. So corruption costs at
 //! most a truncated 200 for the requests in flight.
 //!
-//! A NAR that is not here comes from a source that the [`resolve`](crate::resolve) module chooses.
+//! A NAR that is not stored locally comes from a source that the [`resolve`](crate::resolve) module chooses.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -42,7 +42,6 @@ use crate::service::savings::Fetch;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
-/// The requested NAR.
 #[derive(Clone, Copy)]
 pub(crate) struct NarTarget {
     pub(crate) file: NarFile,
@@ -50,7 +49,7 @@ pub(crate) struct NarTarget {
     pub(crate) path: Option<StorePathHash>,
 }
 
-/// Answers `GET` and `HEAD` of a NAR.
+/// Handles `GET` and `HEAD` of a NAR.
 pub(crate) async fn get(
     server: &Arc<Server>,
     cache: Arc<Cache>,
@@ -121,7 +120,7 @@ impl NarRequest<'_> {
         let entry = self.server.read("nar", move |store| {
             let entry = find(store, &cache, &file, reads)?;
             if let Some(entry) = &entry {
-                // Nix asks for a narinfo once in 30 days, and for the NAR each time.
+                // The use is recorded here, because Nix requests a narinfo once in 30 days, but the NAR each time.
                 store.touch_nar(&cache.name, &entry.nar_hash, unix_now())?;
             }
             Ok(entry)
@@ -139,7 +138,7 @@ impl NarRequest<'_> {
         session.nar_requested(self.cache, NarHash::from_bytes(self.file.hash), self.path)
     }
 
-    /// The fetch that sending this range of a file would complete, if Nix asks.
+    /// Returns a record for the statistics of fetches, if the client is Nix and this range completes its fetch.
     fn fetch_of(&self, range: &Range<u64>, len: u64, info: Option<PathInfo>) -> Option<Fetch> {
         let services = &self.server.services;
         let client = NixRequest::of(self.head)?.ip();
@@ -191,7 +190,7 @@ impl NarRequest<'_> {
         }
     }
 
-    /// A body whose first block is read. `None` when the NAR cannot be read whole.
+    /// Opens a body and reads its first block. `None` if the store does not have the complete NAR.
     async fn open(
         &self,
         nar_hash: NarHash,
@@ -220,8 +219,8 @@ impl NarRequest<'_> {
         }))
     }
 
-    /// Serves a NAR that is missing or damaged here, if the file name is one that this node gives out.
-    /// Dropping the future, or the response, leaves the download.
+    /// Serves a NAR that is missing or damaged locally, if the file name is one that this node's narinfos use.
+    /// Dropping the future or the response detaches this client from the download.
     async fn fetch(&self, started: Option<StartedDownload>) -> Option<Response<Body>> {
         let encoding = match self.file.suffix {
             NarSuffix::Zstd => NarEncoding::Frames,
@@ -320,11 +319,10 @@ impl NarRequest<'_> {
     }
 }
 
-/// A resolved NAR file name.
+/// The file that a NAR's URL resolves to.
 struct ServedFile {
     nar_hash: NarHash,
     content: Content,
-    /// Bytes of the file.
     len: u64,
     etag: HeaderValue,
 }
@@ -332,9 +330,9 @@ struct ServedFile {
 /// How a file's bytes are produced.
 #[derive(Clone, Copy)]
 enum Content {
-    /// From the store as it is.
+    /// The bytes come from the store as they are.
     Served(NarEncoding),
-    /// Uploaded in a compression the store does not hold, so recompressed per request.
+    /// The NAR was uploaded in a compression that the store does not keep, so it is recompressed for each request.
     Recompressed(Compression),
 }
 
@@ -378,7 +376,7 @@ fn find(
     };
     Ok(Some(match file.suffix {
         NarSuffix::Zstd => frames_entry(upload.nar_hash, row.file_size, &row.file_hash),
-        // A plain name over a shorter body was gzip.
+        // An upload under the plain name whose length differs from the NAR's was compressed with gzip.
         NarSuffix::Plain if upload.body_len != row.nar_size => recompressed(Compression::Gzip),
         NarSuffix::Plain => plain_entry(upload.nar_hash, row.nar_size),
         NarSuffix::Xz => recompressed(Compression::Xz),

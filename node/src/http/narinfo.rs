@@ -1,4 +1,4 @@
-//! `<hash>.narinfo`, the most frequent request.
+//! Serves `<hash>.narinfo`, the most frequent request.
 //!
 //! Rendered responses are cached in memory. A hit is served without awaiting, allocating a task or
 //! parsing more than the target ([`from_memory`]). Other requests take the slow path ([`get`]),
@@ -58,7 +58,7 @@ pub(crate) fn from_memory<B>(
     Some(response)
 }
 
-/// Serves from the store, or else from a source.
+/// Serves a narinfo from the local store, or else from a source: a member, the bucket or an upstream.
 pub(crate) async fn get(
     server: &Arc<Server>,
     cache: Arc<Cache>,
@@ -113,7 +113,7 @@ async fn from_source(
 ) -> Option<Response<Body>> {
     let may_push = || server.rights(&head.headers, cache.name.as_str()).push;
     let own = match own_paths(head) {
-        // `nix copy --to` sends nothing for a path whose narinfo it gets.
+        // A pusher must not see paths of this Nix store: `nix copy --to` skips a path whose narinfo it gets.
         OwnPaths::Served if may_push() => OwnPaths::Hidden,
         own => own,
     };
@@ -133,7 +133,7 @@ async fn from_source(
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd = reads_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
     let narinfo = match path.nar.spec().file {
-        // An upstream can take over only the plain NAR.
+        // If an upstream competes with the members, the plain NAR is offered: an upstream can continue only that.
         Some(file)
             if wants_zstd
                 && resolver
@@ -155,7 +155,7 @@ async fn from_source(
     Some(answered(server, cache, &rendered, &head.headers, origin))
 }
 
-/// The narinfo of a stored path. Clients without `zstd` are rare, so theirs is not cached.
+/// Renders the narinfo of a stored path. Clients without zstd are rare, so their variant is not cached.
 fn render(
     server: &Server,
     cache: &Cache,

@@ -1,4 +1,4 @@
-//! Small objects of a cache: `nix-cache-info`, listings, pins, logs, build traces, debug information.
+//! Serves the small objects of a cache: `nix-cache-info`, listings, pins, logs, build traces, debug information.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,6 @@ use crate::metrics::Origin;
 use crate::service::caches::pinning::published_path;
 use crate::sys::task::blocking;
 
-/// `nix-cache-info`.
 pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
     let text = cache.info_text.clone();
     small(cache, text, "text/x-nix-cache-info", head)
@@ -63,7 +62,7 @@ pub(crate) async fn pin(
     if cache.settings.shared_as.is_some()
         && let Some((_, cluster)) = services.shared_once_started(&cache).await
     {
-        // A machine that deploys at its start must not get the release from before it was off.
+        // The logs must be in sync first, or a machine that deploys at boot would get an outdated pin.
         cluster.finder.sync.wait().await;
     }
     let of = Arc::clone(&cache);
@@ -91,7 +90,7 @@ pub(crate) async fn blob(
     };
     let mut found = server.read("object", read).await;
     let mut origin = Origin::Local;
-    // HEAD stays local: `nix copy` asks it to find out what to upload.
+    // A HEAD is only looked up locally, because `nix copy` uses it to find out what to upload.
     if matches!(found, Ok(None))
         && head.method == Method::GET
         && let Some((blob, from)) = remote_blob(server, &cache, &wanted).await
@@ -99,7 +98,7 @@ pub(crate) async fn blob(
         found = Ok(Some(blob));
         origin = from;
     }
-    // The cache vouches only for what its own writers have sent.
+    // The cache signs only build traces that its own writers have sent.
     if kind == BlobKind::BuildTrace
         && origin != Origin::Upstream
         && let Ok(Some(text)) = &found
@@ -149,7 +148,7 @@ async fn remote_blob(server: &Server, cache: &Cache, key: &BlobKey) -> Option<(B
     {
         return Some((blob, Origin::Peer));
     }
-    // A person waits for a log, but every build of a content-addressed derivation for its realisation.
+    // Only a person waits for a log, but every content-addressed build waits for the lookup of its realisation.
     let time_limit = match key.kind {
         BlobKind::Log => LOG_TIME_MAX,
         _ => server.local.config.pull_through.deadline,

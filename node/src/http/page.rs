@@ -1,4 +1,4 @@
-//! The web page: fixed files that fill themselves from the API, so no user's text enters markup.
+//! Serves the node's web page. Its files are static and load all data from the API, so no user's text enters markup.
 
 use hyper::header::{
     ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, LOCATION, VARY,
@@ -11,7 +11,7 @@ use crate::http::body::Body;
 use crate::http::request::parse_name;
 use crate::http::state::Server;
 
-/// `None` unless a browser asks for the page or one of its files.
+/// Returns `None` unless the request is a browser's, for the page or one of its files.
 pub(super) fn answer<B>(server: &Server, request: &Request<B>) -> Option<Response<Body>> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
@@ -58,7 +58,7 @@ fn file(status: StatusCode, kind: &str, text: &'static str) -> Option<Response<B
         .ok()
 }
 
-/// The browser refuses other hosts, inline scripts, and any text that is assigned as markup.
+/// With this policy, the browser refuses other hosts, inline scripts, and any text that is assigned as markup.
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 

@@ -1,4 +1,4 @@
-//! The chunk-level push API.
+//! The HTTP API of `attic-node push`, which uploads only the chunks that the node is missing.
 //!
 //! A push consists of a plan (the only request if nothing is missing), chunk queries, chunk
 //! uploads, and commits. Every body is bounded and every request is idempotent, so a client can
@@ -214,6 +214,7 @@ async fn missing(
     let cache = cache.filter(|cache| {
         cache.settings.public || server.services.rights(&caller, cache.name.as_str()).pull
     });
+    // Seeding imports chunks from this machine's Nix store, so that the client need not upload them.
     let seed = move |ids: &[ChunkId]| local.seed(&*cache?, &path?, &pushing.lease, ids);
     let store = server.local.store.clone();
     let missing = if must_prove(&caller) {
@@ -292,7 +293,7 @@ async fn commit(server: Shared, pushing: Pushing, request: Request) -> Reply<Com
         session: Arc::clone(&session),
         caller: pushing.caller,
     };
-    // Held until the work is done, even if the client disconnects.
+    // The lock is held until the work is done, even if the client disconnects.
     let lock = match commit.paths.first() {
         Some(first) => Some(session.commits.begin(*first.info.path.hash()).await),
         None => None,

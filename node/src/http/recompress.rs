@@ -18,7 +18,7 @@ use crate::sys::encode::encoded;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// Answers `GET` of a NAR that has to be compressed again. Its first bytes are read before the status line.
+/// Handles `GET` of a NAR that has to be compressed again. Its first bytes are read before the status line is sent.
 pub(super) async fn recompressed(
     server: &Arc<Server>,
     cache: &Cache,
@@ -59,7 +59,7 @@ fn read_piece(encoder: Encoder) -> io::Result<Option<(Bytes, Encoder)>> {
     Ok((len > 0).then(|| (piece.into(), limited.into_inner())))
 }
 
-/// A plain NAR as a reader.
+/// Adapts the blocks of an uncompressed NAR to [`Read`].
 struct Blocks {
     blocks: BlockReader,
     current: Bytes,

@@ -1,4 +1,4 @@
-//! Uploads recently refused for lack of space.
+//! Remembers uploads that were recently refused because the disk is full, so that their retries get the same error.
 //!
 //! Nix retries an upload several times after a 507. It declares the full body but does not rewind
 //! it (seen with 2.8 and 2.26), so it sends either nothing, which stalls, or only the tail, which
@@ -40,6 +40,6 @@ impl RecentRefusals {
 
 /// Body idle timeout for a recently refused upload.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(2);
-/// Outlasts a client's retries: five attempts, each taking [`WAIT_MAX`] plus a pause.
+/// This outlasts a client's retries: five attempts, each taking [`WAIT_MAX`] plus a pause.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 const REFUSALS_MAX: usize = 1024;

@@ -33,7 +33,7 @@ impl Server {
         self.json_within(request, JSON_LEN_MAX).await
     }
 
-    /// An empty body is an empty object.
+    /// Parses a JSON body of at most `len_max` bytes. An empty body counts as `{}`.
     pub(super) async fn json_within<T: DeserializeOwned>(
         &self,
         request: Request,
@@ -64,7 +64,6 @@ pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
         .map_err(|error| Failure::new(ErrorKind::NoSuchCache, error))
 }
 
-/// Authenticates a request.
 pub(crate) fn caller(server: &Server, headers: &HeaderMap) -> Caller {
     let presented = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
     let caller = server.services.authenticator.authenticate(presented);

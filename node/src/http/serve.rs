@@ -1,4 +1,4 @@
-//! The accept loop.
+//! Accepts HTTP connections, and closes those that time out.
 //!
 //! Each listener has one loop that owns its connections. At the limit, the longest-waiting
 //! connection is closed to admit a new one, so parked connections cannot lock out a build.
@@ -47,7 +47,7 @@ pub(crate) async fn serve<L: Listener<Addr: ClientAddress>>(
     connections.finish().await;
 }
 
-/// Often enough that no time-out is late by more than a quarter.
+/// The time between two checks for timeouts. It is short enough that none is late by more than a quarter.
 fn sweep_period(timeouts: &Timeouts) -> Duration {
     let shortest = timeouts.head.min(timeouts.idle).min(timeouts.send);
     (shortest / 4).clamp(Duration::from_millis(10), Duration::from_secs(1))
@@ -110,7 +110,7 @@ impl Connections {
             activity: Arc::clone(&activity),
             client: Arc::new(client),
         };
-        // Beneath TLS, so that the time limit of a request's head covers the handshake.
+        // The stream is tracked below TLS, so that the time limit of a request's head covers the handshake.
         let stream = Watched::new(stream, Arc::clone(&activity));
         let http = self.http.clone();
         let watcher = self.graceful.watcher();
@@ -145,7 +145,6 @@ impl Connections {
         }
     }
 
-    /// Closes timed-out connections.
     fn sweep(&mut self) {
         let now = Instant::now();
         for (activity, handle) in self.table.values() {
@@ -194,5 +193,5 @@ impl Connections {
 
 /// Longest head of a request.
 const HEAD_LEN_MAX: usize = 32 << 10;
-/// hyper's buffer size per direction. A stalled client holds this much, plus one block.
+/// hyper's buffer size per direction. A stalled client occupies this much, plus one block.
 const BUFFER_LEN_MAX: usize = 64 << 10;

@@ -1,4 +1,5 @@
-//! The routes of [`crate::api::sharing`].
+//! The admin routes that show and change how this machine shares its Nix store, and by which `attic-node exec` reserves
+//! its builds in the push queue. [`crate::api::sharing`] has their types.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -49,7 +50,7 @@ async fn reserve(server: Shared, request: Request) -> Result<StatusCode, Failure
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// A guest may name only paths that the store has, so that it cannot fill the node's memory.
+/// Records paths as private. A guest may name only paths in the Nix store, so that it cannot fill the node's memory.
 async fn remember_private(
     server: Shared,
     caller: Extension<Caller>,

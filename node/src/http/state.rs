@@ -20,9 +20,8 @@ pub(crate) struct Server {
     pub(crate) hosts: AllowedHosts,
     /// One permit per large request body being received.
     pub(crate) uploads: Semaphore,
-    /// One permit per narinfo upload, so they do not queue behind NARs.
+    /// One permit per narinfo upload, so that narinfos do not queue behind NARs.
     pub(crate) narinfo_uploads: Semaphore,
-    /// Uploads recently refused for lack of space.
     pub(crate) recent_refusals: RecentRefusals,
     /// One permit per NAR body that reads ahead of its socket.
     pub(crate) read_ahead: Arc<Semaphore>,
@@ -55,13 +54,13 @@ impl Server {
     }
 
     /// Maximum length of a NAR body's next block. Shrinks with the number of bodies in flight, so
-    /// thousands of stalled clients hold little memory.
+    /// thousands of stalled clients occupy little memory.
     pub(crate) fn block_len(&self) -> usize {
         let bodies = self.nar_bodies.load(Ordering::Relaxed).max(1);
         (BLOCK_BYTES / bodies).clamp(BLOCK_LEN_MIN, BLOCK_LEN)
     }
 
-    /// Reads from the store on a blocking thread, and records a failure to read the `object`.
+    /// Reads from the store on a blocking thread. A failure is recorded under `object`, the kind of thing being read.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         object: &'static str,
@@ -72,7 +71,7 @@ impl Server {
         outcome.inspect_err(|error| self.local.read_failed(object, error))
     }
 
-    /// Counts a block of a NAR.
+    /// Counts a sent block of a NAR in the metrics.
     pub(super) fn count_sent(&self, origin: Origin, block: &[u8]) {
         self.local.metrics.sent(origin).inc_by(block.len() as u64);
         self.local.metrics.nar_sent.inc_by(block.len() as u64);
@@ -83,13 +82,13 @@ pub(super) async fn acquire(permits: &Semaphore) -> SemaphorePermit<'_> {
     permits.acquire().await.expect("the semaphore stays open")
 }
 
-/// Bodies that read a block ahead of their socket; others read when the socket asks.
+/// This many bodies may read a block ahead of their socket. Others read only when the socket is ready.
 const READ_AHEAD_MAX: usize = 32;
-/// Concurrent recompressions. Each holds up to 10 MB for as long as its client reads.
+/// The maximum concurrent recompressions. Each takes up to 10 MB for as long as its client reads.
 const RECOMPRESSIONS_MAX: usize = 32;
-/// Byte budget for the blocks of all bodies, though each block holds at least one chunk.
+/// The memory for the blocks of all bodies together, though each block has at least one chunk.
 const BLOCK_BYTES: usize = 32 << 20;
 /// Shorter blocks save nothing: a chunk is about this long.
 const BLOCK_LEN_MIN: usize = 64 << 10;
-/// Narinfos, of at most a MiB each, read and published at once.
+/// This many narinfos, of at most a MiB each, are read and published at once.
 const NARINFO_UPLOADS_MAX: usize = 64;

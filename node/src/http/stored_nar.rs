@@ -15,11 +15,11 @@ use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::sys::task::blocking;
 
-/// Reads a stored NAR, one block ahead of the socket while few others do.
+/// Reads a stored NAR block by block. While few responses are in flight, it reads one block ahead of the socket.
 pub(crate) struct StoreReader {
     server: Arc<Server>,
     next: BoxFuture<'static, BlockRead>,
-    /// Permits reading ahead, so hundreds of slow clients cannot hold two blocks each.
+    /// The permit to read ahead. Permits are limited, so that hundreds of slow clients cannot buffer two blocks each.
     permit: Option<OwnedSemaphorePermit>,
     /// Repairs damage found while reading, at most once.
     repair: Option<Repair>,
@@ -40,7 +40,7 @@ impl StoreReader {
         }
     }
 
-    /// Must not be called again after an error.
+    /// Returns the next block of the `remaining` bytes. It must not be called again after an error.
     pub(super) async fn next(&mut self, left: u64) -> Result<Option<Bytes>, StoreError> {
         let (mut reader, block) = loop {
             let (reader, error) = match self.next.as_mut().await {
@@ -66,7 +66,7 @@ impl StoreReader {
         self.next = if self.permit.is_some() && left > block.len() as u64 {
             Box::pin(blocking(read))
         } else {
-            // Starts only when the socket asks for the block.
+            // This read starts only when the socket is ready for the block.
             Box::pin(async { blocking(read).await })
         };
         Ok(Some(block))
@@ -93,7 +93,7 @@ pub(crate) struct Repair {
 }
 
 impl Repair {
-    /// The next block with `left` bytes to go; the old reader and its error, if no source helps.
+    /// Refetches the NAR and reads the first block of the `remaining` bytes. On failure, returns `reader` and `error`.
     pub(crate) async fn resume(
         self,
         services: Arc<Services>,

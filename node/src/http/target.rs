@@ -1,4 +1,4 @@
-//! Strict parsing of request targets below a cache. Pure.
+//! Parses the request target `/<cache>/<object>` of Nix's binary cache protocol, strictly.
 //!
 //! Targets never become file names. Still, only well-formed names pass, so everything looked up,
 //! stored or logged has a known shape.
@@ -9,7 +9,6 @@ use data_encoding::HEXLOWER_PERMISSIVE;
 use crate::caches::nar_file::{NarFile, PATH_PARAMETER};
 use crate::service::caches::pinning::is_pin_name;
 
-/// A target below a cache.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Target<'a> {
     /// The cache name segment, unvalidated.
@@ -30,7 +29,7 @@ pub(crate) enum Object {
         file: NarFile,
         path: Option<StorePathHash>,
     },
-    /// `nar/<hash of a path>.nar`, as attic called NARs: its clients remember that for a month.
+    /// `nar/<hash of a path>.nar`, attic's URL for a NAR. Its clients cache that URL for a month.
     NarOf(StorePathHash),
     /// `<hash>.ls`
     Listing(StorePathHash),
@@ -40,7 +39,7 @@ pub(crate) enum Object {
     Pin(String),
 }
 
-/// A small object that is stored as it was sent.
+/// The name of a small object that is stored as it was sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BlobKey {
     pub(crate) kind: BlobKind,
@@ -56,7 +55,7 @@ pub(crate) enum BlobKind {
     Realisation,
     /// The same; Nix from 2.35.
     BuildTrace,
-    /// Which NAR holds the debug information of a build id.
+    /// Which NAR has the debug information of a build id.
     DebugInfo,
 }
 
@@ -108,7 +107,7 @@ impl Object {
     }
 }
 
-/// Letters of a path's hash part, and `.nar`.
+/// The length of a store path's hash, plus `.nar`.
 const NAR_OF_LEN: usize = 32 + 4;
 
 /// The path that a query names, if any. Unknown parameters are ignored.

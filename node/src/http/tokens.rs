@@ -58,7 +58,7 @@ async fn create(server: Shared, request: Request) -> Created<TokenCreated> {
     Ok((StatusCode::CREATED, Json(created.await?)))
 }
 
-/// A new token, issued and expiring at these times.
+/// Creates and signs a token.
 fn made(
     server: &Server,
     subject: String,
@@ -166,7 +166,7 @@ async fn revoke(server: Shared, request: Request) -> Result<StatusCode, Failure>
 /// Providers put organisation, repository and branch names in subjects.
 const SUBJECT_LEN_MAX: usize = 512;
 const EXCHANGE_LEN_MAX: u64 = 64 << 10;
-/// An hour.
+/// An hour, in seconds.
 const EXCHANGED_VALIDITY: u64 = 60 * 60;
 /// A hundred years.
 const VALIDITY_MAX: u64 = 100 * 365 * 24 * 60 * 60;

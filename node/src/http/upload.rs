@@ -1,4 +1,4 @@
-//! `PUT` by plain `nix copy --to http://…`.
+//! Handles the `PUT` requests of a plain `nix copy --to http://…`.
 //!
 //! A NAR in any compression is stored under its content hash as it streams in, and stays invisible.
 //! Its upload file name is recorded, because Nix checks for that name before sending. The narinfo,
@@ -39,7 +39,7 @@ use crate::service::push::upload::{COMPRESSIONS, store_nar};
 use crate::sys::decode::Encoding;
 use crate::sys::task::blocking;
 
-/// Handles a `PUT` to the target `name`. An unanswered upload is not visible.
+/// Handles a `PUT` to the target `name`. An upload becomes visible only when it is complete.
 pub(crate) async fn put(
     server: &Arc<Server>,
     name: &str,

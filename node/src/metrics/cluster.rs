@@ -1,4 +1,4 @@
-//! The metrics of a member of a cluster.
+//! The `mesh_…` metrics, which describe this node's membership in a cluster.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,7 @@ use prometheus_client::registry::Registry;
 
 use crate::metrics::table::{Level, registered};
 
-/// Set on scrape; 0 outside a cluster.
+/// The gauge and the counter of each cluster metric. They are set on scrape, and are 0 outside a cluster.
 pub(crate) struct ClusterMetrics([(Level, Counter); CLUSTER_METRICS.len()]);
 
 impl ClusterMetrics {
@@ -31,7 +31,6 @@ impl ClusterMetrics {
     }
 }
 
-/// The kind of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A gauge.

@@ -1,4 +1,4 @@
-//! The metrics without labels: field, kind, name and help of each.
+//! Declares the groups of metrics that have no labels. Each line gives a field, its type, its name and its help text.
 
 use std::sync::atomic::AtomicU64;
 

@@ -1,7 +1,7 @@
-//! Finds the lines that `install` has written and that Nix no longer has, as after an upgrade of Nix.
+//! Finds the settings that `attic-node install` wrote to nix.conf and that are gone, for example after a Nix upgrade.
 //!
-//! **Shape** of [`RECORD`]: a nix.conf with only those lines. A second `post-build-hook` there names
-//! the owner's hook, which called ours when root last looked.
+//! `install` keeps a copy of its lines in [`RECORD_FILE`], in nix.conf syntax. A second `post-build-hook` there names
+//! the operator's own hook, which called ours when root last checked it.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,7 +19,7 @@ pub(crate) struct Lost {
 }
 
 impl Lost {
-    /// Finds nothing without a record, or if this user may not read `conf`. Blocks.
+    /// Compares `record` with `conf`. Finds nothing without a record, or if this user may not read `conf`. Blocks.
     pub(crate) fn find(record: &Path, conf: &Path, queue: &Path) -> Lost {
         let mut lost = Lost::default();
         let mut recorded = Vec::new();
@@ -50,8 +50,8 @@ impl Lost {
     }
 }
 
-/// Whether Nix has no post-build-hook that fills `queue`, and `install` has left none that it should
-/// have. False in doubt. Blocks.
+/// Whether automatic pushing is off on purpose: no post-build-hook fills `queue`, and `install` has recorded none.
+/// Returns `false` in case of doubt. Blocks on the disk.
 pub(crate) fn is_push_off(record: &Path, conf: &Path, queue: &Path) -> bool {
     let mut recorded = Vec::new();
     read(record, 0, &mut recorded);
@@ -66,8 +66,7 @@ pub(crate) fn is_push_off(record: &Path, conf: &Path, queue: &Path) -> bool {
     }
 }
 
-/// Whether somebody's post-build-hook calls `ours`, or fills `queue` in another way. `None` if this
-/// user cannot read it.
+/// Whether the script `hook` calls `ours`, or fills `queue` in another way. `None` if this user cannot read it.
 pub fn queues(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
     let commands = |file: &str| {
         let text = String::from_utf8_lossy(&fs::read(file).ok()?).into_owned();
@@ -79,7 +78,7 @@ pub fn queues(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
     let queue = queue.to_string_lossy();
     let fills_queue = |text: &str| text.contains(" hook ") && text.contains(&*queue);
     let text = commands(hook)?;
-    // The scripts of `queue hook` have the program's name in theirs, unless the owner chose another.
+    // Also follow the scripts that it calls. Those from `queue hook` have "hook" in their names by default.
     let mut scripts = text
         .split(|char: char| char.is_whitespace() || "\"';&|".contains(char))
         .filter(|word| word.starts_with('/') && word.contains("hook"));
@@ -90,7 +89,7 @@ pub fn queues(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
     )
 }
 
-/// The owner may give a setting another value, and add parameters to a URL.
+/// Whether a present line satisfies a recorded one. The operator may change a value, and add parameters to a URL.
 fn stands_for(present: &Assignment, recorded: &Assignment) -> bool {
     let has = |word: &String| {
         let word = word.split('?').next();
@@ -106,9 +105,9 @@ fn hooks(lines: &[Assignment]) -> Vec<String> {
     hooks.map(|line| line.value.join(" ")).collect()
 }
 
-/// Not in the data directory, which the node can write.
+/// This file is outside the data directory, because the node can write there.
 pub const RECORD: &str = "/var/lib/attic-node-follow/nix-lines";
-/// The name of the hook of `ci start`, which stands in for ours while a job runs.
+/// The name of the hook of `ci start`, which replaces ours while a job runs.
 pub const JOB_HOOK: &str = "attic-node-ci-hook";
 const HOOK: &str = "post-build-hook";
 

@@ -1,4 +1,4 @@
-//! The lines of a `nix.conf`, as Nix reads them.
+//! Splits a `nix.conf` into lines and words, as Nix does.
 //!
 //! **Source**: `parseConfigFiles` in Nix's `configuration.cc`. There is no quoting: `#` starts a
 //! comment, and white space separates words.

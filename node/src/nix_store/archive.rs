@@ -1,4 +1,4 @@
-//! The NAR of a store path, read in pieces from the path's own files. Blocking.
+//! Reads any range of a store path's NAR directly from the path's files, without storing the NAR. Blocks on the disk.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -22,13 +22,13 @@ pub(crate) fn piece_range(number: u64, nar_size: u64) -> Range<u64> {
     start..start.saturating_add(PIECE_LEN).min(nar_size)
 }
 
-/// Takes some 300 bytes for each file, and none for its contents.
+/// Maps each byte range of a NAR to a file or to the framing in between. It takes about 300 bytes for each file.
 #[derive(Default)]
 pub(super) struct Archive {
     root: PathBuf,
-    /// Each part with its place in the NAR, without gaps.
+    /// Each segment with its range in the NAR, in order and without gaps.
     parts: Vec<(Range<u64>, Part)>,
-    /// A checksum of each piece once the whole is hashed, since a file may decay later.
+    /// A checksum of each piece, once the NAR is hashed. They detect a file that is corrupted later.
     checks: Option<Vec<u64>>,
     pub(super) len: u64,
 }
@@ -73,7 +73,7 @@ impl Archive {
         self.len += len;
     }
 
-    /// Reads all files.
+    /// Reads all files to compute the NAR's hash, and records the checksum of each piece.
     pub(super) fn hash(&mut self) -> io::Result<NarHash> {
         let mut hasher = Sha256::default();
         let mut checks = Vec::new();
@@ -90,7 +90,7 @@ impl Archive {
         self.checks.is_some()
     }
 
-    /// About the memory that it takes.
+    /// The approximate memory that this map takes.
     pub(super) fn weight(&self) -> usize {
         self.parts.len() * PART_WEIGHT + self.checks.as_deref().map_or(0, size_of_val)
     }
@@ -109,7 +109,7 @@ impl Archive {
         0..self.len.div_ceil(PIECE_LEN)
     }
 
-    /// `None` if the files cannot be read, or have changed since they were hashed.
+    /// Reads one piece. `None` if the files cannot be read, or have changed since they were hashed.
     pub(super) fn piece(&self, number: u64) -> Option<Vec<u8>> {
         if !self.pieces().contains(&number) {
             return None;
@@ -121,7 +121,7 @@ impl Archive {
         }
     }
 
-    /// The caller checks the bytes.
+    /// Reads a range of the NAR without verifying it. The caller must check the bytes.
     pub(super) fn read(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
         let index = |place: u64| self.parts.partition_point(|(part, _)| part.end <= place);
@@ -142,7 +142,7 @@ impl Archive {
     }
 }
 
-/// With its share of the [`FilePlaces`].
+/// The memory for one segment, including its share of the [`FileOffsets`].
 const PART_WEIGHT: usize = 200;
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! Counts the local builds that members can really get. Blocking.
+//! Counts the local builds that other members can really fetch, for the node's status. Blocks on the disk.
 //!
-//! The inventory has all local builds, and each is judged only when a member asks for it. To judge all
-//! takes seconds, so the count keeps its results, and takes a little time after each refresh.
+//! The inventory lists all local builds, and the push policy is applied to one only when a member requests it. Applying
+//! it to all takes seconds, so the count keeps its results, and does a short step after each refresh.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::nix_store::scan::BuildCount;
 use crate::nix_store::shared_builds::InputsVersion;
 
 impl NixStore {
-    /// Judges some more builds. The others do not count yet.
+    /// Evaluates builds for at most [`STEP_MAX`] and updates the count. Builds that are still pending do not count.
     pub(super) fn count_offered_builds(&self, count: &mut BuildCount, caches: &Caches) {
         if let Some(cache) = self.builds_cache(caches)
             && let Some(id) = cache.settings.shared_as
@@ -46,5 +46,5 @@ impl NixStore {
     }
 }
 
-/// A new build has to wait this long at most for the next inventory.
+/// One step is this short because it delays the next inventory, for which a new build waits.
 const STEP_MAX: Duration = Duration::from_millis(100);

@@ -1,5 +1,5 @@
-//! The valid paths of a Nix store: from its database if that can be read, else from its daemon.
-//! Blocking, and never writes to the store.
+//! Looks up the valid paths of a Nix store: in its SQLite database if that can be read, and else through its daemon.
+//! It blocks on I/O, and never writes to the store.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -23,15 +23,15 @@ pub(super) struct Catalog {
     root: PathBuf,
     database: Mutex<Database>,
     session: Mutex<Session>,
-    /// The daemon's earlier answers that are final, since it takes a request for each path.
+    /// Entries from the daemon that a visitor has marked as final. They are cached, since each takes a request.
     final_entries: Mutex<HashMap<String, CatalogEntry>>,
 }
 
-/// There is one connection at most: closing a descriptor of a file drops all locks that the process
-/// has on it.
+/// The one connection to the database. There must be no second one: closing any descriptor of a file drops all locks
+/// that the process has on that file.
 #[derive(Default)]
 struct Database {
-    /// With the version at its opening. Without a write-ahead log, a connection notices no change.
+    /// The connection, and the version when it was opened. Without a write-ahead log, it would not see changes.
     connection: Option<(Connection, Version)>,
     searches: usize,
 }
@@ -49,18 +49,18 @@ impl Drop for Search<'_> {
     }
 }
 
-/// Differs after paths were added or deleted. After they were signed, too, if
-/// [`Catalog::notices_signatures`].
+/// A value that changes when paths are added or deleted, and when they are signed if
+/// [`PathCatalog::notices_signatures`].
 #[derive(PartialEq)]
 pub(super) struct Version {
     store: Stamp,
     database: Stamp,
-    /// Length and time of the last write, unless it is empty. A stamp would differ whenever Nix
-    /// merely opens the database.
+    /// The length and modification time of the write-ahead log, unless it is empty. A [`FileStamp`] would change
+    /// whenever Nix merely opens the database.
     log: Option<(u64, SystemTime)>,
 }
 
-/// Whether a visitor needs to know of signatures that a path gets later.
+/// A visitor's result: whether it needs to see signatures that the path gets later, or the entry may be cached.
 #[derive(PartialEq)]
 pub(super) enum Visited {
     Final,
@@ -130,7 +130,7 @@ impl Catalog {
         }
     }
 
-    /// A signature changes only the database, whose directory may be closed to this user.
+    /// Whether [`CatalogVersion`] reflects new signatures. They change only the database, which this user may not see.
     pub(super) fn notices_signatures(&self) -> bool {
         self.root.join(DATABASE).exists()
     }
@@ -149,7 +149,7 @@ impl Catalog {
         self.find(hash).ok()??.parse()
     }
 
-    /// The given paths that are valid. Opening the database costs more than a query.
+    /// The given paths that are valid. Prefer this to `find`: opening the database costs more than a query.
     pub(super) fn find_all(&self, hashes: &[StorePathHash]) -> io::Result<Vec<Details>> {
         let from_daemon = |daemon: &mut Daemon| {
             hashes
@@ -170,7 +170,7 @@ impl Catalog {
         store_path(derivations.ok()?.first()?)
     }
 
-    /// Visits every path at least once. Look-ups go on meanwhile.
+    /// Visits every path except derivations at least once. Other threads can look up paths meanwhile.
     pub(super) fn each(&self, visit: &mut dyn FnMut(&CatalogEntry) -> Visited) -> io::Result<()> {
         let _search = self.search();
         let mut after = 0;
@@ -189,7 +189,7 @@ impl Catalog {
     }
 
     fn each_from_daemon(&self, visit: &mut dyn FnMut(&CatalogEntry) -> Visited) -> io::Result<()> {
-        // The daemon repeats its answers for as long as a connection lasts.
+        // The daemon caches its replies for as long as a connection lasts, so a new one is needed.
         self.session.lock().close();
         let mut final_entries = self.final_entries.lock();
         let paths = self.request(Daemon::all_paths)?.into_iter();

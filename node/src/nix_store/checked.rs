@@ -1,6 +1,7 @@
-//! Checks store paths against their NarSize or NarHash, and remembers the outcome. Blocking.
+//! Checks the files of a path in the Nix store against Nix's recorded NarSize or NarHash before the path is served, and
+//! caches the outcome. Blocks on the disk.
 //!
-//! A path is hashed once. After that, the checksum of each piece shows that it has not changed.
+//! A path is hashed once. After that, the checksum of each 512 KiB piece shows that it has not changed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -27,13 +28,13 @@ use crate::sys::stamp::Stamp;
 /// How closely a path is compared with Nix's record of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Check {
-    /// Reads no file. Enough where the bytes are checked later.
+    /// Compares only the size, and reads no file. That is enough if the bytes are verified later.
     Size,
     #[default]
     Hash,
 }
 
-/// A path whose files have passed a [`Check`].
+/// A path whose files have passed a check, and whose NAR can now be read.
 pub(crate) struct Checked {
     pub(crate) info: PathInfo,
     archive: Archive,
@@ -85,12 +86,12 @@ impl Checked {
         (!place.is_repeated).then_some(place.range.start)
     }
 
-    /// The region of an older version that has the files of a piece. `None` if it has none of them.
+    /// The region of `base`, an older version, that has the files of piece `number`. `None` if it has none of them.
     pub(crate) fn region_in(&self, base: &Checked, number: u64) -> Option<Region> {
         let piece = piece_range(number, self.archive.len);
         let len = piece.end - piece.start;
         let start = self.files().start_in(base.files(), piece)?;
-        // The place is in the base already, so this only adds the margins.
+        // `start` is already an offset in the base, so this only adds the margins.
         let size = base.archive.len;
         Some(scaled_region(start..start + len, size, size))
     }
@@ -99,17 +100,17 @@ impl Checked {
         self.files.get_or_init(|| self.archive.file_places())
     }
 
-    /// A range within the NAR. The caller checks the bytes.
+    /// Reads a range of the NAR without verifying it. The caller must check the bytes.
     pub(crate) fn read(&self, range: Range<u64>) -> Option<Vec<u8>> {
         self.archive.read(range).ok()
     }
 
-    /// The first call cuts the whole NAR into chunks.
+    /// Finds a chunk in the NAR. The first call cuts the entire NAR into chunks.
     fn place(&self, id: &ChunkId) -> Option<&ChunkSpan> {
         self.chunks.get_or_init(|| self.cut()).get(id)
     }
 
-    /// About its memory in bytes, with the places of its chunks.
+    /// The approximate memory that this value takes, including the spans of its chunks.
     fn weight(&self) -> usize {
         1024 + self.archive.weight() + (self.info.nar_size >> 10) as usize
     }
@@ -140,14 +141,15 @@ impl Checked {
 
 pub(crate) enum Outcome {
     Good(Arc<Checked>),
-    /// Another thread checks this path, or too many others.
+    /// Another thread is checking this path, or too many checks are running. Try again later.
     Later,
     /// The path is damaged, gone or unreadable.
     Unusable,
 }
 
+/// Runs the checks, one at a time for each path, and remembers which paths have passed and which are damaged.
 pub(super) struct Checks {
-    /// Lists the damaged paths, each of which could break another download after a restart.
+    /// The file that lists the damaged paths. Without it, each could break another download after a restart.
     file: PathBuf,
     state: Mutex<ChecksState>,
     check_ended: Condvar,
@@ -156,14 +158,14 @@ pub(super) struct Checks {
 struct ChecksState {
     running: Vec<StorePathHash>,
     good: Recent<StorePathHash, Arc<Checked>>,
-    /// A repair replaces the path, which changes its stamp.
+    /// Each damaged path with its stamp. A repair replaces the path, which changes the stamp.
     damaged: BTreeMap<StorePath, Stamp>,
 }
 
 impl ChecksState {
-    /// Also makes it the last to be forgotten.
+    /// Caches a path that has passed, as the most recently used entry.
     fn keep(&mut self, checked: Arc<Checked>) -> Outcome {
-        // A huge path must stay while it is read, whatever it weighs.
+        // The weight is capped, because even a huge path must stay cached while it is read.
         let weight = checked.weight().min(GOOD.weight_max / 16);
         let hash = *checked.info.path.hash();
         self.good
@@ -192,7 +194,7 @@ impl Checks {
     pub(super) fn check(&self, catalog: &Catalog, info: &PathInfo, check: Check) -> Outcome {
         let hash = *info.path.hash();
         let mut state = self.state.lock();
-        // The pieces of a NAR are asked for together, and most checks end sooner than a second request.
+        // The pieces of a NAR are requested together, and waiting for a check is usually faster than a retry.
         let is_running = |state: &mut ChecksState| state.running.contains(&hash);
         self.check_ended
             .wait_while_for(&mut state, is_running, WAIT_MAX);
@@ -227,7 +229,7 @@ impl Checks {
             Err(DumpError::Read { source, .. }) if source.kind() != ErrorKind::NotFound => {
                 tracing::warn!(%path, %source, "read a path of the Nix store");
             }
-            // Nix makes a path invalid before it deletes the files.
+            // A path that Nix is collecting is not damaged. Nix makes it invalid before it deletes the files.
             _ if catalog.find(path.hash()).ok()??.parse()?.nar_hash != info.nar_hash => {}
             _ => {
                 tracing::error!(
@@ -239,7 +241,7 @@ impl Checks {
         None
     }
 
-    /// A repaired path may stay in the file, since its stamp differs.
+    /// Records and saves a damaged path. The entry may stay in the file after a repair, since the stamp then differs.
     fn note_damage(&self, path: &StorePath, stamp: Stamp) {
         let mut state = self.state.lock();
         state.damaged.insert(path.clone(), stamp);
@@ -252,7 +254,7 @@ impl Checks {
         }
     }
 
-    /// A piece that is unreadable or fails its checksum has the whole path hashed.
+    /// Reads one piece. If it is unreadable or fails its checksum, the entire path is hashed again.
     pub(super) fn piece(
         &self,
         catalog: &Catalog,
@@ -275,7 +277,6 @@ impl Checks {
         self.state.lock().damaged.keys().cloned().collect()
     }
 
-    /// Forgets damage that was repaired.
     pub(super) fn tidy(&self, catalog: &Catalog) {
         self.state
             .lock()

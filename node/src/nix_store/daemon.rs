@@ -1,4 +1,4 @@
-//! The five operations of the Nix daemon's protocol that the node needs. Blocking.
+//! A client for the few operations of the Nix daemon's protocol that the node needs. Its calls block.
 //!
 //! **Source**: `worker-protocol.hh` and `daemon.cc` of Nix.
 
@@ -13,7 +13,7 @@ use attic_store::nix_wire::{WireMessage, WireReader};
 
 use crate::nix_store::entry::{CatalogEntry, Details};
 
-/// A connection. It must not be used after an error.
+/// A connection to the Nix daemon. It must not be used after an error.
 pub(super) struct Daemon<S = UnixStream>(WireReader<BufReader<S>>);
 
 impl Daemon {
@@ -128,8 +128,8 @@ impl<S: Read + Write> Daemon<S> {
     }
 }
 
-/// Takes `replies` for all that a daemon sends, and makes each kind of request. Returns the details
-/// that it got. For the fuzz target.
+/// For the fuzz target: makes several kinds of request to a fake daemon that sends `replies`. Returns the details that
+/// it got.
 #[cfg(feature = "testing")]
 pub(crate) fn replay(replies: &[u8]) -> io::Result<Option<attic_store::PathInfo>> {
     struct Replay<'a>(&'a [u8]);

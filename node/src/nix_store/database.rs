@@ -1,4 +1,4 @@
-//! Queries of Nix's database. **Source**: `schema.sql` of Nix.
+//! Reads valid paths and their references directly from Nix's SQLite database. **Source**: `schema.sql` of Nix.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,12 +12,12 @@ use crate::nix_store::input_store::ValidPath;
 use crate::sys::sqlite;
 use crate::sys::stamp::Stamp;
 
-/// The valid paths among these and all that they refer to, for a caller that can ask Nix instead.
-/// `None` if the file cannot be read, or Nix might tell more. Blocks.
+/// The valid paths among these and all that they refer to. Returns `None` if the file cannot be read, or has columns
+/// that this code does not know. The caller should then run Nix instead. Blocks on the disk.
 pub fn read_closure(file: &Path, paths: &BTreeSet<StorePath>) -> Option<Vec<ValidPath>> {
     read(file, |database| {
         let all = database.prepare("SELECT * FROM ValidPaths").ok()?;
-        // Determinate Nix adds a path's provenance.
+        // Determinate Nix adds a column with a path's provenance, which would be lost here.
         if all.column_count() != COLUMNS {
             return None;
         }
@@ -26,7 +26,7 @@ pub fn read_closure(file: &Path, paths: &BTreeSet<StorePath>) -> Option<Vec<Vali
     })
 }
 
-/// Like [`read_closure`], for the paths that refer to one of these. All paths are full ones.
+/// Like [`read_closure`], but returns the paths that refer to one of these. All paths include the store directory.
 pub fn read_referrers(file: &Path, paths: &[String]) -> Option<Vec<String>> {
     read(file, |database| {
         let mut found = Vec::new();
@@ -42,7 +42,7 @@ fn read<T>(file: &Path, query: impl FnOnce(&Connection) -> Option<T>) -> Option<
     let database = sqlite::open(file).ok()?;
     database.execute_batch("BEGIN").ok()?;
     let found = query(&database)?;
-    // A file that had no write-ahead log is read without locks.
+    // A file without a write-ahead log is read without locks, so the result is void if the file has changed.
     (Stamp::of(file) == before).then_some(found)
 }
 
@@ -65,7 +65,7 @@ pub(super) fn derivations_of(database: &Connection, output: &str) -> Result<Vec<
         .collect()
 }
 
-/// Some thousand paths with their row ids, in order. Derivations are never offered, and are left out.
+/// The next 4,096 paths after the row id `after`, with their ids. Derivations are never offered, and are left out.
 pub(super) fn page(database: &Connection, after: i64) -> Result<Vec<(i64, CatalogEntry)>> {
     let query = format!(
         "SELECT {ENTRY} FROM ValidPaths WHERE id > ? AND substr(path, -4) <> '.drv' ORDER BY id LIMIT 4096"

@@ -1,4 +1,7 @@
-//! Reads the text of a derivation.
+//! Extracts outputs, inputs and attributes from the text of a Nix derivation (a `.drv` file), without parsing all of
+//! it.
+//!
+//! **Shape**: `Derive([outputs],[input derivations],[sources],system,builder,[arguments],[variables])`.
 
 use serde_json::Value;
 
@@ -37,7 +40,7 @@ pub fn inputs(derivation: &str) -> Vec<(&str, Vec<&str>)> {
     inputs
 }
 
-/// The store paths that it needs and that no derivation makes: the third list.
+/// The input paths of a derivation that no other derivation builds. They are the third list.
 pub fn sources(derivation: &str) -> impl Iterator<Item = &str> {
     let list = derivation
         .split("],[")
@@ -46,8 +49,8 @@ pub fn sources(derivation: &str) -> impl Iterator<Item = &str> {
     quoted(list.unwrap_or_default())
 }
 
-/// Whether its output has the variables of a shell: `nix develop` has made it to record them, or it
-/// comes from `mkShell`. A package may have a `shellHook` too, but has more phases.
+/// Whether the derivation's output has the variables of a shell: `nix develop` has made it to record them, or it comes
+/// from `mkShell`. A package may have a `shellHook` too, but has more phases.
 ///
 /// **Source**: `getDerivationEnvironment` in Nix's `develop.cc`, and `mkshell` in nixpkgs.
 pub fn is_shell(derivation: &str) -> bool {
@@ -57,7 +60,7 @@ pub fn is_shell(derivation: &str) -> bool {
     (has_hook && has_one_phase) || sources(derivation).any(|path| path.ends_with("-get-env.sh"))
 }
 
-/// Its output, if the hash of that is fixed.
+/// The output path of a fixed-output derivation, that is, a download. `None` for any other derivation.
 pub(super) fn download(derivation: &str) -> Option<&str> {
     let [_, path, _, hash] = output_fields(derivation).pop()?;
     (!path.is_empty() && !hash.is_empty()).then_some(path)
@@ -108,7 +111,7 @@ fn variable(derivation: &str, name: &str) -> Option<String> {
     }
 }
 
-/// Whether it has `preferLocalBuild`, or `allowSubstitutes = false`.
+/// Whether the derivation has `preferLocalBuild`, or `allowSubstitutes = false`.
 pub(super) fn prefers_local(derivation: &str) -> bool {
     derivation.contains(r#"("preferLocalBuild","1")"#)
         || derivation.contains(r#"\"preferLocalBuild\":true"#)
@@ -122,7 +125,7 @@ pub fn split_outputs(argument: &str) -> Option<(&str, Vec<String>)> {
     derivation.ends_with(".drv").then_some((derivation, names))
 }
 
-/// Whether its inputs fix all output paths, and Nix may substitute them.
+/// Whether the derivation is input-addressed, with all output paths known, and Nix may substitute them.
 pub fn is_substitutable_by_inputs(derivation: &str) -> bool {
     let is_plain = |[_, path, algorithm, _]: [&str; 4]| !path.is_empty() && algorithm.is_empty();
     output_fields(derivation).into_iter().all(is_plain) && allows_substitutes(derivation)

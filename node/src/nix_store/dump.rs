@@ -1,12 +1,12 @@
-//! The NAR of a file-system tree, as `nix-store --dump` writes it.
+//! Writes the NAR of a file-system tree, as `nix-store --dump` does.
 //!
 //! Names are sorted bytewise, the owner's execute bit marks executables, links are not followed,
 //! and other metadata is ignored. Memory use is one read buffer plus the listings of the current
 //! file's ancestor directories.
 //!
-//! With `use-case-hack`, Nix adds a suffix to names on disk that differ only in case, and leaves it
-//! out of the NAR. The setting that counts is that of the process that wrote the path, which cannot
-//! be asked. The size of the NAR, as Nix recorded it, tells whether such a suffix is part of a name.
+//! With `use-case-hack`, Nix adds a suffix to names on disk that differ only in case, and leaves it out of the NAR.
+//! What counts is the setting of the process that wrote the path, which is unknown here. Instead, the NAR size that Nix
+//! has recorded shows whether such a suffix is part of a name.
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
@@ -32,13 +32,13 @@ pub enum DumpError {
         /// The underlying error.
         source: io::Error,
     },
-    /// A device, socket or pipe: a NAR cannot hold one.
+    /// A device, socket or pipe: a NAR cannot contain one.
     #[error("{} is a {}, which no NAR can hold", .0.display(), .1)]
     Unsupported(PathBuf, &'static str),
     /// A file shrank or grew while it was read.
     #[error("{} changed while it was read", .0.display())]
     Changed(PathBuf),
-    /// A name or link target that a NAR cannot hold.
+    /// A name or link target that a NAR cannot contain.
     #[error("archive {}", .0.display())]
     Unwritable(PathBuf, #[source] NarWriteError),
     /// `sink` returned `Break`.
@@ -85,8 +85,7 @@ pub fn dump_and_check(
     walk(root, nar_size, sink, Contents::Read(vec![0; READ_LEN]))
 }
 
-/// Like [`dump`], but opens no file. In the place of a file's contents, it calls `skipped` with the
-/// file and its length.
+/// Like [`dump`], but opens no file. Instead of writing a file's contents, it calls `skipped` with its path and length.
 pub(super) fn dump_framing(
     root: &Path,
     nar_size: Option<u64>,
@@ -133,7 +132,7 @@ struct Walk<'a, 'c, S> {
     path: PathBuf,
     /// For each directory above it, the names not yet written.
     open: Vec<vec::IntoIter<OsString>>,
-    /// See [`Dumped::refused`].
+    /// See [`DumpSummary::refused_file`].
     refused: Option<PathBuf>,
     stopped: &'a Cell<bool>,
     contents: Contents<'c>,
@@ -141,7 +140,7 @@ struct Walk<'a, 'c, S> {
 
 /// A walk either reads the contents of files, or skips them.
 enum Contents<'c> {
-    /// Through this buffer.
+    /// The contents are read through this buffer.
     Read(Vec<u8>),
     Skip(&'c mut dyn FnMut(&Path, u64)),
 }
@@ -268,7 +267,7 @@ impl<S: FnMut(&[u8])> Walk<'_, '_, S> {
 }
 
 impl CaseHack {
-    /// Lists the whole tree. The suffix is longer than a name's padding, so it changes the size.
+    /// Decides by listing the entire tree. The suffix is longer than a name's padding, so it changes the NAR's size.
     fn of(root: &Path, nar_size: u64) -> Result<CaseHack, DumpError> {
         if dump_framing(root, None, &mut |_| {}, &mut |_, _| {})? == nar_size {
             Ok(CaseHack::Off)

@@ -1,4 +1,4 @@
-//! Nix's record of a valid path, as text. An empty text means that Nix has no value.
+//! Nix's record of a valid path, as the unparsed text from its database or daemon. An empty string means no value.
 
 use std::collections::BTreeSet;
 use std::{io, mem};
@@ -11,9 +11,9 @@ use crate::nix_store::input_store::{Registration, ValidPath};
 #[derive(Clone, Debug, Default)]
 pub(super) struct CatalogEntry {
     pub(super) path: String,
-    /// Nix's `ultimate`.
+    /// Whether this machine's Nix has built the path. Nix calls this `ultimate`.
     pub(super) built_here: bool,
-    /// Separated by spaces.
+    /// The signatures, separated by spaces.
     pub(super) signatures: String,
     pub(super) content_address: String,
 }

@@ -1,17 +1,18 @@
-//! Finds the place of a piece in an older version of its NAR, by the names of its files. Pure.
+//! Estimates where a 512 KiB piece of a NAR lies in an older version of the same package, by matching file names.
+//! That region of the older NAR can then serve as the base of a delta.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
-/// The files of one NAR that have contents.
+/// The byte range of each non-empty file in one NAR.
 pub(super) struct FilePlaces {
-    /// In the order of the NAR.
+    /// The files in the order of the NAR.
     files: Vec<(FileKey, Range<u64>)>,
     by_key: HashMap<FileKey, usize>,
 }
 
-/// Names a file in all versions of a package.
+/// Identifies a file across the versions of a package.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct FileKey {
     /// A hash of its path without digits, since many names have the version in them.
@@ -21,7 +22,7 @@ struct FileKey {
 }
 
 impl FilePlaces {
-    /// Takes the path of each file below the root, and the place of its contents.
+    /// Takes the path of each file below the root, and the range of its contents in the NAR.
     pub(super) fn new<'a>(files: impl Iterator<Item = (&'a [u8], Range<u64>)>) -> FilePlaces {
         let mut places = FilePlaces {
             files: Vec::new(),

@@ -1,5 +1,6 @@
-//! A compact set of store paths: a binary fuse filter of about 9 bits a path, and the changes since
-//! it was built. One absent path in 256 is taken for present. Pure.
+//! A compact set of store paths, by which a member tells the others what its Nix store offers. It consists of a binary
+//! fuse filter of about 9 bits a path, and the changes since that was built. One absent path in 256 is a false
+//! positive.
 //!
 //! The key of a path is its [`short_hash`](crate::caches::private_history::short_hash).
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xorf::{BinaryFuse8, BinaryFuse8Ref, DmaSerializable, Filter as _, FilterRef};
 
-/// Names a filter and the keys in which a set differs from it. The lists are sorted.
+/// The hash and length of a filter, and the keys in which a set differs from it. The lists are sorted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Summary {
     pub(crate) filter: [u8; 32],
@@ -25,7 +26,7 @@ pub(crate) struct PathSet {
 }
 
 impl PathSet {
-    /// `keys` is sorted and without repetitions.
+    /// Builds a new filter. `keys` must be sorted and without duplicates.
     pub(super) fn new(keys: &[u64]) -> Option<PathSet> {
         let built = BinaryFuse8::try_from(keys).ok()?;
         let mut filter = [&[0; HEAD_LEN], built.dma_fingerprints()].concat();
@@ -40,7 +41,7 @@ impl PathSet {
         Some(PathSet { summary, filter })
     }
 
-    /// The set of `keys` with this filter, which was built from `base`. `None` if a new filter is due.
+    /// Represents `keys` as changes to this filter, which was built from `base`. `None` if there are too many changes.
     pub(super) fn amended(&self, base: &[u64], keys: &[u64]) -> Option<PathSet> {
         let only_in = |one: &[u64], other: &[u64]| {
             let only: Vec<u64> = one
@@ -59,7 +60,7 @@ impl PathSet {
         Some(PathSet { summary, filter })
     }
 
-    /// A set from a peer. The library trusts the lengths in a filter, and would panic on wrong ones.
+    /// Validates a set from a peer. The library trusts the lengths in a filter, and would panic on wrong ones.
     pub(crate) fn checked(summary: Summary, filter: Bytes) -> Option<PathSet> {
         let word = |at: usize| filter.get(at..)?.first_chunk().copied();
         let number = |at| word(at).map(u32::from_le_bytes).map(u64::from);
@@ -78,7 +79,7 @@ impl PathSet {
         &self.summary
     }
 
-    /// The filter, if it is the one that `name` means.
+    /// The encoded filter, if its hash is `name`.
     pub(crate) fn filter(&self, name: &[u8; 32]) -> Option<Bytes> {
         (self.summary.filter == *name).then(|| self.filter.clone())
     }

@@ -1,4 +1,5 @@
-//! Finds the references of offered builds that members have to get elsewhere. Blocking.
+//! Finds the paths that this machine's shared builds refer to, but that are neither shared nor in the cache.
+//! A member that fetches such a build has to get them elsewhere. Blocks on the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -62,5 +63,5 @@ impl NixStore {
     }
 }
 
-/// Each of their references takes a query.
+/// Only this many builds are examined, because each of their references takes a query.
 const BUILDS_MAX: usize = 200;

@@ -1,15 +1,15 @@
-//! Decides which paths leave a machine when nobody has named them: in an unattended push, as shared
-//! builds, and for building once.
+//! The policy for automatic pushes: decides which paths may leave a machine when no user has named them. It applies to
+//! unattended pushes, to builds in a shared Nix store, and to `build-once`.
 //!
 //! | module | job |
 //! |---|---|
-//! | [`rules`] | decides from the [`facts`]; pure |
-//! | [`gather`] | gathers the facts, for the command line and for the node |
+//! | [`rules`] | decides from the paths' [`attributes`], without I/O |
+//! | [`gather`] | gathers those attributes, for the command line and for the node |
 //! | [`inputs`] | finds the paths that builds were made with |
-//! | [`kind`] | tells packages from shells, sources and other builds |
+//! | [`kind`] | distinguishes packages from shells, sources and other builds |
 //! | `package` | decides whether a derivation builds from source code |
-//! | [`rebuilt`] | tells a new build from quarantined contents |
-//! | [`local_builds`] | gives the gatherer the node's answers, for builds of its own machine |
+//! | [`rebuilt`] | distinguishes a new build from quarantined contents |
+//! | [`local_builds`] | runs the policy inside the node, for builds of its own machine |
 
 pub mod facts;
 pub mod gather;

@@ -1,11 +1,11 @@
-//! A Nix store, as the node and the command line read it to judge builds. Blocking.
+//! The read access to a Nix store that the push policy needs. The node and the command line each implement it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use attic_store::{NarHash, PathInfo, StoreDir, StorePath, StorePathHash};
 
-/// How a path came into a Nix store. The default says nothing.
+/// How a path came into a Nix store. The default means that this is unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Registration {
     /// Whether this store's Nix has built it.
@@ -23,7 +23,7 @@ pub struct ValidPath {
     pub registration: Registration,
 }
 
-/// The Nix store of the builds.
+/// Reads derivations and valid paths from the Nix store in which the builds were made. Its methods block.
 pub trait InputStore {
     /// The store cannot be read.
     type Error;
@@ -34,7 +34,7 @@ pub trait InputStore {
     /// The text of a derivation, if the store has it.
     fn derivation(&self, path: &StorePath) -> Option<String>;
 
-    /// The place of a path in the file system.
+    /// Where a path's files are in the file system.
     fn location(&self, path: &StorePath) -> PathBuf;
 
     /// The valid paths that refer to one of these.
@@ -45,8 +45,8 @@ pub trait InputStore {
 }
 
 impl ValidPath {
-    /// Whether Nix has fetched it with a signature under such a key name. Nix has checked that, and
-    /// to do so again for a thousand inputs would slow each push.
+    /// Whether Nix has fetched the path with a signature whose key name `is_accepted`. Nix has verified that signature,
+    /// and doing so again for a thousand inputs would slow each push.
     pub fn is_fetched_with(&self, is_meant: impl Fn(&str) -> bool) -> bool {
         let mut signatures = self.info.signatures.iter();
         !self.registration.is_ultimate && signatures.any(|signature| is_meant(signature.key_name()))
@@ -73,8 +73,8 @@ impl ValidPath {
         StorePathHash::from_bytes(hash) == *path.hash()
     }
 
-    /// When it was built, unless Nix has fetched it. The output of a remote builder is not ultimate,
-    /// but has no signature either.
+    /// When the path was built; `None` if Nix has fetched it. The output of a remote builder counts as built: it is not
+    /// `ultimate`, but has no signature either.
     pub fn built_at(&self) -> Option<u64> {
         let is_built = self.registration.is_ultimate || self.info.signatures.is_empty();
         is_built.then(|| self.registration.at.unwrap_or(u64::MAX))

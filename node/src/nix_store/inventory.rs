@@ -1,4 +1,5 @@
-//! The offered paths at one moment, in about 40 bytes each.
+//! A snapshot of the paths that this machine's Nix store offers to other members, in about 40 bytes a path.
+//! It has one compact filter for each group of members, and an index to find other versions of a package.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,17 +17,17 @@ use crate::nix_store::rules::{Rules, Scope};
 
 #[derive(Default)]
 pub(crate) struct Inventory {
-    /// Each set with the keys from which its filter was built.
+    /// For each group of members, its set of paths and the keys from which the set's filter was built.
     sets: BTreeMap<Scope, (PathSet, Arc<[u64]>)>,
-    /// Sorted by [`StorePath::family`], and in each family from old to new.
+    /// All offered paths, sorted by [`StorePath::family`], and in each family from old to new.
     paths: Vec<(u64, StorePathHash)>,
-    /// The paths among these that are withheld unless the service would push them.
+    /// The local builds among these. Each is withheld on request, unless an automatic push would send it.
     pub(super) local_builds: BTreeSet<StorePathHash>,
 }
 
 impl Inventory {
-    /// Reads the store again. A filter stays while few of its paths have changed, and none of
-    /// them has become private: the old filter has that path, and the list of changes would name it.
+    /// Builds a new inventory from the store. A filter is reused if few of its paths have changed and none has become
+    /// private: the old filter still has such a path, and the list of changes would name it.
     pub(super) fn renewed(
         &self,
         catalog: &Catalog,
@@ -93,7 +94,7 @@ impl Inventory {
         self.paths.len()
     }
 
-    /// The builds in the family of `path`, from new to old.
+    /// The offered versions of the package of `path`, from new to old.
     pub(super) fn family(&self, path: &StorePath) -> impl Iterator<Item = StorePathHash> {
         let wanted = path.family();
         let end = self.paths.partition_point(|(family, _)| *family <= wanted);

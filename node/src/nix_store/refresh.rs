@@ -1,4 +1,4 @@
-//! Keeps the inventory of the Nix store up to date. Blocking.
+//! Keeps the inventory of offered paths up to date as the Nix store changes. A worker polls it. Blocks on the disk.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,12 +9,12 @@ use crate::nix_store::scan::{Scan, ScanInputs, Seen};
 use crate::sys::worker::CpuShare;
 
 impl NixStore {
-    /// Whether the store is shared, or there is a hook to run.
+    /// Whether the store is shared, or there is a `nix-store.pause-when` command to run.
     pub(crate) fn needs_refresh(&self) -> bool {
         self.is_on() || self.config.pause_when.is_some()
     }
 
-    /// Costs a few system calls while nothing has changed.
+    /// Rebuilds the inventory if necessary. It costs only a few system calls while nothing has changed.
     pub(crate) fn refresh(&self, caches: &Caches) {
         let mut scan = self.scan.lock();
         self.checks.tidy(&self.catalog);

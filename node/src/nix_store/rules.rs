@@ -1,4 +1,4 @@
-//! Decides which paths of the Nix store are offered, and to which members. Pure.
+//! Decides which paths of this machine's Nix store are offered to other members, and to which of them. Does no I/O.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ impl Scope {
     }
 }
 
+/// Offers a path to all members if a public key has signed it, and to a cache's readers if that cache's key has.
 #[derive(Clone, PartialEq)]
 pub(super) struct Rules {
     config: NixStoreConfig,
@@ -34,6 +35,7 @@ pub(super) struct Rules {
     cache_keys: Vec<(PublicKey, Scope)>,
     /// If there are any, a build is shared only with a signature by one of them.
     required_keys: Vec<PublicKey>,
+    /// The members to whom local builds are offered, if they are shared.
     pub(super) local_builds: Option<Scope>,
 }
 
@@ -71,8 +73,8 @@ impl Rules {
         rules
     }
 
-    /// Goes by the names of keys. Signatures are checked when a member asks for the path, since
-    /// checking those of a whole store would take minutes.
+    /// Returns the path and the members that it is offered to, if any. It compares only the names of keys. Signatures
+    /// are verified when a member requests the path, since verifying those of an entire store would take minutes.
     pub(super) fn apply(
         &self,
         entry: &CatalogEntry,
@@ -111,7 +113,7 @@ impl Rules {
         (!scopes.is_empty()).then_some((path, scopes))
     }
 
-    /// Why [`Rules::apply`] does not offer a path that is not private.
+    /// Why [`OfferRules::apply`] does not offer a path that is not private.
     pub(super) fn reason(&self, entry: &CatalogEntry) -> StoreOffer {
         let name = store_path(&entry.path)
             .map(|path| path.name().to_owned())
@@ -130,7 +132,8 @@ impl Rules {
         }
     }
 
-    /// A download, also of a private repository, is "built here" too, and has a content address.
+    /// Whether the path is a local build. Nix also marks a download, even of a private repository, as built here, but
+    /// gives it a content address.
     pub(super) fn is_local_build(&self, entry: &CatalogEntry) -> bool {
         entry.built_here && (entry.content_address.is_empty() || self.config.share_sources)
     }

@@ -1,4 +1,4 @@
-//! When the Nix store was last read, and in which state.
+//! The state that decides when the Nix store is scanned again for paths to offer. `refresh.rs` does the scanning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,18 +18,18 @@ pub(super) struct Scan {
     pub(super) build_count: BuildCount,
 }
 
-/// Which local builds members can get, as far as they have been judged.
+/// Which local builds members can fetch, as far as they have been evaluated.
 #[derive(Default)]
 pub(super) struct BuildCount {
-    /// The circumstances of the results, with `--packages-only`.
+    /// The state for which the results are valid, and whether `--packages-only` was set.
     pub(super) version: Option<(InputsVersion, bool)>,
     pub(super) is_offered: BTreeMap<StorePathHash, bool>,
     pub(super) unjudged: BTreeSet<StorePathHash>,
 }
 
 impl BuildCount {
-    /// Takes the builds of a new inventory. A deleted one may have been the referrer or the `src` of
-    /// another, so all are judged again then.
+    /// Takes the builds of a new inventory. If one was deleted, all are evaluated again, since it may have been the
+    /// referrer or the `src` of another.
     pub(super) fn set_builds(&mut self, builds: &BTreeSet<StorePathHash>) {
         if self.is_offered.keys().any(|build| !builds.contains(build)) {
             self.is_offered.clear();
@@ -59,7 +59,7 @@ pub(super) struct ScanInputs {
     pub(super) privacy: PrivacyVersion,
 }
 
-/// The first and the last scan with the same inputs.
+/// The times of the first and the last scan that had the same inputs.
 pub(super) struct Seen {
     pub(super) inputs: ScanInputs,
     pub(super) first: Instant,
@@ -67,8 +67,8 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    /// Whether to look for new signatures. Most paths are signed soon after they were added, so
-    /// the interval grows while the store stays the same.
+    /// Whether to scan again for new signatures. Most paths are signed soon after they were added, so the interval
+    /// grows while the store stays the same.
     pub(super) fn is_stale(&self) -> bool {
         self.last.elapsed() >= ((self.last - self.first) / 2).min(POLL_INTERVAL_MAX)
     }

@@ -1,8 +1,9 @@
-//! A connection to the Nix daemon that is open only while it is needed. Blocking.
+//! Keeps a connection to the Nix daemon open only while it is needed, and with it the temporary roots that protect
+//! paths from Nix's garbage collector. Its calls block.
 //!
-//! The daemon's worker for a connection holds a shared lock on the store, and Nix needs that lock
-//! alone to change the schema of its database. So even a busy connection is replaced every few
-//! seconds. **Source**: `big-lock` in Nix's `local-store.cc`.
+//! The daemon's worker for a connection holds a shared lock on the store, and Nix needs that lock exclusively to change
+//! the schema of its database. So even a busy connection is replaced every few seconds. **Source**: `big-lock` in Nix's
+//! `local-store.cc`.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,7 +15,7 @@ use crate::nix_store::daemon::Daemon;
 
 pub(super) struct Session {
     socket: PathBuf,
-    /// With the time at which it was opened.
+    /// The connection, and when it was opened.
     connection: Option<(Daemon, Instant)>,
     /// Paths that are protected from Nix's collector, with the time of their last use.
     roots: HashMap<String, Instant>,
@@ -32,7 +33,7 @@ impl Session {
         }
     }
 
-    /// Connects if necessary. The connection stays open until [`Session::tidy`], or an error.
+    /// Runs a request, and connects if necessary. The connection stays open until `close_if_idle` or an error.
     pub(super) fn request<T>(
         &mut self,
         request: impl FnOnce(&mut Daemon) -> io::Result<T>,
@@ -46,8 +47,8 @@ impl Session {
         Ok(answer)
     }
 
-    /// Whether there is a daemon that does not let this user in. One that did is not asked again,
-    /// as it logs each connection.
+    /// Whether there is a daemon that refuses this user. A daemon that has accepted a connection is not tested again,
+    /// since it logs each one.
     pub(super) fn is_shut_out(&mut self) -> bool {
         let is_refusal =
             |error: io::Error| ![NotFound, ConnectionRefused, InvalidInput].contains(&error.kind());
@@ -61,8 +62,7 @@ impl Session {
         }
     }
 
-    /// Closes the connection, unless it protects paths that are in use. Then it is replaced when
-    /// it is old.
+    /// Closes the connection, unless it protects paths that are in use. In that case it is replaced when it is old.
     pub(super) fn tidy(&mut self) {
         self.roots.retain(|_, used| used.elapsed() < ROOT_IDLE_MAX);
         if self.roots.is_empty() {
@@ -78,7 +78,7 @@ impl Session {
         self.close();
     }
 
-    /// The next connection protects the same paths.
+    /// Closes the connection. The next one protects the same paths again.
     pub(super) fn close(&mut self) {
         if let Some((daemon, _)) = self.connection.take() {
             daemon.close();

@@ -1,4 +1,5 @@
-//! Keeps a build from the members if the service would not push it. Blocking.
+//! Applies the policy for automatic pushes to the local builds in a shared Nix store: a build that would not be pushed
+//! is not offered to the other members either. Blocks on the Nix store.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,15 +24,15 @@ pub(super) struct SharedBuilds {
     judged: Mutex<Judged>,
 }
 
-/// The builds that were found to have no bad input. A member asks several times for one transfer.
+/// The builds that were found to have no bad input. They are cached, since one transfer takes several requests.
 #[derive(Default)]
 struct Judged {
     version: Option<InputsVersion>,
-    /// Each with the time of its registration, since Nix may build it again from other inputs.
+    /// Each build with the time of its registration, since Nix may build it again from other inputs.
     clean: BTreeSet<(StorePathHash, u64)>,
 }
 
-/// Differs after a change that may make an input bad.
+/// A value that changes whenever an input may have become private or quarantined.
 #[derive(PartialEq)]
 pub(super) struct InputsVersion {
     cache: CacheId,
@@ -59,8 +60,8 @@ impl SharedBuilds {
         }
     }
 
-    /// Whether a build is a shell, or goes only with a referrer and has none that `is_offered`. True
-    /// also if the store cannot be read.
+    /// Whether a build is a shell, or is pushed only with a referrer and has none that `is_offered`. It is also true if
+    /// the store cannot be read.
     pub(super) fn is_left_out(
         &self,
         catalog: &Catalog,

@@ -1,4 +1,5 @@
-//! Whether the Nix store is shared, and whether the owner or the hook has paused this machine. Blocking.
+//! The on/off switch for sharing this machine's Nix store. It combines the configuration, the choices that `attic-node
+//! share` saves in a file, and the result of the `nix-store.pause-when` command. Blocks on the disk.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -35,7 +36,7 @@ struct Saved {
 }
 
 impl Switch {
-    /// A damaged file counts as no choice, which shares nothing.
+    /// Loads the saved choice. A damaged file counts as no choice, which shares nothing.
     pub(super) fn open(file: PathBuf, config: &NixStoreConfig) -> Switch {
         let saved = read_file(&file)
             .ok()
@@ -73,7 +74,7 @@ impl Switch {
         self.pause().is_some()
     }
 
-    /// Whether local builds are shared too; `None` if the owner was not asked yet.
+    /// Whether local builds are shared too; `None` if the operator has not decided yet.
     pub(crate) fn builds(&self) -> Option<bool> {
         self.always_builds
             .then_some(true)

@@ -1,4 +1,4 @@
-//! A directory with a file for each of the last seven days, named by the days since 1970. Blocking.
+//! Keeps a week of records in a directory, with a file for each day, named by the days since 1970. Blocks.
 
 use std::fs::{self, File};
 use std::io;

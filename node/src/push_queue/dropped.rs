@@ -1,8 +1,8 @@
-//! Counts the builds that left a queue without being pushed.
+//! Counts the builds that left a push queue without being pushed.
 //!
-//! **Shape** of `dropped/`: a file for each day, named by the days since 1970, with a byte for each
-//! build. So hooks and workers can add to it without a lock, and it stays small. A build that was left
-//! to another command is an empty file in `reserved/`, named by its hash, until a private cache has it.
+//! **Shape** of `dropped/`: a file for each day, named by the days since 1970, with a byte for each build. So hooks and
+//! workers can add to it without a lock, and it stays small. A build that was left to another command is an empty file
+//! in `reserved/`, named by its hash, until a private cache has it.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -28,17 +28,17 @@ pub struct Dropped {
     pub reserved: u64,
 }
 
-/// The fields of [`Dropped`], with their bytes in the files.
+/// The fields of [`DroppedCounts`], with their bytes in the files.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub enum DropCause {
-    /// See [`Dropped::collected`].
+    /// See [`DroppedCounts::collected`].
     Collected = b'c',
-    /// See [`Dropped::too_old`].
+    /// See [`DroppedCounts::too_old`].
     TooOld = b'o',
-    /// See [`Dropped::queue_full`].
+    /// See [`DroppedCounts::queue_full`].
     QueueFull = b'f',
-    /// See [`Dropped::reserved`]. Only version 0.5.0 counts them this way.
+    /// See [`DroppedCounts::reserved`]. Only version 0.5.0 counts them this way.
     Reserved = b'r',
 }
 
@@ -71,14 +71,14 @@ impl Dropped {
         dropped
     }
 
-    /// Notes a build that the queue has left to another command.
+    /// Records a build that the queue has left to another command.
     pub fn add_reserved(queue: &Path, build: &StorePath) -> io::Result<()> {
         let dir = queue.join(DIR).join(RESERVED);
         fs::create_dir_all(&dir)?;
         File::create(dir.join(build.hash().to_string())).map(drop)
     }
 
-    /// Counts more builds in a queue.
+    /// Adds `builds` dropped builds to today's count.
     pub fn add(queue: &Path, cause: DropCause, builds: usize, now: u64) -> io::Result<()> {
         if builds == 0 {
             return Ok(());

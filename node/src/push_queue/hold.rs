@@ -1,12 +1,14 @@
-//! Why a queued path is held back.
+//! Why an automatic push has *held back* a path, that is, left it in the queue because of a private or quarantined
+//! path.
+//! The cause is saved with the queue's entry, and also as a sentence from which it can be parsed again.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
-/// The hold of a queued path.
+/// Why a queued path is held back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// Its cause.
+    /// The kind of cause.
     pub cause: HoldCause,
     /// Whether the cause lies in the path itself, and not in a reference or an input.
     pub is_own: bool,
@@ -18,14 +20,14 @@ pub struct Hold {
 pub enum HoldCause {
     /// It comes from a private cache.
     Private,
-    /// No member that is on can tell whether it does.
+    /// No member that is online can tell whether it does.
     Unknown,
     /// It was quarantined, and is still in this machine's store.
     Quarantined,
 }
 
 impl Hold {
-    /// The inverse of [`HoldCause::reason`].
+    /// The inverse of [`HoldBackCause::reason`].
     pub(super) fn in_reason(reason: &str) -> Option<Hold> {
         let causes = [
             HoldCause::Private,
@@ -41,7 +43,7 @@ impl Hold {
 }
 
 impl HoldCause {
-    /// The start of the reason for which `path` is held back. The cause lies in `needed`.
+    /// The start of the sentence that explains why `path` is held back. `needed` is the path that has this cause.
     pub fn reason(self, path: &StorePath, needed: &StorePath, is_input: bool) -> String {
         if path == needed {
             format!("it {}", self.words())
@@ -52,7 +54,7 @@ impl HoldCause {
         }
     }
 
-    /// Older versions know a hold only by these words, so they must stay.
+    /// This text must not change: older versions recognise a path that is held back only by it.
     fn words(self) -> &'static str {
         match self {
             HoldCause::Private => "comes from a private cache",
@@ -62,7 +64,7 @@ impl HoldCause {
     }
 }
 
-/// The input that [`HoldCause::reason`] has named. Version 0.5.0 has kept it nowhere else.
+/// The input that [`HoldBackCause::reason`] has named. Version 0.5.0 has saved it nowhere else.
 pub(super) fn input_in_reason(reason: &str) -> Option<StorePath> {
     let (input, _) = reason.strip_prefix(HAS_INPUT)?.split_once(',')?;
     input.parse().ok()

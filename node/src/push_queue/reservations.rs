@@ -1,7 +1,8 @@
-//! The builds of an `exec`, which another pusher on the machine leaves to it.
+//! Lets `attic-node exec` reserve its builds, so that the machine's other automatic pushers leave them to it.
+//! Otherwise a build that is meant for a private cache could be pushed to a public one.
 //!
-//! A reservation is an empty file, named after a path or a derivation. For as long as a CI job runs, it has
-//! a directory in which any user can make them. In the service's queue, the node and the hook make them.
+//! A reservation is an empty file, named after a path or a derivation. While a CI job runs, it has a directory in which
+//! any user can create them. In the service's queue, the node and the hook create them.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -23,18 +24,18 @@ impl ExecReservations {
         ExecReservations(queue.join("reservations"))
     }
 
-    /// Makes the directory of a job.
+    /// Creates the directory for a CI job, writable by all users.
     pub fn create(&self) -> io::Result<()> {
         fs::create_dir_all(&self.0)?;
         fs::set_permissions(&self.0, Permissions::from_mode(0o1733))
     }
 
-    /// Tells the job that reservations may follow. Does nothing without a job.
+    /// Tells the CI job that reservations may follow. Does nothing if no job has created the directory.
     pub fn announce(&self) {
         let _ = File::create_new(self.0.join(ANNOUNCED));
     }
 
-    /// Does nothing without a job.
+    /// Reserves a path or derivation. Does nothing if no CI job has created the directory.
     pub fn add(&self, path: &StorePath) {
         let _ = File::create_new(self.0.join(path.to_string()));
     }
@@ -64,9 +65,9 @@ impl ExecReservations {
         Ok(())
     }
 
-    /// Adds the reservations of the `exec` with this id, and notes whether it still runs. Blocks.
+    /// Adds the reservations of the `exec` with this id, and records whether it still runs. Blocks on the disk.
     pub(crate) fn renew(&self, exec: u64, paths: &[StorePath], is_over: bool) -> io::Result<()> {
-        // Concurrent requests must not count the same room.
+        // The lock keeps concurrent requests from exceeding the limit together.
         static RENEWING: Mutex<()> = Mutex::new(());
         let _renewing = RENEWING.lock();
         self.add_all(paths)?;
@@ -95,7 +96,7 @@ impl ExecReservations {
         self.contains(path) || derivation.is_some_and(|derivation| self.contains(derivation))
     }
 
-    /// Another pusher's hook may hear of a build a moment before `exec` has reserved it.
+    /// Waits 2 s if an `exec` is running. Another pusher's hook may see a build just before `exec` has reserved it.
     pub async fn await_latest(&self) {
         let mut running = files(&self.0.join(RUNNING));
         if age_of(&self.0.join(ANNOUNCED)).is_some() || running.any(|(_, age)| age < RUNNING_LASTS)
@@ -116,7 +117,7 @@ fn count(dir: &Path) -> usize {
 fn remove_older(dir: &Path, age_max: Duration) {
     for (file, age) in files(dir) {
         if age > age_max {
-            // A file that stays is ignored for its age.
+            // A file that cannot be removed is ignored because of its age.
             let _ = fs::remove_file(file);
         }
     }
@@ -134,11 +135,11 @@ fn age_of(file: &Path) -> Option<Duration> {
 
 /// How often an `exec` tells the node that it still runs.
 pub const RENEW_EVERY: Duration = Duration::from_secs(2);
-/// A day longer than a path stays in a queue.
+/// A reservation lasts a day longer than a path stays in a queue.
 const RESERVATIONS_LAST: Duration = Duration::from_secs(8 * 86_400);
 /// An `exec` that is silent for this long has ended.
 const RUNNING_LASTS: Duration = RENEW_EVERY.saturating_mul(3);
-/// Reservations and running commands together. Any user of the machine can have the node add them.
+/// The limit on reservations and running commands together. Any user of the machine can have the node add them.
 const FILES_MAX: usize = 50_000;
 const ANNOUNCED: &str = "exec";
 const RUNNING: &str = "running";
@@ -166,7 +167,7 @@ mod tests {
                 .set_modified(SystemTime::UNIX_EPOCH)
                 .unwrap();
         }
-        // One name many times needs the same room, and makes only one file.
+        // One name many times needs the same capacity, and makes only one file.
         reservations
             .renew(2, &vec![rest[0].clone(); rest.len()], false)
             .unwrap();

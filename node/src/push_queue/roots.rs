@@ -1,7 +1,7 @@
-//! The links in a queue that keep its paths from Nix's collector, and their limits.
+//! Limits the garbage collector roots that keep queued paths in the Nix store until they are pushed.
 //!
-//! Nix finds such a link through another one below its `gcroots`, which only root may write. So the
-//! queue's user can end a root by removing the link here.
+//! A root is a link in the queue's directory. Nix finds it through another link below its `gcroots`, which only root
+//! may write. So the queue's user can end a root by removing the link here.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -39,7 +39,7 @@ pub fn has_worker(queue: &Path) -> bool {
     File::open(queue.join(DIR)).is_ok_and(|roots| roots.try_lock().is_err())
 }
 
-/// Whether the disk of a store needs all that Nix's collector can free.
+/// Whether the store's disk has so little free space that Nix's collector must be able to free everything.
 pub fn is_nearly_full(store_dir: &Path) -> bool {
     rustix::fs::statvfs(store_dir).is_ok_and(|disk| {
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -48,7 +48,7 @@ pub fn is_nearly_full(store_dir: &Path) -> bool {
     })
 }
 
-/// The directory of the links, in the queue's.
+/// The directory of the links, below that of the queue.
 pub const DIR: &str = "roots";
 /// The seconds after which a path that still waits loses its root.
 pub const AGE_MAX: u64 = 86_400;

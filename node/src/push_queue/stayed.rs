@@ -1,7 +1,7 @@
 //! Records the builds that `--packages-only` has kept on this machine in the last seven days.
 //!
-//! **Shape** of `stayed/`: a file for each day, named by the days since 1970, with the hash of one build
-//! on each line. A build is not merely counted, since a later package may take it along.
+//! **Shape** of `stayed/`: a file for each day, named by the days since 1970, with the hash of one build on each line.
+//! A count would not do, because a later package may refer to the build, which is then pushed after all.
 
 use std::collections::BTreeSet;
 use std::fs;

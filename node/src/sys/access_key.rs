@@ -12,7 +12,7 @@ use crate::sys::file::{FileError, read_secret};
 use crate::sys::text::{decode, unquote};
 use crate::sys::tls::client_config;
 
-/// The key of the environment, a profile or a role.
+/// Credentials from the environment, an AWS profile or a role.
 pub(crate) fn from_aws_settings(region: &str) -> Credentials {
     Credentials::chain(region, client_config(Vec::new()), read_aws_settings)
 }
@@ -22,7 +22,7 @@ pub(crate) fn read_files(id: &Path, secret: &Path) -> Result<(String, String), F
     Ok((read_file(id, ID)?, read_file(secret, SECRET)?))
 }
 
-/// The file has the value alone, or a line that assigns it to the variable `name`.
+/// Reads a file that has either the value alone, or a line that assigns it to the variable `name`.
 fn read_file(path: &Path, name: &str) -> Result<String, FileError> {
     let text = read_secret(path)?;
     let assigned = text.lines().find_map(|line| {
@@ -41,7 +41,7 @@ fn read_file(path: &Path, name: &str) -> Result<String, FileError> {
     Ok(value)
 }
 
-/// A secret is only hashed, so it may have characters that a header cannot.
+/// Validates a part of a key. A secret is only hashed, so it may have characters that a header cannot.
 fn check(name: &str, value: &str) -> Result<(), &'static str> {
     if value.is_empty() {
         Err("is empty")
@@ -54,7 +54,7 @@ fn check(name: &str, value: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Fails only if a variable is malformed.
+/// Reads the key from the environment, or else the profile files. Fails only if a variable is malformed.
 ///
 /// **Source**: "Credentials providers" in the guide of the AWS SDK for Rust.
 pub(crate) fn read_aws_settings() -> io::Result<AwsSettings> {
@@ -118,8 +118,8 @@ fn read_profiles(path: &Path) -> String {
     tidy_profiles(&text)
 }
 
-/// The SDK takes any indented line for the rest of the setting above. As in AWS's command line, only a line that is
-/// indented further than that setting is one here. A part of a key is never continued.
+/// Fixes the indentation of a profile file. The SDK treats every indented line as a continuation of the setting above.
+/// After this, as in AWS's command line, only a line that is indented further is one. A part of a key has none.
 fn tidy_profiles(text: &str) -> String {
     let mut tidied = String::new();
     let mut setting_indent = None;
@@ -152,7 +152,7 @@ fn tidy_line(line: &str) -> String {
         return line.to_owned();
     }
     let value = value.split(" #").next().unwrap_or(value);
-    // To assume a role, the SDK signs with a key that nothing has checked.
+    // Control characters are replaced because, to assume a role, the SDK signs with a key that nothing has checked.
     let value = unquote(value).replace(char::is_control, " ");
     if value.is_empty() {
         // The SDK then names the part that is missing.

@@ -1,4 +1,4 @@
-//! The wall clock, read in one place, and the beat of polling tasks.
+//! Reads the wall clock, and aligns the timers of polling tasks so that they wake together.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -14,7 +14,7 @@ pub(crate) fn unix_now_millis() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The pause of a task that polls every second. All of them then wake the processor only once.
+/// The pause for a task that polls every second. All such tasks then wake the processor only once.
 pub(crate) fn until_next_second() -> Duration {
     static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
     Duration::from_secs(1) - Duration::from_nanos(EPOCH.elapsed().subsec_nanos().into())

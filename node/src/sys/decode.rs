@@ -1,4 +1,4 @@
-//! Decompression of untrusted input with bounded memory.
+//! Decompresses untrusted input with bounded memory.
 //!
 //! Every decoder reads all members or frames of its input; trailing data is an error. Memory is
 //! bounded per decoder: zstd windows of 128 MiB, 256 MiB for xz. The caller must bound the output.
@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use crate::sys::task::blocking;
 
-/// A compression format.
+/// A compression format, as a file's name or a `Content-Encoding` declares it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Encoding {
     /// Uncompressed.
@@ -97,7 +97,7 @@ pub(crate) async fn decode_small(
     blocking(decode).await
 }
 
-/// Why a small text cannot be decoded.
+/// Why a small body cannot be decoded.
 #[derive(Debug, Error)]
 pub(crate) enum SmallError {
     #[error("it does not match its declared encoding")]

@@ -1,4 +1,4 @@
-//! Recompresses NARs into formats the store does not hold.
+//! Compresses a stream, to serve a NAR in a format other than the stored one.
 
 use std::io::{self, Read};
 

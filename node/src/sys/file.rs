@@ -75,7 +75,7 @@ impl FileError {
     }
 }
 
-/// Whether a file that is written is a secret, and its mode.
+/// The permissions of a file that is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Secrecy {
     Secret = 0o600,
@@ -95,7 +95,7 @@ pub(crate) fn replace_file(path: &Path, text: &str, secrecy: Secrecy) -> Result<
     let write = || {
         let mode = secrecy as u32;
         let mut file = AtomicFile::create(path, mode)?;
-        // The umask has no say.
+        // The mode is set again, so that the umask does not affect it.
         file.file().set_permissions(Permissions::from_mode(mode))?;
         file.write_all(text.as_bytes())?;
         file.commit().map(drop)
@@ -175,9 +175,9 @@ fn read_text(path: &Path, file: File, len_max: u64) -> Result<String, FileError>
     })
 }
 
-/// Settings hold lists of keys; a thousand of them fit.
+/// The settings of a cache have lists of keys. This is enough for a thousand of them.
 const SMALL_FILE_MAX: u64 = 128 << 10;
-/// Room for twenty million dead packs.
+/// This is enough for a list of twenty million dead packs.
 const LIST_FILE_MAX: u64 = 1 << 30;
 
 #[cfg(test)]

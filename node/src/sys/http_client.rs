@@ -1,4 +1,4 @@
-//! Downloads over HTTP, with limits on time, size and redirects.
+//! An HTTP client for downloads from upstream caches, with limits on time, size and redirects. It can resume.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ mod error;
 mod login;
 mod retry;
 
-/// Requests to one upstream. Cheap to clone.
+/// Downloads files from one upstream. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     http: HttpClient<Empty<Bytes>>,
@@ -38,7 +38,6 @@ pub(crate) struct Client {
 
 type Fetched<T> = Result<T, FetchError>;
 
-/// State for resuming a download.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resume {
     /// Bytes already received, as transferred.
@@ -54,7 +53,7 @@ pub(crate) struct Resume {
 /// The body of a download.
 pub(crate) struct Opened {
     pub(crate) body: Incoming,
-    /// Bytes at its start that were received before.
+    /// The bytes at the start of `body` that were received before, and that the caller must skip.
     pub(crate) skip: u64,
 }
 
@@ -89,7 +88,7 @@ impl Client {
         }
     }
 
-    /// A small file; `None` if it is not there. Dropping the future abandons the request.
+    /// Fetches a small file into memory; `None` if it does not exist. Dropping the future abandons the request.
     pub(crate) async fn small(&self, url: &Url, len_max: usize) -> Fetched<Option<Bytes>> {
         match self.required(url, len_max).await {
             Err(error) if error.is_not_found() => Ok(None),
@@ -97,7 +96,7 @@ impl Client {
         }
     }
 
-    /// Like [`Client::small`], but a missing file is an error with the server's status.
+    /// Like [`DownloadClient::fetch_optional`], but a missing file is an error with the server's status.
     pub(crate) async fn required(&self, url: &Url, len_max: usize) -> Fetched<Bytes> {
         let response = self.get(url, &Resume::default()).await?;
         if response.status() != StatusCode::OK {
@@ -121,8 +120,8 @@ impl Client {
         })
     }
 
-    /// Starts or resumes a download, and notes in `resume` what identifies the file. The caller
-    /// undoes [`Resume::encoding`].
+    /// Starts or resumes a download, and records in `resume` what identifies the file. The caller must decode the body
+    /// according to [`ResumeState::encoding`].
     pub(crate) async fn open(&self, url: &Url, resume: &mut Resume) -> Fetched<Opened> {
         let response = self.get(url, resume).await?;
         let header = |name| response.headers().get(name);
@@ -168,7 +167,7 @@ impl Client {
         }
     }
 
-    /// The head of the answer, after redirects.
+    /// Sends a `GET` and follows redirects. Returns the response before its body is read.
     async fn get(&self, url: &Url, resume: &Resume) -> Fetched<Response<Incoming>> {
         let origin = url.origin();
         let mut url = url.clone();
@@ -210,7 +209,7 @@ fn request(url: &Url, resume: &Resume) -> Fetched<Request<Empty<Bytes>>> {
         return Err(refused());
     }
     let mut request = Request::get(url.as_str()).header(USER_AGENT, AGENT);
-    // A server that encodes on the fly takes ranges of the plain file.
+    // A server that compresses on the fly applies ranges to the plain file, so an encoded download restarts at 0.
     if resume.at > 0 && resume.encoding == Encoding::Identity {
         request = request.header(RANGE, format!("bytes={}-", resume.at));
         if let Some(etag) = &resume.etag {

@@ -1,4 +1,4 @@
-//! Which of this machine's addresses other machines are likely to reach, and whether by Wi-Fi.
+//! Ranks this machine's IP addresses by how likely other machines are to reach them, and detects a Wi-Fi connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,22 +7,22 @@ use std::path::Path;
 
 use if_addrs::{IfAddr, Interface};
 
-/// The place of an address in the order of preference: lower is better.
+/// The sort key of an address: lower is better. The fields are compared in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     /// Its interface is down, or serves this machine's containers or virtual machines.
     is_internal: bool,
     /// Its interface has two better addresses, one of them of its IP version.
     is_spare: bool,
-    /// The first address of a private network, as a NAT bridge has it. So has a VPN server.
+    /// It is the first address of a private network, which is typical of a NAT bridge, but also of a VPN server.
     is_gateway: bool,
-    /// Its place on its interface, IPv4 first. This lets each network be named once before any twice.
+    /// Its index on its interface, IPv4 first. So each network is named once before any is named twice.
     place: usize,
     lacks_default_route: bool,
 }
 
 impl Rank {
-    /// For an address that is not this machine's own. It follows the first of each real network.
+    /// The rank of an address that is not this machine's own. It follows the first address of each real network.
     pub(crate) const ELSEWHERE: Rank = Rank {
         is_internal: false,
         is_spare: false,
@@ -42,7 +42,7 @@ pub(crate) fn ranks() -> BTreeMap<IpAddr, Rank> {
     rank(if_addrs::get_if_addrs().unwrap_or_default(), &routes())
 }
 
-/// Whether this machine reaches its local network by Wi-Fi alone. Only Linux tells.
+/// Whether this machine reaches its local network by Wi-Fi alone. This is only detected on Linux.
 ///
 /// **Source**: cfg80211 gives each of its interfaces a link `phy80211`, and older drivers make `wireless`.
 pub(crate) fn is_wireless() -> bool {
@@ -55,12 +55,12 @@ pub(crate) fn is_wireless() -> bool {
         })
 }
 
-/// Without this table of Linux, the other criteria decide.
+/// Reads Linux's routing table. Without it, the other criteria decide.
 fn routes() -> String {
     fs::read_to_string("/proc/net/route").unwrap_or_default()
 }
 
-/// The interfaces to the local network. A tunnel is none, as it runs over one of them.
+/// The interfaces to the local network. A tunnel does not count, as it runs over one of them.
 fn uplinks(mut interfaces: Vec<Interface>, routes: &str) -> BTreeSet<String> {
     interfaces.retain(|interface| {
         !(interface.is_loopback()

@@ -1,4 +1,4 @@
-//! Helpers for log lines and spans.
+//! Formats errors with their causes for log lines, and names the tracing target of request spans.
 
 use std::error::Error;
 use std::io;

@@ -1,10 +1,10 @@
-//! Reads a netrc file as curl does, which is how Nix reads it. Pure.
+//! Reads a netrc file as curl does, which is how Nix reads it.
 
 /// A line, which need not be UTF-8.
 pub struct Line<'a> {
     /// The whole line, with its line break.
     pub raw: &'a [u8],
-    /// Without quotes and without a comment.
+    /// The words, without quotes and without a comment.
     pub words: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! A bounded pipe from async code to a blocking reader.
+//! A bounded pipe that passes an HTTP body from async code to a blocking reader.
 
 use std::io::{self, BufRead, Read};
 
@@ -58,5 +58,5 @@ impl Read for BodyReader {
     }
 }
 
-/// Pieces between the connection and the blocking thread; each is at most one socket read.
+/// The parts in flight between the connection and the blocking thread. Each is at most one socket read.
 const QUEUE: usize = 8;

@@ -1,4 +1,4 @@
-//! A bounded map with expiry. Pure: time is an argument.
+//! A map with limits on its length, its total weight and the age of its entries. The caller passes in the time.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
@@ -23,7 +23,7 @@ pub(crate) fn recent<K: Clone + Eq + Hash, V>(ttl: Duration, len_max: usize) -> 
     })
 }
 
-/// Limits of a [`Recent`].
+/// The limits of an [`ExpiringMap`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     pub(crate) ttl: Duration,
@@ -90,7 +90,7 @@ impl<K: Clone + Eq + Hash, V> Recent<K, V> {
         }
     }
 
-    /// Drops the values that have expired, rather than waiting until their room is needed.
+    /// Drops the values that have expired, rather than waiting until their space is needed.
     pub(crate) fn drop_expired(&mut self, now: Instant) {
         while let Some((key, number)) = self.queue.front() {
             let is_current = self

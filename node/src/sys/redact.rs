@@ -1,4 +1,4 @@
-//! Hides the passwords of URLs in text that is shown or logged. Pure.
+//! Hides the passwords of URLs in text that is shown or logged.
 
 /// Replaces the password of each URL in `text` by `***`.
 pub fn redact(text: &str) -> String {

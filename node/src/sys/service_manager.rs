@@ -1,4 +1,4 @@
-//! The commands with which a person controls a service of systemd or launchd.
+//! Detects systemd or launchd, and words the commands that messages suggest for starting or restarting a service.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ pub fn is_systemd() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
-/// Whether launchd does. It is looked for, not assumed of macOS, so that a stand-in can run on Linux.
+/// Whether launchd runs them. It is detected, not assumed on macOS, so that a stand-in can run on Linux.
 pub fn is_launchd() -> bool {
     !is_systemd() && Path::new("/bin/launchctl").exists()
 }

@@ -30,7 +30,7 @@ pub enum OpenError {
 /// Opens a database without changing it.
 ///
 /// In WAL mode SQLite creates two extra files even for readers. Without a log file, no process has
-/// the database open, so it is opened as immutable. With a log file, the owner is running or was
+/// the database open, so it is opened as immutable. With a log file, its writer is running or was
 /// killed: the extra files already exist, and the log must be read.
 pub fn open(path: &Path) -> Result<Connection, OpenError> {
     let path = std::path::absolute(path)?;

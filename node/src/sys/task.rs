@@ -1,6 +1,6 @@
-//! Starts and joins tasks.
+//! Starts and joins tokio tasks.
 //!
-//! Work is boxed, as tokio's task code is large and would be compiled again for each type of it.
+//! The work is boxed, because tokio's task code is large and would otherwise be compiled again for each future's type.
 
 use std::any::Any;
 use std::panic::resume_unwind;
@@ -70,7 +70,7 @@ impl Tasks {
     }
 }
 
-/// Logs a task's panic. Cancellation is no fault.
+/// Logs a task's panic. A cancellation is not logged.
 pub(crate) fn log_panic(outcome: Result<(), JoinError>) {
     if let Err(error) = outcome
         && error.is_panic()

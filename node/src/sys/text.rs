@@ -7,7 +7,8 @@ use thiserror::Error;
 
 /// Reads text of at most `len_max` bytes.
 ///
-/// **Errors**: those of `source`; [`io::ErrorKind::FileTooLarge`]; [`io::ErrorKind::InvalidData`] with a [`NotText`].
+/// **Errors**: those of `source`; [`io::ErrorKind::FileTooLarge`]; [`io::ErrorKind::InvalidData`] with a
+/// [`TextDecodeError`].
 pub fn read(source: impl Read, len_max: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
     match source.take(len_max + 1).read_to_end(&mut bytes)? as u64 {
@@ -34,8 +35,8 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     }
 }
 
-/// One value, without invisible characters and the white space and quotes around it. Docker's
-/// `--env-file` and some secret stores pass quotes and line ends on.
+/// Removes invisible characters from a value, and the white space and quotes around it. Docker's `--env-file` and some
+/// secret stores pass quotes and line ends on.
 pub(crate) fn unquote(text: &str) -> String {
     let visible = text.replace(is_invisible, "");
     let value = visible.trim();
@@ -53,7 +54,7 @@ pub(crate) fn is_invisible(c: char) -> bool {
     )
 }
 
-/// The complaint about the line of TOML around `offset`, if it has white space as from a web page.
+/// An error message if the TOML line around `offset` has non-ASCII white space, as text copied from a web page does.
 pub fn odd_space(text: &str, offset: usize) -> Option<&'static str> {
     let before = text.bytes().take(offset);
     let line = text

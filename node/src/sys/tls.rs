@@ -1,4 +1,4 @@
-//! The certificates that the program's TLS clients trust, and files that hold certificates.
+//! Configures which server certificates the program's TLS clients trust, and reads certificate and key files.
 //!
 //! `openssl req -x509` makes a certificate that claims to be an authority and names its host only
 //! in the subject. rustls refuses both in a server's certificate. Nix accepts it if that very
@@ -68,7 +68,7 @@ fn read_bytes(file: impl Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns at least one object.
+/// Parses the PEM objects of one type. `None` unless there is at least one.
 fn from_pem<T: PemObject>(bytes: &[u8]) -> Option<Vec<T>> {
     // The comments of a bundle may be in any encoding.
     let text = text::decode(bytes).map_or_else(|_| bytes.to_vec(), String::into_bytes);
@@ -117,7 +117,7 @@ impl Trusted {
     }
 }
 
-/// A pure `nix-shell` points `SSL_CERT_FILE` at a file that does not exist.
+/// Explains why the system has no certificates. A pure `nix-shell` points `SSL_CERT_FILE` at a missing file.
 fn no_certificates(error: Option<&rustls_native_certs::Error>) -> String {
     for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"] {
         if let Some(value) = std::env::var_os(name).filter(|value| !value.is_empty()) {
@@ -159,7 +159,7 @@ impl ServerCertVerifier for Verifier {
                 (_, Some(fault)) if trusted.certificates.is_empty() => {
                     return Err(Error::General(fault.clone()));
                 }
-                // rustls would complain of its form, though trusting it is the remedy.
+                // rustls would complain about the certificate's form, although the fix is to trust it.
                 (Some(certificate), _) if certificate.is_self_issued => {
                     return Err(CertificateError::UnknownIssuer.into());
                 }
@@ -178,7 +178,7 @@ impl ServerCertVerifier for Verifier {
         verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
-    /// Goes by the key, because rustls cannot read a certificate of version 1.
+    /// Verifies with the raw public key, because rustls cannot parse a certificate of version 1.
     fn verify_tls13_signature(
         &self,
         message: &[u8],
@@ -197,5 +197,5 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// The bundle of a system has a quarter of a MiB.
+/// A system's certificate bundle has about a quarter of a MiB.
 const FILE_LEN_MAX: u64 = 4 << 20;

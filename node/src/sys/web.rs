@@ -1,5 +1,5 @@
-//! HTTP downloads for importing a binary cache. Uses the upstream client, but from a blocking
-//! thread and with no Nix client waiting.
+//! Downloads files over HTTP for `attic-node import`. It wraps the client for upstreams with retries and a blocking
+//! reader, since no Nix client is waiting.
 //!
 //! ```no_run
 //! use std::io::Read;
@@ -100,7 +100,7 @@ impl Read for WebFile {
     }
 }
 
-/// The bytes of a download as they are sent.
+/// A reader of a download's bytes, before their content encoding is decoded.
 struct Transfer {
     client: Client,
     url: Url,

@@ -1,4 +1,4 @@
-//! The pending work of a background job: bounded, and without loss.
+//! A bounded queue of the pending work of a background job. No work is lost when it overflows.
 //!
 //! The queue only makes work happen sooner. A key that does not fit sets a flag instead, and the job
 //! then finds its work by a scan ([`WorkQueue::take_scan`]), as it does at its start.
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Has each key once, and yields keys in the order in which they become due.
+/// A queue that has each key at most once, and yields keys in the order in which they become due.
 pub(crate) struct WorkQueue<K> {
     state: Mutex<QueueState<K>>,
     changed: Notify,
@@ -63,7 +63,7 @@ impl<K: Copy + Ord> WorkQueue<K> {
         self.changed.notify_one();
     }
 
-    /// Puts back a key that was taken with so many `failures`, and has failed again.
+    /// Queues a key again whose attempt has failed. `failures` is the count that `take_due` returned with it.
     pub(crate) fn put_back(&self, key: K, failures: u32, pause: Duration) {
         let is_added_again = self.state.lock().by_key.contains_key(&key);
         if !is_added_again {
@@ -137,8 +137,8 @@ impl<K: Copy + Ord> WorkQueue<K> {
         self.changed.notify_one();
     }
 
-    /// Whether keys were missed since the last call. It is false while others are due, since a scan
-    /// would only fill the queue again.
+    /// Whether the job must scan because keys were missed. A true result clears the flag. It is false while keys are
+    /// due, since a scan would only fill the queue again.
     pub(crate) fn take_scan(&self) -> bool {
         self.until_due() != Some(Duration::ZERO)
             && std::mem::take(&mut self.state.lock().needs_scan)
@@ -149,7 +149,7 @@ impl<K: Copy + Ord> WorkQueue<K> {
         self.changed.notify_one();
     }
 
-    /// Waits for new work, also if that came since the last call. For one task only. Cancel safe.
+    /// Waits for new work, including work that was added since the last call. Only one task may wait. Cancel safe.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -165,7 +165,7 @@ impl<K: Copy + Ord> WorkQueue<K> {
 }
 
 impl<K: Copy + Ord> QueueState<K> {
-    /// A key that is there keeps an earlier turn. Without `failures`, it keeps those too.
+    /// Inserts a key. One that is already queued keeps an earlier position, and its count if `failures` is `None`.
     fn insert(&mut self, key: K, due: Instant, failures: Option<u32>) {
         self.next_number += 1;
         let turn = (due, self.next_number);

@@ -1,9 +1,9 @@
-//! The one way to run a background job.
+//! Runs the node's background jobs, all in the same way.
 //!
-//! Implement [`Worker`], and pass it to [`Workers::spawn`], or to `ClusterTasks::start` if it needs a
-//! cluster. A worker runs one step at a time, and returns the time until the next. A step that fails or
-//! panics is logged, shown by `status`, and repeated after a pause. Keep pending work in a
-//! [`WorkQueue`](super::work_queue::WorkQueue), and rest after long work by a [`CpuShare`].
+//! Implement [`Worker`], and pass it to [`WorkerSet::spawn`], or to `ClusterTasks::start` if it needs a cluster. A
+//! worker runs one step at a time, and returns the time until the next. A step that fails or panics is logged, shown by
+//! `status`, and repeated after a pause. Keep pending work in a [`WorkQueue`](super::work_queue::WorkQueue), and
+//! compute the pause after long work with a [`CpuShare`].
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -25,13 +25,12 @@ use crate::sys::task::Tasks;
 pub(crate) trait Worker: Send + 'static {
     type Error: Error + Send + Sync + 'static;
 
-    /// For the log and `status`.
+    /// The worker's name in the log and in `status`.
     fn name(&self) -> &'static str;
 
     /// Runs one step, and returns how long to sleep. [`UNTIL_WOKEN`] waits only for `woken`.
     ///
-    /// An error is a fault of this node. A peer or a server that cannot be reached is none, since
-    /// laptops are often offline.
+    /// An error must mean a fault of this node. An unreachable peer or server is not one: laptops go offline.
     fn step(&mut self) -> impl Future<Output = Result<Duration, Self::Error>> + Send;
 
     /// Resolves to end a sleep early. Dropped when the sleep ends.
@@ -42,7 +41,7 @@ pub(crate) trait Worker: Send + 'static {
 
 pub(crate) const UNTIL_WOKEN: Duration = Duration::MAX;
 
-/// The share of a processor that a job may take, which it keeps to by resting after its work.
+/// The share of a processor that a job may take, as a divisor: 10 is a tenth. The job pauses in between.
 #[derive(Clone, Copy)]
 pub(crate) enum CpuShare {
     /// Somebody may be waiting for the result.
@@ -51,13 +50,13 @@ pub(crate) enum CpuShare {
 }
 
 impl CpuShare {
-    /// The rest after work that `took` this long.
+    /// The pause that keeps to this share after work that `took` this long.
     pub(crate) fn rest(self, took: Duration) -> Duration {
         took * (self as u32 - 1)
     }
 }
 
-/// The workers that fail now, each with its last cause. Cheap to clone.
+/// The workers that are currently failing, each with its last cause. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Failures(Arc<Mutex<BTreeMap<&'static str, String>>>);
 
@@ -66,7 +65,7 @@ impl Failures {
         self.0.lock().clone()
     }
 
-    /// Runs work that cannot begin a second time, and shows its panic for good.
+    /// Runs work that cannot be restarted. If it panics, the failure is shown until the node restarts.
     pub(crate) async fn watch(self, name: &'static str, work: impl Future<Output = ()>) {
         if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
             let cause = format!("{}; restart the node", panic_message(&*panic));
@@ -107,7 +106,7 @@ impl Workers {
     }
 }
 
-/// Without `stop`, it runs until it is dropped.
+/// Runs a worker's steps until `stop` turns true. Without `stop`, it runs until the future is dropped.
 pub(crate) async fn run(
     mut worker: impl Worker,
     failures: Failures,
@@ -154,7 +153,7 @@ pub(crate) async fn run(
     }
 }
 
-/// A quick step is repeated soon after its cause is gone. A long one gets a small share of the time.
+/// The pause before a failed step is repeated. It is short for a quick step, and longer for a slow one.
 fn pause_after_failure(in_a_row: u32, took: Duration) -> Duration {
     let share = (took * in_a_row.min(20)).min(PAUSE_MAX);
     BACKOFF.pause(in_a_row - 1).max(share)

@@ -1,4 +1,4 @@
-//! The requests that it takes to keep the index current.
+//! Tests that the bucket index stays current, and how many requests that takes.
 
 use std::sync::Arc;
 

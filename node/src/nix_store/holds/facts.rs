@@ -1,4 +1,5 @@
-//! The facts by which a path is judged. Paths name each other by their place in a list.
+//! The inputs of the policy for automatic pushes: the options of a push, and the attributes of each of its paths.
+//! `gather.rs` fills them in, and `rules.rs` decides from them. Paths refer to each other by their index in one list.
 
 /// The command that pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -7,22 +8,22 @@ pub enum Pusher {
     Queue,
     /// `watch-store`, which queues sources too.
     StoreWatcher,
-    /// `exec` or `ci`. Whoever names both the build and the cache may mean to use a private tool.
+    /// `exec` or `ci`. Their user names both the build and the cache, and so may intend to use a private tool.
     Job,
 }
 
-/// A push, apart from its paths.
+/// The properties of a push that apply to all of its paths.
 #[derive(Clone, Copy, Debug)]
 pub struct Push {
-    /// The command.
+    /// The command that pushes.
     pub pusher: Pusher,
     /// Whether the cache is public.
     pub is_public: bool,
-    /// `--packages-only`.
+    /// Whether `--packages-only` is set.
     pub packages_only: bool,
 }
 
-/// All that is known of one path. The default is a public path that the cache has.
+/// All that the policy knows about one path. The default is a public path that the cache has.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
     /// The paths that it refers to.
@@ -35,9 +36,9 @@ pub struct Facts {
     pub is_small_text: bool,
     /// Whether it is an empty file or directory without references, as the result of a test is.
     pub is_empty: bool,
-    /// Whether it is tooling if its inputs allow: a little text, whose inputs are all known.
+    /// Whether it is small text with known inputs. It then counts as tooling, such as a setup hook, if those allow.
     pub may_be_tooling: bool,
-    /// Whether the derivation of a shell names it, perhaps through other builds that are no packages.
+    /// Whether the derivation of a shell names it, perhaps through other builds that are not packages.
     pub is_of_shell: bool,
     /// Whether it has a signature. A source without one has never left this machine.
     pub is_signed: bool,
@@ -55,7 +56,7 @@ pub struct Facts {
     pub is_excluded: bool,
     /// Whether it was built by a command that pushes it by itself.
     pub is_reserved: bool,
-    /// Whether an earlier attempt has held a build back for this input.
+    /// Whether an earlier attempt has held a build back because of this input.
     pub was_held_for: bool,
     /// Whether it has a public upstream's verified signature.
     pub is_signed_by_upstream: bool,
@@ -81,7 +82,7 @@ pub enum Kind {
     OtherBuild(NoPackageReason),
 }
 
-/// Why a build is no package.
+/// Why a build does not count as a package.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoPackageReason {
     /// Its derivation has `preferLocalBuild`, or `allowSubstitutes = false`.
@@ -90,9 +91,9 @@ pub enum NoPackageReason {
     NoSrc,
     /// Its `src` is a single local file, a package, or was not made from a tree or download.
     SrcIsNotSourceCode,
-    /// Its `src` is a build that this store lacks.
+    /// Its `src` is a build that is missing from this store.
     MissingSrc,
-    /// This store lacks its derivation, as that of a remote builder does.
+    /// Its derivation is missing from this store, as is usual on a remote builder.
     MissingDerivation,
 }
 
@@ -118,29 +119,29 @@ impl NoPackageReason {
     }
 }
 
-/// The node's verdict on a path.
+/// Whether a path comes from a private cache, according to the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Privacy {
     /// The cache's readers may see it.
     #[default]
     Public,
-    /// No member that is on can tell.
+    /// No member that is online can tell.
     Unknown,
-    /// A private cache has held or signed it.
+    /// A private cache has stored or signed it.
     Private {
         /// Whether such a cache has it now.
         is_held: bool,
     },
 }
 
-/// How a quarantine concerns this machine's copy of a path.
+/// Whether this machine's copy of a path has the contents that were quarantined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quarantined {
-    /// There is none, or Nix has built the path since.
+    /// There is no quarantine, or Nix has built the path again since.
     #[default]
     No,
     /// The quarantined contents were other bytes.
     OtherBytes,
-    /// They were these bytes, or may have been.
+    /// The quarantined contents were these bytes, or may have been.
     TheseBytes,
 }

@@ -1,7 +1,7 @@
-//! Gathers the [`Facts`] of the paths of a push and of their inputs. Blocking.
+//! Gathers the [`PathAttributes`] of the paths of an automatic push and of their build inputs. Blocks on the Nix store.
 //!
-//! The caller gets the node's [`Answer`] for each round of paths, by a request or directly. The answers
-//! tell whose inputs make the next round.
+//! It works in rounds. The caller looks up the paths of a round at the node, by a request or directly, and passes a
+//! [`PathLookup`] for each. The inputs of the paths that are not published yet make the next round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,7 +18,7 @@ use crate::nix_store::input_store::InputStore;
 use crate::push_queue::QueueEntry;
 use crate::push_queue::reservations::ExecReservations;
 
-/// The node's knowledge of one path.
+/// What the node knows about one path.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Answer {
     /// Whether it comes from a private cache.
@@ -29,16 +29,16 @@ pub struct Answer {
     pub quarantine: Option<Quarantine>,
 }
 
-/// The facts of one push so far.
+/// Collects the attributes for one push. Call `apply_lookups` until `next_round` is empty, then `finish` and `decide`.
 pub struct Gatherer {
-    /// The paths, with their facts.
+    /// The paths, with their attributes.
     pub inputs: Inputs,
     /// The keys of the public upstreams.
     pub upstream: UpstreamKeys,
-    /// Paths among these are pushed by another command.
+    /// The builds that another command will push.
     pub reservations: Option<ExecReservations>,
     push: Push,
-    /// The places below this are the closure of the push.
+    /// The paths at smaller indices are the closure of the push. The rest are only build inputs.
     closure_len: usize,
     unanswered: Range<usize>,
     entries: BTreeMap<StorePath, QueueEntry>,
@@ -58,7 +58,7 @@ impl Gatherer {
         }
     }
 
-    /// Takes in what earlier attempts have found out about a path in the queue.
+    /// Adds what earlier attempts have found out about a path in the queue.
     pub fn remember(&mut self, path: &StorePath, entry: &QueueEntry) {
         self.inputs
             .remembered
@@ -66,12 +66,12 @@ impl Gatherer {
         self.entries.insert(path.clone(), entry.clone());
     }
 
-    /// The paths to ask the node about. Empty once all inputs are found.
+    /// The paths to look up at the node. The list is empty once all inputs are found.
     pub fn unanswered(&self) -> &[Input] {
         &self.inputs.all[self.unanswered.clone()]
     }
 
-    /// Takes one answer for each [unanswered](Self::unanswered) path, and finds the next round.
+    /// Takes one lookup for each path of the [current round](Self::next_round), and finds the next round.
     pub fn answer<S: InputStore>(
         &mut self,
         store: &S,
@@ -99,7 +99,7 @@ impl Gatherer {
         Ok(())
     }
 
-    /// Adds the facts that the store has, after the last answer.
+    /// Adds the attributes that come from the Nix store. Call it after the last round.
     pub fn finish<S: InputStore>(&mut self, store: &S) -> Result<(), S::Error> {
         let held_for: BTreeSet<&StorePath> = self
             .entries
@@ -126,7 +126,7 @@ impl Gatherer {
         Ok(())
     }
 
-    /// Notes that a public upstream has signed the path, with these contents if they are known.
+    /// Records that a public upstream has signed the path at `index`, with these contents if they are known.
     pub fn found_upstream(&mut self, place: usize) {
         let input = &mut self.inputs.all[place];
         input.facts.privacy = Privacy::Public;
@@ -166,7 +166,7 @@ impl Gatherer {
         Ok(())
     }
 
-    /// Verifying the signatures of all inputs would slow each push, so only those are that may matter.
+    /// Verifies the upstream signatures that may change a decision. Verifying all would slow each push.
     fn verify_upstream_signatures(&mut self, store: &impl InputStore) {
         let store_dir = store.store_dir();
         let all = &mut self.inputs.all;

@@ -1,5 +1,5 @@
-//! Finds the paths that builds were made with. A build may have copied from any input, as a linker does,
-//! and keeps no reference then. Blocking.
+//! Finds the paths that builds were made with, so that the push policy can tell whether one was private or quarantined.
+//! References are not enough: a build may copy from an input, as a linker does, and keep none. Blocks on the Nix store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,33 +20,33 @@ pub struct Input {
     pub path: StorePath,
     /// `None` if the contents that were used are unknown, since Nix has deleted or replaced them.
     pub valid: Option<Arc<ValidPath>>,
-    /// The derivation by which a build has named it.
+    /// The derivation through which another build has named this path as an input.
     pub derivation: Option<StorePath>,
-    /// As far as they are gathered.
+    /// The attributes that are gathered so far.
     pub facts: Facts,
-    /// Whether [`Facts::inputs`] is complete.
+    /// Whether [`PathAttributes::inputs`] is complete.
     pub(super) are_inputs_known: bool,
-    /// When the contents were made, or the first known build from them. `None` if that was elsewhere.
+    /// When the contents were built or, if they are unknown, first used. `None` if that was on another machine.
     built_at: Option<u64>,
 }
 
 /// The paths of a push, and their inputs as far as they were followed.
 #[derive(Debug, Default)]
 pub struct Inputs {
-    /// The index of a path is its place. Those of the push come first, in their order.
+    /// The paths, which refer to each other by index. Those of the push come first, in their order.
     pub all: Vec<Input>,
-    /// By path, and by whether the contents are known.
+    /// The index of each path, by the path and by whether its contents are known.
     places: BTreeMap<(StorePath, bool), usize>,
-    /// All paths that the store was asked about.
+    /// The result of every query of the store; `None` for a path that is not valid.
     pub(super) known: BTreeMap<StorePath, Option<Arc<ValidPath>>>,
     /// The outputs of the derivations that were read as inputs, by their names.
     outputs: BTreeMap<StorePath, BTreeMap<String, StorePath>>,
-    /// Stands in for the derivation of a build that is held back, once Nix has collected that.
+    /// The inputs that the queue has saved for builds that are held back. They are used if the derivation is gone.
     pub(super) remembered: BTreeMap<StorePath, DirectInputs>,
 }
 
 impl Input {
-    /// Unknown contents get a hash that no build has, so that no clean build vouches for them.
+    /// The NAR hash. Unknown contents get a hash that no build has, so that no clean build vouches for them.
     pub fn nar_hash(&self) -> NarHash {
         let valid = self.valid.as_ref();
         valid.map_or_else(|| NarHash::of(b""), |valid| valid.info.nar_hash)
@@ -92,12 +92,12 @@ impl Inputs {
         inputs
     }
 
-    /// Adds the inputs of the unpublished paths of a round with their runtime closures, and returns
-    /// the new places as the next round.
+    /// Adds the inputs of the unpublished paths of a round, with their runtime closures. Returns the new indices, which
+    /// are the next round.
     ///
-    /// An input with unknown contents cannot be found to be published, so it is followed at once.
-    /// That is, unless a build elsewhere has used it, for which this store never needed it, and it
-    /// cannot be tooling.
+    /// An input with unknown contents can never be found to be published, so its own inputs are followed at once. The
+    /// exception is one that only a build on another machine has used, and that cannot be tooling: this store never
+    /// needed it.
     pub(super) fn follow<S: InputStore>(
         &mut self,
         store: &S,
@@ -235,7 +235,7 @@ impl Inputs {
         }
     }
 
-    /// Adds a path unless it is there.
+    /// Returns the index of a path, and adds the path if it is new.
     fn place_of(
         &mut self,
         path: StorePath,
@@ -257,7 +257,7 @@ impl Inputs {
     }
 }
 
-/// A content-addressed derivation does not tell the paths of its outputs.
+/// Whether `direct` has every output that the derivation uses. A content-addressed input does not name its paths.
 fn has_all_outputs(direct: &DirectInputs, derivation: &str) -> bool {
     let used: usize = inputs(derivation)
         .iter()

@@ -1,4 +1,5 @@
-//! Finds the [`Kind`] of a path, by its derivation and its files. Blocking.
+//! Classifies a store path as a package, source, download, shell or other build ([`PathKind`]), from its derivation and
+//! its files. The policy for automatic pushes has different rules for each. Blocks on the Nix store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,19 +13,19 @@ use crate::nix_store::holds::inputs::{Input, Inputs};
 use crate::nix_store::holds::package::{PackageCheck, is_directory};
 use crate::nix_store::input_store::{InputStore, ValidPath};
 
-/// Looks at the paths of one store.
+/// Classifies the paths of one Nix store.
 pub struct Classifier<'a, S> {
     store: &'a S,
     packages: PackageCheck<'a, S>,
 }
 
 impl<'a, S: InputStore> Classifier<'a, S> {
-    /// Reads nothing yet.
+    /// Creates a classifier without reading anything yet.
     pub fn new(store: &'a S) -> Self {
         Classifier::for_inputs(store, &Inputs::default())
     }
 
-    /// Does not ask the store again about the paths that `inputs` has loaded.
+    /// Creates a classifier that does not query the store again for the paths that `inputs` has loaded.
     pub(super) fn for_inputs(store: &'a S, inputs: &Inputs) -> Self {
         Classifier {
             store,
@@ -32,13 +33,13 @@ impl<'a, S: InputStore> Classifier<'a, S> {
         }
     }
 
-    /// Sets the kind of a path, and the facts that depend on its files.
+    /// Sets the kind of a path, and the attributes that depend on its files.
     pub(super) fn classify(&mut self, input: &mut Input) {
         let text = input.derivation_text(self.store);
         let valid = input.valid.as_deref();
         let is_text = match valid {
             Some(valid) => self.is_small_text(&valid.info),
-            // Nix has collected it. A hold from before that shows that it was no tooling.
+            // Nix has collected the path. If it blocked a build before that, it was not tooling.
             None => text.as_deref().is_some_and(prefers_local) && !input.facts.was_held_for,
         };
         let kind = match (valid, &text) {
@@ -57,7 +58,7 @@ impl<'a, S: InputStore> Classifier<'a, S> {
         };
     }
 
-    /// The kind of a valid path, and the facts that depend on its files.
+    /// The kind of a valid path, and the attributes that depend on its files.
     pub fn facts_of(&mut self, valid: ValidPath) -> Facts {
         let mut input = Inputs::of(vec![valid]).all.swap_remove(0);
         self.classify(&mut input);
@@ -78,8 +79,8 @@ impl<'a, S: InputStore> Classifier<'a, S> {
         }
     }
 
-    /// The derivations among these that a shell names, perhaps through builds that are no packages. Nix
-    /// writes the derivation of a shell before it builds the inputs, which may be pushed long before the shell.
+    /// The derivations among these that a shell names, perhaps through builds that are not packages. Nix writes the
+    /// derivation of a shell before it builds the inputs, which may be pushed long before the shell.
     pub(super) fn named_by_shells(
         &mut self,
         derivations: BTreeSet<StorePath>,
@@ -116,15 +117,15 @@ impl<'a, S: InputStore> Classifier<'a, S> {
         Ok(&named & &derivations)
     }
 
-    /// For a source, and for a build whose derivation this store lacks. A download cannot be told from
-    /// the output of a content-addressed derivation then.
+    /// Classifies a source, or a build whose derivation is missing from this store. Without the derivation, a download
+    /// cannot be distinguished from the output of a content-addressed derivation.
     fn without_derivation(&self, valid: &ValidPath) -> Kind {
         let is_directory = is_directory(&self.store.location(&valid.info.path));
         let is_addressed = valid.is_content_addressed(&self.store.store_dir());
         match &valid.info.deriver {
             None if is_addressed && is_directory => Kind::Tree,
             None if is_addressed => Kind::Source,
-            // Other paths of this name are directories.
+            // `nix develop` names its derivation this way. Other outputs with such a name are directories.
             Some(deriver) if deriver.name().ends_with("-env.drv") && !is_directory => Kind::Shell,
             _ => Kind::OtherBuild(NoPackageReason::MissingDerivation),
         }
@@ -209,9 +210,9 @@ fn is_text(bytes: &[u8]) -> bool {
     matches!(bytes, [0xff, 0xfe, _, 0, ..] | [0xfe, 0xff, 0, ..]) || bytes.iter().all(is_printed)
 }
 
-/// Of the NAR. Twice the size of `stdenv`'s setup script.
+/// The largest NAR that counts as small text. It is twice the size of `stdenv`'s setup script.
 const TEXT_LEN_MAX: u64 = 128 << 10;
-/// The NAR of an empty file that is executable.
+/// The size of the NAR of an empty file that is executable.
 const EMPTY_LEN_MAX: u64 = 144;
 /// Linux gives a process about 2 MiB of variables.
 const SHELL_LEN_MAX: u64 = 4 << 20;

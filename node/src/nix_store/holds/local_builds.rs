@@ -1,4 +1,5 @@
-//! Judges a build of the node's own machine as the service would. Blocking.
+//! Applies the policy for automatic pushes inside the node, to a build of its own machine. It reaches the decision that
+//! the service that pushes the queue would, but without requests. Blocks on the Nix store.
 
 use std::fs;
 use std::path::Path;
@@ -17,13 +18,14 @@ use crate::nix_store::input_store::{InputStore, ValidPath};
 use crate::push_queue::TARGET;
 use crate::push_queue::reservations::ExecReservations;
 
-/// The way by which a build reaches the readers of a cache.
+/// How a build would reach the readers of a cache: by a push from the queue, or from this machine's shared Nix store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outlet {
     Queue,
     SharedStore,
 }
 
+/// Decides whether a local build may reach the readers of `cache`.
 pub(crate) struct LocalJudge<'a> {
     pub(crate) knowledge: &'a Knowledge<'a>,
     pub(crate) cache: &'a Cache,
@@ -33,7 +35,7 @@ pub(crate) struct LocalJudge<'a> {
 }
 
 impl LocalJudge<'_> {
-    /// Goes by the kind of the build and by its inputs. The caller checks who may see the path itself.
+    /// Decides by the kind of the build and by its inputs. The caller checks who may see the path itself.
     pub(crate) fn judge<S: InputStore>(
         &self,
         store: &S,
@@ -68,7 +70,7 @@ impl LocalJudge<'_> {
         let cluster = self.knowledge.cluster.as_ref();
         Answer {
             privacy: self.privacy(id, input),
-            // The first check spares the second its verifying.
+            // The first check is cheap, and often saves the signature verification of the second.
             is_published: input.is_from(upstream) || self.knowledge.is_published(&input.info()),
             quarantine: cluster
                 .and_then(|cluster| cluster.quarantine(id, input.path.hash(), &input.nar_hash())),
@@ -93,7 +95,7 @@ impl LocalJudge<'_> {
     }
 }
 
-/// Goes by the kind of the build alone, which takes far less time.
+/// Decides by the kind of the build alone, which takes far less time than following its inputs.
 pub(crate) fn judge_kind<S: InputStore>(
     store: &S,
     queue: &Path,

@@ -1,7 +1,8 @@
-//! Decides whether a derivation builds a package. Blocking.
+//! Decides whether a derivation builds a *package*, that is, builds from source code. With `--packages-only`, other
+//! builds are not pushed by themselves, since they may contain settings and passwords. Blocks on the Nix store.
 //!
-//! The outputs are never read: a password can be compiled, compressed or packed into an image. So all
-//! outputs get the same answer, before and after the build.
+//! The outputs are never read: a password can be compiled, compressed or packed into an image. So all outputs get the
+//! same result, before and after the build.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,7 +19,7 @@ use crate::nix_store::input_store::{InputStore, ValidPath};
 /// Checks the derivations of one store, and remembers what it has read there.
 pub(super) struct PackageCheck<'a, S> {
     store: &'a S,
-    /// The paths that the store was asked about.
+    /// The result of every query of the store; `None` for a path that is not valid.
     known: BTreeMap<StorePath, Option<Arc<ValidPath>>>,
 }
 
@@ -26,7 +27,7 @@ pub(super) struct PackageCheck<'a, S> {
 enum InputOrigin {
     Evaluation,
     Download,
-    /// With the text of its derivation.
+    /// It was built from the derivation with this text.
     Build(String),
     Unknown,
 }
@@ -37,7 +38,7 @@ impl<'a, S: InputStore> PackageCheck<'a, S> {
         PackageCheck { store, known }
     }
 
-    /// Succeeds if a derivation that is no download builds a package.
+    /// Succeeds if the derivation builds a package. It must not be a download.
     pub(super) fn check(&mut self, derivation: &str) -> Result<(), NoPackageReason> {
         if prefers_local(derivation) {
             return Err(NoPackageReason::PrefersLocal);
@@ -52,7 +53,7 @@ impl<'a, S: InputStore> PackageCheck<'a, S> {
         Ok(())
     }
 
-    /// `src` is a store path, or a place inside one.
+    /// Checks that `src`, which is a store path or a path inside one, is source code.
     fn check_src(&mut self, derivation: &str, src: &str) -> Result<(), NoPackageReason> {
         let (path, subpath) = self.split(src).ok_or(NoPackageReason::SrcIsNotSourceCode)?;
         let location = self.store.location(&path);
@@ -72,8 +73,8 @@ impl<'a, S: InputStore> PackageCheck<'a, S> {
         Ok(())
     }
 
-    /// Whether a build patches or trims a tree or download. One that its output has among its
-    /// `references` does not count, since a folder of settings may link to a theme.
+    /// Whether a build patches or trims a source tree or a download. An input that is among the output's `references`
+    /// does not count, since a folder of settings may link to a theme.
     fn prepares_source_code(&mut self, derivation: &str, references: &BTreeSet<StorePath>) -> bool {
         // A build from a package is usually a wrapper that adds settings.
         let may_be_package = !prefers_local(derivation) && !src_values(derivation).is_empty();
@@ -135,7 +136,7 @@ impl<'a, S: InputStore> PackageCheck<'a, S> {
         }
     }
 
-    /// `None` also if the store cannot be read, which keeps the build on this machine.
+    /// Looks up a path. It is also `None` if the store cannot be read, which keeps the build on this machine.
     fn query(&mut self, path: &StorePath) -> Option<Arc<ValidPath>> {
         let store = self.store;
         let found = self.known.entry(path.clone()).or_insert_with(|| {
@@ -146,7 +147,7 @@ impl<'a, S: InputStore> PackageCheck<'a, S> {
         found.clone()
     }
 
-    /// Splits a place in the store into its store path and the rest.
+    /// Splits a file's path in the store into its store path and the rest.
     fn split<'b>(&self, place: &'b str) -> Option<(StorePath, &'b str)> {
         let in_store = place
             .strip_prefix(self.store.store_dir().as_str())?
@@ -170,7 +171,7 @@ impl InputOrigin {
     }
 }
 
-/// A symbolic link is not followed.
+/// Whether `location` is a directory. A symbolic link is not followed.
 pub(super) fn is_directory(location: &Path) -> bool {
     let metadata = location.symlink_metadata();
     metadata.is_ok_and(|metadata| metadata.is_dir())

@@ -1,4 +1,5 @@
-//! Tells a new build of a quarantined path from the contents that were quarantined. Does no I/O.
+//! Decides whether this machine's copy of a quarantined path is the bad one, or has been built again since.
+//! Automatic pushes hold back the former and send the latter.
 
 use crate::api::quarantine::Quarantine;
 use crate::nix_store::holds::facts::Quarantined;
@@ -7,7 +8,7 @@ use crate::push_queue::QueueEntry;
 use crate::push_queue::hold::HoldCause;
 
 impl Quarantined {
-    /// How a quarantine concerns this machine's copy. `entry` is the path in the queue, if it is there.
+    /// Compares this machine's copy with a quarantine. `entry` is the path's entry in the push queue, if it has one.
     pub fn of(
         quarantine: Quarantine,
         valid: Option<&ValidPath>,
@@ -25,9 +26,9 @@ fn is_built_since(path: &ValidPath, entry: Option<&QueueEntry>, quarantine: Quar
     let ValidPath { info, registration } = path;
     let may_be_new = match quarantine.is_of_these_contents {
         _ if registration.is_ultimate => true,
-        // A remote builder sends the copy that it has, without building.
+        // A remote builder may send the old copy that it has without building, so the contents must differ.
         Some(is_same) => !is_same,
-        // Its output is not ultimate. One that it has fetched has a signature.
+        // A remote builder's output is not `ultimate`, but it is unsigned, unlike a path that it has fetched.
         None => entry.is_some_and(|entry| entry.derivation.is_some()) && info.signatures.is_empty(),
     };
     if !may_be_new {
@@ -37,7 +38,7 @@ fn is_built_since(path: &ValidPath, entry: Option<&QueueEntry>, quarantine: Quar
         (Some(built_at), Some(quarantined_at)) if built_at != quarantined_at => {
             built_at > quarantined_at
         }
-        // An older node tells no time. A reference that was held back is queued too.
+        // Without times (an older node sends none), a queued path is new unless it was held back as quarantined.
         _ => entry.is_some_and(|entry| {
             entry
                 .hold

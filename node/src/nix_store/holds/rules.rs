@@ -1,4 +1,7 @@
-//! Decides whether an unattended push sends a path, leaves it out, or holds it back. Pure.
+//! Decides whether an automatic push sends a path, leaves it out, or holds it back in the queue. Does no I/O.
+//!
+//! The aim is to publish nothing private or quarantined by accident, nor anything that refers to it or was built with
+//! it. Paths refer to each other by their index in the slice that [`decide`] gets.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,31 +13,31 @@ use crate::push_queue::hold::HoldCause;
 #[cfg(test)]
 mod tests;
 
-/// The answer for one path.
+/// The result of the policy for one path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// The verdict on the path.
+    /// What the push does with the path.
     pub verdict: Verdict,
     /// The quarantined and private paths that it was built with, up to 32.
     pub bad_inputs: Vec<usize>,
     /// Whether the path itself counts as private.
     pub is_private: bool,
-    /// Whether it is a little text that was made only from such text and from public paths. Projects
-    /// share their setup hooks and wrappers, so these are no private inputs.
+    /// Whether it is *tooling*: small text that was made only from such text and from public paths. Projects share
+    /// their setup hooks and wrappers, so these do not count as private inputs.
     pub is_tooling: bool,
 }
 
 /// A push sends a path, leaves it out, or holds it back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verdict {
-    /// The cache gets it, unless it has it.
+    /// The path is uploaded, unless the cache has it.
     #[default]
     Send,
     /// It leaves the queue, and nothing fails.
     LeaveOut(Omission),
     /// It stays in the queue, and counts as a failure.
     HoldBack {
-        /// Why.
+        /// Why it is held back.
         cause: HoldCause,
         /// The path that has this cause: itself, a reference, or an input.
         needed: usize,
@@ -46,19 +49,19 @@ pub enum Verdict {
 /// Why a path is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Omission {
-    /// See [`Facts::is_excluded`].
+    /// See [`PathAttributes::is_excluded`].
     Excluded,
-    /// See [`Facts::is_reserved`].
+    /// See [`PathAttributes::is_reserved`].
     Reserved,
     /// It is or needs a shell.
     Shell,
-    /// In a job, it is or needs a shell that refers to the [`Kind::Tree`] at this place.
+    /// In a job, it is or needs a shell that refers to the [`PathKind::Tree`] at this index.
     Tree(usize),
-    /// It is no package, [`Push::packages_only`] is set, and no sent path refers to it.
+    /// It is not a package, [`PushOptions::packages_only`] is set, and no sent path refers to it.
     NoPackage,
-    /// It is no package, a shell names it, and no sent path refers to it.
+    /// It is not a package, a shell names it, and no sent path refers to it.
     OfShell,
-    /// It is a script or a profile that uses the private path at this place.
+    /// It is a script or a profile that uses the private path at this index.
     UsesPrivate(usize),
     /// It belongs to a private cache, and no other path needs it.
     Private,
@@ -78,6 +81,7 @@ pub fn decide(paths: &[Facts], push: Push) -> Vec<Decision> {
     graph.decisions
 }
 
+/// The paths of a push with their reverse edges. Each pass of [`decide`] refines `decisions`.
 struct Graph<'a> {
     paths: &'a [Facts],
     push: Push,
@@ -157,7 +161,7 @@ impl Graph<'_> {
         }
     }
 
-    /// A tree that a shell names, perhaps through a file such as `builtins.toFile` makes.
+    /// Finds an unpublished source tree that a shell names, perhaps through a file such as `builtins.toFile` makes.
     fn own_tree(&self, shell: &Facts) -> Option<usize> {
         let paths = self.paths;
         let named = shell.references.iter().chain(&shell.inputs).copied();
@@ -172,7 +176,7 @@ impl Graph<'_> {
     }
 
     fn hold_back(&mut self) {
-        // The remedy for a private reference is to push the closure, which would lift a quarantine.
+        // Quarantine comes first: the hint for a private reference is to push the closure, which would lift it.
         for cause in [
             HoldCause::Quarantined,
             HoldCause::Private,
@@ -187,7 +191,7 @@ impl Graph<'_> {
         self.spread(built_with);
     }
 
-    /// Fills in [`Decision::bad_inputs`], and returns the holds that follow from them.
+    /// Fills in [`PushDecision::bad_inputs`], and returns the builds that are held back because of them.
     fn find_bad_inputs(&mut self) -> VecDeque<(usize, Verdict)> {
         let mut bad: Vec<(usize, HoldCause)> = (0..self.paths.len())
             .filter_map(|place| Some((place, self.cause_as_input(place)?)))
@@ -229,7 +233,7 @@ impl Graph<'_> {
         }
     }
 
-    /// Gives each path its verdict unless it has one, and then does so for its referrers.
+    /// Assigns each action to its path, if that is missing and would be sent, and then to the path's referrers.
     fn spread(&mut self, mut todo: VecDeque<(usize, Verdict)>) {
         while let Some((place, verdict)) = todo.pop_front() {
             if self.paths[place].is_missing && self.decisions[place].verdict == Verdict::Send {
@@ -239,7 +243,7 @@ impl Graph<'_> {
         }
     }
 
-    /// The packages behind a path that is not sent are sent if they may be. Its sources are not.
+    /// Leaves out the paths that nothing needs. If a path is not sent, its packages still are, but not its sources.
     fn drop_unneeded(&mut self) {
         let paths = self.paths;
         let verdict = |place: usize| self.decisions[place].verdict;
@@ -272,7 +276,7 @@ impl Graph<'_> {
         }
     }
 
-    /// For each path, why it is sent only with one that refers to it.
+    /// For each path, the reason to leave it out unless a sent path refers to it. `None` if it is sent by itself.
     fn omissions_unless_needed(&self) -> Vec<Option<Omission>> {
         let paths = self.paths;
         let Push {
@@ -313,8 +317,8 @@ impl Graph<'_> {
         matches!(self.decisions[place].verdict, Verdict::HoldBack { .. })
     }
 
-    /// The private path that a script or a profile uses. A profile keeps no reference to a package of
-    /// which it links nothing.
+    /// The private path that a script or a profile uses. For a profile, an input counts too: it keeps no reference to a
+    /// package of which it links nothing.
     fn private_tool_of(&self, place: usize) -> Option<usize> {
         let path = &self.paths[place];
         let prefers_local = path.kind == Kind::OtherBuild(NoPackageReason::PrefersLocal);
@@ -347,8 +351,8 @@ impl Graph<'_> {
 }
 
 impl Facts {
-    /// Whether the path is left out if only a shell names it. A remote builder cannot tell a shell's
-    /// files from its tools, and goes by their contents.
+    /// Whether the path is left out if only a shell names it. A remote builder has no derivations by which to
+    /// distinguish a shell's files from its tools, so it decides by their contents.
     pub(super) fn stays_with_shell(&self) -> bool {
         match self.kind {
             Kind::OtherBuild(reason) => !reason.is_uncertain() || self.is_small_text,
@@ -369,7 +373,7 @@ impl Facts {
         }
     }
 
-    /// A reserved build is private before its `exec` has pushed it.
+    /// Whether the path counts as private. A reserved build does even before its `exec` has pushed it.
     fn is_private(&self, push: Push) -> bool {
         let awaits_private_push =
             self.is_reserved && !self.is_published && push.is_public && push.pusher != Pusher::Job;
@@ -402,7 +406,7 @@ fn hold(cause: HoldCause, needed: usize, is_input: bool) -> Verdict {
     }
 }
 
-/// The `starts`, and all places that `next` leads to from them.
+/// The `starts`, and all indices that `next` leads to from them.
 pub fn reach<'a, Next: Iterator<Item = &'a usize>>(
     starts: impl IntoIterator<Item = usize>,
     next: impl Fn(usize) -> Next,
@@ -417,5 +421,5 @@ pub fn reach<'a, Next: Iterator<Item = &'a usize>>(
     reached
 }
 
-/// Keeps the time and the queue's file linear if thousands of builds share thousands of private inputs.
+/// This keeps the time and the queue's file linear if thousands of builds share thousands of private inputs.
 const BAD_INPUTS_MAX: usize = 32;

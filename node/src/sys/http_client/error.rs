@@ -44,7 +44,7 @@ pub(crate) enum FetchError {
     Changed,
 }
 
-/// The origin that has answered a request without its login, after a redirect.
+/// Another origin that a request was redirected to, and that therefore did not get the credentials.
 #[derive(Clone, Debug)]
 pub(crate) struct Elsewhere(pub(super) String);
 
@@ -103,7 +103,7 @@ impl FetchError {
         matches!(self, Self::Timeout(_) | Self::Send(_)) || self.is_overload()
     }
 
-    /// Whether the server is there, but failed this request in a way after which Nix tries again.
+    /// Whether the server is reachable, but failed this request in a way after which Nix would try again.
     pub(crate) fn is_overload(&self) -> bool {
         match self.status() {
             Some(status) => http_status::is_transient(status),

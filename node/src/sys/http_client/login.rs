@@ -1,4 +1,4 @@
-//! Credentials for one server, from files that are read again when they change.
+//! Adds credentials to the requests to a private upstream. They come from files that are read again when they change.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::sys::log::chain;
 use crate::sys::netrc;
 use crate::sys::stamp::Stamp;
 
-/// Signs in at one scheme, host and port, and nowhere else.
+/// The credentials for one scheme, host and port. They are sent nowhere else.
 #[derive(Debug)]
 pub(crate) struct Login {
     server: Url,
     source: LoginSource,
-    /// With the stamps of the files that it was read from.
+    /// The credentials, and the stamps of the files that they were read from.
     read: Mutex<Option<(Vec<Stamp>, Secret)>>,
 }
 
@@ -73,8 +73,7 @@ impl Login {
         Ok(())
     }
 
-    /// Looks for another access key after a refusal. Returns whether there is one since the request
-    /// `began`.
+    /// Looks for a new S3 access key after a refusal. Returns whether the key has changed since the request `began`.
     pub(super) async fn renew(&self, began: Instant) -> bool {
         match self.secret() {
             Ok(Secret::S3(signer)) => signer.renew(began).await,
@@ -82,7 +81,7 @@ impl Login {
         }
     }
 
-    /// The files that hold the credentials.
+    /// The files that contain the credentials.
     pub(crate) fn files(&self) -> Vec<&Path> {
         match &self.source {
             LoginSource::Netrc(file) | LoginSource::Token(file) => vec![file],
@@ -96,7 +95,7 @@ impl Login {
         }
     }
 
-    /// Checks that the files hold credentials. Blocks on the disk.
+    /// Checks that the files contain credentials. Blocks on the disk.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.files().is_empty() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! When to repeat a failed request.
+//! Decides whether and when to repeat a failed HTTP request.
 
 use std::time::{Duration, Instant};
 
@@ -24,8 +24,7 @@ impl Retries {
         }
     }
 
-    /// The pause before the next attempt; `None` to give up. It is at least what the server asked
-    /// for, as far as the time allows.
+    /// The pause before the next attempt; `None` to give up. It honours `Retry-After`, as far as the time allows.
     pub(crate) fn pause_after(&mut self, error: &FetchError) -> Option<Duration> {
         let [share] = random();
         self.pause(error, Instant::now(), f64::from(share) / 256.0)
@@ -43,14 +42,14 @@ impl Retries {
             FetchError::Status { retry_after, .. } => retry_after.unwrap_or_default(),
             _ => Duration::ZERO,
         };
-        // Requests that were refused together must not come back together.
+        // The jitter keeps requests that were refused together from being retried together.
         let jitter = backoff.mul_f64(share * 0.4);
         Some(backoff.max(retry_after).saturating_add(jitter).min(left))
     }
 }
 
 const RETRIES_MAX: u32 = 4;
-/// The number of retries and their time are limited instead of each pause.
+/// A single pause has no limit. The number of retries and their total time are limited instead.
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_millis(250),
     max: Duration::MAX,
@@ -62,7 +61,7 @@ mod tests {
 
     use super::*;
 
-    /// All pauses, in milliseconds, if each attempt gets this answer at once.
+    /// All pauses, in milliseconds, if each attempt gets this response at once.
     fn pauses(status: u16, retry_after: Option<u64>) -> Vec<u128> {
         let error = FetchError::Status {
             elsewhere: None,

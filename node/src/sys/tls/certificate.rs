@@ -1,4 +1,4 @@
-//! The fields of an X.509 certificate that count when it is trusted as it is. Pure.
+//! Parses the few fields of an X.509 certificate that are checked when it is trusted directly, without a chain.
 //!
 //! **Source**: RFC 5280, section 4.1.
 
@@ -19,7 +19,7 @@ pub(crate) struct Certificate {
 }
 
 impl Certificate {
-    /// `None` if `der` is no certificate. Does not check its signature.
+    /// Parses DER; `None` if it is not a certificate. Does not check its signature.
     pub(crate) fn parse(der: &[u8]) -> Option<Certificate> {
         let fields = items(*items(AnyRef::from_der(der).ok()?)?.first()?)?;
         let has_version = number(*fields.first()?) == Some(VERSION);
@@ -73,7 +73,7 @@ impl Certificate {
     }
 }
 
-/// A leading `*` stands for one label of a host name.
+/// Whether a certificate's `host` names `server`. A leading `*` stands for one label of a host name.
 fn matches(host: &str, server: &ServerName<'_>) -> bool {
     let name = server.to_str();
     match (host.strip_prefix("*."), name.split_once('.'), server) {

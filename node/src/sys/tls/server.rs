@@ -15,7 +15,7 @@ use crate::sys::tls::{Certificate, read_certificates, read_private_key};
 /// The reason why a certificate cannot be served.
 #[derive(Debug, Error)]
 pub(crate) enum TlsError {
-    /// A file cannot be read, or holds something else.
+    /// A file cannot be read, or contains something else.
     #[error(transparent)]
     File(#[from] FileError),
     /// The key is of another certificate, or of an unsupported kind.
@@ -23,12 +23,12 @@ pub(crate) enum TlsError {
     Key(#[from] rustls::Error),
 }
 
-/// Blocks on the disk.
+/// Reads a certificate chain and its private key, and checks that they match. Blocks on the disk.
 pub(crate) fn read_certified_key(certificate: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
     let chain = read(certificate, read_certificates)?;
     let key = read(key, read_private_key)?;
     let key = default_provider().key_provider.load_private_key(key)?;
-    // The check of rustls refuses any certificate of version 1.
+    // The keys are compared here, because rustls's own check refuses any certificate of version 1.
     let certified = Certificate::parse(&chain[0]).map(|certificate| certificate.public_key);
     if key.public_key().is_some_and(|own| Some(own) != certified) {
         return Err(TlsError::Key(InconsistentKeys::KeyMismatch.into()));

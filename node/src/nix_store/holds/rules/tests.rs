@@ -1,7 +1,7 @@
-//! The table of situations.
+//! Tests the rules for automatic pushes with tables of situations.
 //!
-//! A situation lists paths, separated by `;`. Each has a name and then words for its facts: `>x` refers
-//! to x, and `+x` was built with x. The cache lacks a path unless it is `cached` or `upstream`.
+//! A situation lists paths, separated by `;`. Each has a name and then words for its attributes: `>x` refers to x, and
+//! `+x` was built with x. A path is missing from the cache unless it is `cached` or `upstream`.
 
 use super::Pusher::{Job, Queue, StoreWatcher};
 use super::*;
@@ -419,7 +419,7 @@ fn push_by(pusher: Pusher) -> Push {
     }
 }
 
-/// Names the verdicts, except for paths that the cache has or that nothing needs.
+/// Describes the actions, except for paths that the cache has or that nothing needs.
 fn outcome(push: Push, situation: &str) -> String {
     let lines: Vec<Vec<&str>> = situation
         .split(';')
