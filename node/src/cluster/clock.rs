@@ -1,4 +1,4 @@
-//! The time that the state machines are given.
+//! The clock that supplies the time to the protocol state machines, which never read a clock themselves.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use attic_p2p::time::Millis;
 
 use crate::sys::clock::unix_now_millis;
 
-/// Unix time in milliseconds, monotonic within the process.
+/// Reports Unix time in milliseconds. It reads the wall clock only once, so its time never jumps.
 pub(super) struct Clock {
     start: Instant,
     start_millis: u64,
@@ -24,10 +24,11 @@ impl Clock {
         Millis(self.start_millis + self.start.elapsed().as_millis() as u64)
     }
 
+    /// Converts a state machine's wake-up time into a deadline for a timer.
     pub(super) fn instant(&self, at: Millis) -> Instant {
         let at = at.0.min(self.now().0 + WAKE_MAX);
         let after = at.saturating_sub(self.start_millis);
-        // One millisecond late rather than early: an early tick finds nothing due.
+        // The timer fires one millisecond late, because an early tick would find nothing due.
         self.start + Duration::from_millis(after + 1)
     }
 }

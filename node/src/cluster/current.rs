@@ -1,4 +1,4 @@
-//! Lets code that outlives a membership reach the parts of the current cluster.
+//! Gives long-lived code access to components that exist only while the node is in a cluster.
 
 use std::time::Duration;
 
@@ -8,12 +8,13 @@ use tokio::time::{Instant, timeout_at};
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 
-/// Holds a part of the cluster while the node is in one.
+/// Contains one cluster component while the node is in a cluster, and is empty otherwise. The services, the resolver
+/// and the background jobs each have a slot, because they outlive every join and leave.
 pub(crate) struct Current<T>(watch::Sender<ClusterPhase<T>>);
 
 enum ClusterPhase<T> {
-    /// The node serves already, but has not found out yet whether it is in a cluster. Requests wait
-    /// for that until the given time.
+    /// The node already serves requests, but does not know yet whether it is in a cluster. Requests wait for the
+    /// result until this deadline.
     Starting(Instant),
     Started(Option<T>),
 }
@@ -53,13 +54,13 @@ impl<T: Clone> Current<T> {
         }
     }
 
-    /// Makes `started` wait. Called once, before `set`.
+    /// Makes `get_once_started` wait. It must be called only once, before `set`.
     pub(crate) fn set_starting(&self) {
         let deadline = Instant::now() + START_WAIT_MAX;
         self.0.send_replace(ClusterPhase::Starting(deadline));
     }
 
-    /// Returns the previous part.
+    /// Replaces the component, ends the startup phase, and returns the previous component.
     pub(crate) fn set(&self, part: Option<T>) -> Option<T> {
         match self.0.send_replace(ClusterPhase::Started(part)) {
             ClusterPhase::Starting(_) => None,
@@ -72,5 +73,5 @@ pub(crate) fn no_cluster() -> Failure {
     Failure::new(ErrorKind::NoCluster, "this node is in no cluster")
 }
 
-/// A slow start must not hold Nix up: after this, a path that is not here is a miss.
+/// A slow start must not delay Nix. After this time, a path that is not stored locally is reported as a miss.
 const START_WAIT_MAX: Duration = Duration::from_secs(8);

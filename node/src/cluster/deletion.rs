@@ -1,8 +1,8 @@
-//! Decides whether this node knows enough to delete something now.
+//! Decides whether this node's logs and clock are reliable enough to delete something because of its age.
 //!
-//! Call [`may_delete`] before a job deletes something for all members because of its age. This node's
-//! own copy of a path follows [`attic_p2p::copies::plan()`]. Evictions and local collections do not
-//! ask: promises protect their paths, and a node that is alone must still free its disk.
+//! The jobs in `jobs/gc` call [`may_delete`] before they delete something for all members. The deletion of this
+//! node's own copies is decided by [`attic_p2p::copies::plan()`] instead. Eviction and local garbage collection skip
+//! this check: promises protect their paths, and a disconnected node must still be able to free its disk.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use thiserror::Error;
 
 use crate::cluster::network::context::ClusterContext;
 
+/// The reason why this node must not delete anything by age at the moment.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(crate) enum HeldBack {
     #[error("no other node is connected")]
@@ -22,8 +23,8 @@ pub(crate) enum HeldBack {
     ClockAhead,
 }
 
-/// `ahead` is how far this machine's clock is ahead of the others, if any has answered. The only
-/// member has to distrust its clock instead. Blocks.
+/// `clock_lead` is how far this machine's clock is ahead of the other members' clocks, or `None` if no member has
+/// replied. The only member of a cluster has no such comparison, so the caller must check its clock. This call blocks.
 pub(crate) fn may_delete(
     context: &ClusterContext,
     ahead: Option<Duration>,
@@ -31,6 +32,7 @@ pub(crate) fn may_delete(
     by_age(Company::of(context), ahead)
 }
 
+/// How up to date this node's logs are, compared with those of its peers.
 #[derive(Clone, Copy, Debug)]
 enum Company {
     OnlyMember,
@@ -69,12 +71,12 @@ const AHEAD_MAX: Duration = Duration::from_secs(60 * 60);
 mod tests {
     use super::*;
 
-    /// The logs of ended jobs used to be dropped when no member had confirmed the clock.
+    /// The logs of ended CI jobs must not be dropped while no member has confirmed the clock.
     #[test]
     fn age_counts_only_with_current_logs_and_a_confirmed_clock() {
         let right = Some(Duration::ZERO);
         let wrong = Some(2 * AHEAD_MAX);
-        for (company, ahead, expected) in [
+        for (sync, clock_lead, expected) in [
             (Company::Level, right, Ok(())),
             (Company::Level, None, Err(HeldBack::NoClock)),
             (Company::Level, wrong, Err(HeldBack::ClockAhead)),
@@ -83,7 +85,11 @@ mod tests {
             (Company::OnlyMember, None, Ok(())),
             (Company::OnlyMember, wrong, Err(HeldBack::ClockAhead)),
         ] {
-            assert_eq!(by_age(company, ahead), expected, "{company:?}, {ahead:?}");
+            assert_eq!(
+                by_age(sync, clock_lead),
+                expected,
+                "{sync:?}, {clock_lead:?}"
+            );
         }
     }
 }

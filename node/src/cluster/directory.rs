@@ -1,4 +1,5 @@
-//! The logs on disk, and queries on the directory that they add up to.
+//! Stores the members' logs on disk, and queries the *directory*: the view of all caches, paths and members that is
+//! computed from those logs.
 
 pub(crate) mod events;
 pub(crate) mod log;

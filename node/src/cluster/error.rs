@@ -1,11 +1,11 @@
-//! Why a node cannot enter its cluster.
+//! The error that is returned when a node cannot start its cluster components.
 
 use attic_p2p::network::StartError;
 use thiserror::Error;
 
 use crate::cluster::files::ClusterFileError;
 
-/// The node's part of its cluster cannot start.
+/// The reason why the node's logs, cluster files, network or bucket index could not be started.
 #[derive(Debug, Error)]
 pub enum ClusterError {
     /// A log cannot be read.
@@ -23,7 +23,7 @@ pub enum ClusterError {
 }
 
 impl ClusterError {
-    /// Whether another program listens at the port of `mesh.listen`.
+    /// Whether another program already listens on the port of `mesh.listen`.
     pub fn is_port_taken(&self) -> bool {
         matches!(self, ClusterError::Network(StartError::Listen { source, .. })
             if source.kind() == std::io::ErrorKind::AddrInUse)

@@ -1,4 +1,5 @@
-//! This node's records about paths: their announcement, the promises to keep them, and their end.
+//! Manages the store paths that this node shares with its cluster: it announces them, promises to keep them, and
+//! decides when to evict, expire or delete them. Start with [`planner`] and [`promises`].
 
 pub(crate) mod announce;
 pub(crate) mod attachments;

@@ -1,4 +1,4 @@
-//! This node's requests to other members: for paths, NARs, build logs, signatures and builds.
+//! Sends this node's requests to other members: for paths, NARs, build logs, signatures and claims on Nix builds.
 
 pub(crate) mod bases;
 pub(crate) mod blobs;

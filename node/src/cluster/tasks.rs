@@ -1,4 +1,4 @@
-//! The tasks that end when the node leaves its cluster or stops.
+//! Owns the background tasks that must end when the node leaves its cluster or stops.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use crate::sys::task::Tasks;
 use crate::sys::worker::{self, Failures, Worker};
 
-/// Cheap to clone.
+/// The tasks of one cluster membership. Cluster components spawn their work here. Clones share the same set.
 #[derive(Clone, Default)]
 pub(crate) struct ClusterTasks {
     tasks: Arc<Mutex<Tasks>>,
@@ -25,7 +25,7 @@ impl ClusterTasks {
         self.spawn(worker::run(worker, self.failures.clone(), None));
     }
 
-    /// Starts a task that drives a state machine from its channels, and so cannot start anew after a panic.
+    /// Starts a task that drives a state machine from its channels, and so cannot be restarted after a panic.
     pub(crate) fn spawn_once(
         &self,
         name: &'static str,

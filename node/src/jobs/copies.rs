@@ -1,8 +1,8 @@
-//! Gives each path enough copies, and hands them over when this node is full or leaves.
+//! The background jobs that give each path enough copies, and hand paths over when this node is full or leaves.
 //!
-//! [`attic_p2p::copies::plan()`] decides what happens to a path. `follow` runs it on the queue of
-//! changed paths. The others are found by `sweep` if they differ from the directory, and by `census` if
-//! they lack copies. `promiser` answers the requests of members.
+//! [`attic_p2p::copies::plan()`] decides what happens to a path. `queue_worker` runs it on the queue of changed paths.
+//! `sweep` finds the other paths that differ from the directory, and `monitor` those with too few copies. `requester`
+//! requests copies from members, and `responder` replies to such requests.
 
 use std::sync::Arc;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+/// A kind of change that a task can wait for. Events carry no data, so the woken task reads the new state itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClusterEvent {
     PeerConnected,
@@ -11,17 +12,17 @@ pub(crate) enum ClusterEvent {
     PeersChanged,
     /// A NAR may have other holders than before.
     HoldersChanged,
-    /// A promise was withdrawn, or a member has gone.
+    /// A member has withdrawn a promise to keep a path, or has gone.
     CopiesChanged,
     /// Changes of the directory were applied to the local caches.
     DirectoryApplied,
-    /// A keeper has announced records as durable.
+    /// A keeper has announced that paths are in the bucket.
     DurableChanged,
-    /// Members may have to be told what this machine's Nix store offers.
+    /// Other members may need an update on the paths that this machine's Nix store offers.
     OfferChanged,
 }
 
-/// Cheap to clone.
+/// One channel for each [`ClusterEvent`], of which `OfferChanged` must be the last. Clones share the channels.
 #[derive(Clone)]
 pub(crate) struct Events(Arc<[Channel; ClusterEvent::OfferChanged as usize + 1]>);
 
@@ -38,7 +39,7 @@ impl Events {
         self.0[event as usize].0.send_replace(());
     }
 
-    /// Includes earlier events, so a task misses none that comes before it has started.
+    /// The subscription also sees earlier events, so a task does not miss one that was sent before it started.
     pub(crate) fn subscribe(&self, event: ClusterEvent) -> Subscription {
         Subscription(self.0[event as usize].clone())
     }
@@ -47,9 +48,9 @@ impl Events {
 pub(crate) struct Subscription(Channel);
 
 impl Subscription {
-    /// Waits for an event. Several since the last call count as one. Cancel safe.
+    /// Waits for an event. Several events since the last call count as one. This is cancel safe.
     pub(crate) async fn next(&mut self) {
-        // The subscription holds a sender itself.
+        // This cannot fail, because the subscription owns a sender too.
         let _ = self.0.1.changed().await;
     }
 }

@@ -1,14 +1,14 @@
-//! The logs of the cluster's nodes on disk.
+//! Stores the signed log of each cluster member on disk. A log is a sequence of numbered *segments* of records.
 //!
-//! One file per node, `log/<peer id>.log`; its form is in [`file`](mod@file).
+//! Each log is one file, `log/<peer id>.log`, whose format is described in [`file`](mod@file).
 //!
 //! This node's segments are synced before they are published. Other nodes' segments can be fetched
 //! again, and are synced only when this node relies on them.
 //!
-//! Every CI job adds a log, so at most two files stay open: this node's, and the last that has grown.
+//! Every CI job adds a log, so at most two files stay open: this node's log, and the last other log that grew.
 //!
-//! Readers share the lock around the logs, so a change only notes what it leaves to be synced.
-//! [`LogFiles::sync_due`] and [`LogFiles::sync_all`] do that, and release the lock while they wait.
+//! Queries need the same lock as writes, so a write only marks its log as unsynced. [`LogFiles::sync_due`] and
+//! [`LogFiles::sync_all`] do the syncing later, and release the lock while they wait for the disk.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -32,32 +32,34 @@ mod file;
 pub(crate) mod reserve;
 mod sync;
 
-/// All logs. Calls read and write files, but only `open` and `sync` wait for a sync.
+/// The on-disk implementation of [`Log`]. The replica owns it, and `DirectoryView` reads and syncs it.
+///
+/// Its methods read and write files, but only `open` and `sync` wait for an fsync.
 pub(crate) struct LogFiles {
     dir: PathBuf,
-    /// This node.
+    /// The id of this node.
     own: NodeId,
     pub(crate) reserve: Reserve,
     logs: BTreeMap<NodeId, LogFile>,
-    /// The other node whose file is open, until the next sync. Folding a segment reads its log back,
-    /// and must not fail halfway for want of a file descriptor.
+    /// The other node whose file stays open until the next sync. Applying a segment to the directory reads its log
+    /// back, and must not fail halfway because no file descriptor is free.
     open: Option<NodeId>,
-    /// Numbers the changes of all logs.
+    /// Counts the changes of all logs, and so gives each change a number.
     changes: u64,
-    /// The logs that may have unsynced changes, each with the number of the last.
+    /// The logs that may have unsynced changes, each with the number of its last change.
     unsynced: BTreeMap<NodeId, u64>,
-    /// The logs whose rewritten copy is not in place yet, each with the number of that change.
+    /// The logs whose rewritten copy has not replaced the original yet, each with the number of that change.
     rewritten: BTreeMap<NodeId, u64>,
     /// The files of forgotten logs, which are deleted after the next sync.
     dropped: Vec<PathBuf>,
     /// Whether a change should be synced although nobody waits for it.
     wants_sync: bool,
     staged: Option<StagedWrite>,
-    /// The steps of one download each read the path's record, which means hashing its whole segment.
+    /// Caches decoded segments. Each step of a download reads the path's record, which would hash its segment again.
     decoded: RefCell<Recent<(NodeId, u64), Segment>>,
 }
 
-/// This node's next segment, on its way to the disk.
+/// This node's next segment, which waits for [`LogFiles::sync_due`] to write and sync it.
 struct StagedWrite {
     seq: u64,
     bytes: Bytes,
@@ -66,10 +68,9 @@ struct StagedWrite {
 }
 
 impl LogFiles {
-    /// Opens the logs in `dir` for the node `own`. Torn ends are cut off.
+    /// Opens the logs in `dir` for the node `own`, and truncates partially written entries at their ends.
     ///
-    /// **Errors**: the directory or a file cannot be used. A file not named after a node is left
-    /// alone.
+    /// **Errors**: the directory or a file cannot be used. A file that is not named after a node is ignored.
     pub(crate) fn open(dir: &Path, own: NodeId) -> io::Result<LogFiles> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let mut logs = BTreeMap::new();
@@ -85,11 +86,11 @@ impl LogFiles {
                     log.close();
                 }
                 logs.insert(node, log);
-                // A crash may have left a copy, which only takes space.
+                // A crash during a rewrite may have left a copy, which is useless now.
                 let _ = fs::remove_file(path.with_extension(COPY_EXTENSION));
             }
         }
-        // The last process may have been killed, even before it had synced a segment of its own.
+        // The previous process may have been killed before it had synced one of its own segments.
         if let Some(log) = logs.get(&own) {
             File::open(&log.path)?.sync_data()?;
             File::open(dir)?.sync_all()?;
@@ -129,7 +130,6 @@ impl LogFiles {
         self.logs.values().map(|log| log.len).sum()
     }
 
-    /// Segments of all logs.
     pub(crate) fn count(&self) -> u64 {
         self.logs.values().map(|log| log.entries.len() as u64).sum()
     }
@@ -168,7 +168,7 @@ impl LogFiles {
         Ok(())
     }
 
-    /// Whether these bytes are written behind the end of this node's log.
+    /// Whether this segment is already written after the last entry of this node's log.
     fn is_ahead(&self, bytes: &Bytes) -> bool {
         self.logs
             .get(&self.own)
@@ -238,7 +238,7 @@ impl Log for LogFiles {
             return Poll::Ready(outcome);
         }
         let seq = segment.head().seq;
-        // A checkpoint can wait for room.
+        // Only ordinary appends may use the disk reserve. A checkpoint can wait until there is free space.
         if segment.head().kind != SegmentKind::Append {
             self.reserve.spare(bytes.len()).map_err(at(self.own, seq))?;
         }
@@ -251,7 +251,7 @@ impl Log for LogFiles {
         Poll::Pending
     }
 
-    /// Only for logs that have no readers.
+    /// Syncs without releasing any lock, so it suits only logs that have no concurrent readers.
     fn sync(&mut self) -> Result<(), LogError> {
         let logs = RefCell::new(self);
         LogFiles::sync_all(&|| RefMut::map(logs.borrow_mut(), |logs| &mut **logs))
@@ -296,7 +296,7 @@ impl Log for LogFiles {
         if kept > log.len / 2 || log.entries.range(..seq).next().is_none() {
             return Ok(());
         }
-        // Otherwise a peer's checkpoints could keep a sync from ever ending.
+        // A second rewrite would restart the sync, so a peer's checkpoints could keep the sync from ever ending.
         if self.rewritten.contains_key(&node) {
             return Ok(());
         }
@@ -345,7 +345,7 @@ impl Log for LogFiles {
     }
 }
 
-/// Brief, so that damage on the disk is still found.
+/// Decoded segments are cached only briefly, so that corruption on disk is still detected.
 const DECODED: Bounds = Bounds {
     ttl: Duration::from_millis(250),
     len_max: 64,

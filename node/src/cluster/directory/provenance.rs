@@ -1,4 +1,4 @@
-//! Tracks which caches are entitled to a NAR's bytes.
+//! Tracks which caches are entitled to a NAR's bytes, so that deduplication cannot leak private data.
 //!
 //! Chunks are shared by all caches, and a record identifies a NAR only by hashes. A writer of any
 //! cache could thus announce a private cache's NAR without having it, and a node that assembled it
@@ -34,24 +34,25 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::local::Local;
 use crate::sys::recent::{Recent, recent};
 
-/// Access control for peers.
+/// Decides which chunks a peer may download from this node. `provider/chunks.rs` consults it.
 pub(crate) trait Permission: Send + Sync + 'static {
-    /// Called on a blocking thread, for every request.
+    /// This is called for every request, on a blocking thread.
     fn access(&self, peer: NodeId, object: &Object) -> Access;
 }
 
-/// A peer's access to an object.
+/// How much of a requested NAR (an [`NarObject`]) a peer may read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// No access, not even to whether the object exists.
+    /// The peer may not even learn whether the object exists.
     Nothing,
-    /// Only chunks being downloaded for the requested cache. A stored copy is from other caches.
+    /// The peer may read only chunks that are being downloaded for its cache. Any stored copy belongs to other caches.
     Downloading,
-    /// All local chunks.
+    /// The peer may read all local chunks.
     Everything,
 }
 
-/// Decides which NARs may be read through which cache.
+/// Decides which NARs may be read through which cache, by the rules above. Downloads and the bucket writer consult it
+/// before they reuse chunks, and the chunk server before it serves them.
 pub(crate) struct Provenance {
     local: Arc<Local>,
     view: DirectoryView,
@@ -74,12 +75,12 @@ impl Provenance {
         self.supplied.lock().keep(object, (), 1, Instant::now());
     }
 
-    /// Whether `note` was recently called for the object.
+    /// Whether `mark_supplied` was recently called for the object.
     pub(crate) fn was_supplied(&self, object: &Object) -> bool {
         self.supplied.lock().find(object, Instant::now()).is_some()
     }
 
-    /// Whether local and bucket chunks may be used to assemble the announced NAR. Blocks.
+    /// Whether local and bucket chunks may be used to assemble the announced NAR. This call blocks.
     pub(crate) fn may_reuse(&self, announced: &AnnouncedNar) -> bool {
         let cache = announced.cache;
         let object = announced.object();
@@ -89,7 +90,7 @@ impl Provenance {
             || (self.belongs_to(cache, &object) && has_manifest(&self.local, &object))
     }
 
-    /// Whether a locally stored NAR may be used for the announced cache. Blocks.
+    /// Whether a locally stored NAR may be used for the announced cache. This call blocks.
     pub(crate) fn may_take(&self, announced: &AnnouncedNar) -> bool {
         let cache = announced.cache;
         let object = announced.object();
@@ -97,10 +98,10 @@ impl Provenance {
         self.is_announcer_trusted(cache, &object) || self.belongs_to(cache, &object)
     }
 
-    /// Whether a member that may sign for every cache has announced these frames from its own store.
+    /// Whether a member that may sign for every cache has announced these compressed frames from its own store.
     ///
-    /// A chunk has one frame for all caches. So any other writer could change the bytes that another
-    /// cache serves, by compressing a chunk in its own way. Blocks.
+    /// All caches share one frame for each chunk. So any other writer could change the bytes that another cache serves,
+    /// by compressing a chunk in its own way. This call blocks.
     pub(crate) fn has_trusted_frames(&self, record: &PathRecord) -> bool {
         let caches = self.local.caches.snapshot();
         if caches
@@ -113,7 +114,7 @@ impl Provenance {
     }
 
     /// Whether a member that may still sign for the cache has named this manifest in its signed log.
-    /// A record from a query is not enough, since Nix's signature does not cover the manifest. Blocks.
+    /// A record from a query is not enough, since Nix's signature does not cover the manifest. This call blocks.
     pub(crate) fn is_vouched_for(&self, record: &PathRecord) -> bool {
         self.is_pushed_to(record, |node| self.view.may_sign(node, record.cache))
     }
@@ -139,7 +140,7 @@ impl Provenance {
         caches.values().all(|cache| cache.settings.public) && self.knows_all_caches()
     }
 
-    /// The bucket also holds private caches for which this node has no key.
+    /// Whether this node knows every cache whose data it can reach. The bucket may have caches that it has no key for.
     fn knows_all_caches(&self) -> bool {
         self.local.bucket.get().is_none() || self.view.unopened_caches() == 0
     }
@@ -165,7 +166,7 @@ impl Provenance {
     }
 
     /// Whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer
-    /// can read it here through another cache. Blocks.
+    /// can read it here through another cache. This call blocks.
     fn belongs_to(&self, cache: CacheId, object: &Object) -> bool {
         let object = &Object {
             cache: Some(cache),
@@ -198,7 +199,7 @@ impl Permission for Provenance {
         let snapshot = self.local.caches.snapshot();
         let local = snapshot.values();
         let shared = local.filter_map(|local| local.settings.shared_as);
-        // Older versions name no cache in their requests.
+        // Older releases name no cache in their requests.
         let asked = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
         let readable: Vec<CacheId> = asked.filter(|id| self.view.may_read(peer, *id)).collect();
         if readable.iter().any(|id| self.belongs_to(*id, object)) {
@@ -211,7 +212,7 @@ impl Permission for Provenance {
     }
 }
 
-/// Whether the path could be fetched again: an upstream that is configured for the cache signed it.
+/// Whether an upstream that is configured for the cache has signed the path, so that it could be fetched again.
 pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool {
     let all = local.config.upstreams.iter();
     let upstreams = all.filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
@@ -220,7 +221,7 @@ pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
-/// Whether `author` took the push. A member also repeats the records of others, without their bytes.
+/// Whether `author` received the push itself. A member also repeats other members' records without having the bytes.
 fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
     let mut pushers = record.pushers.iter();
     matches!(record.origin, PathOrigin::Push(_))
@@ -236,6 +237,6 @@ fn has_manifest(local: &Local, object: &Object) -> bool {
     manifest.is_some_and(|manifest| ManifestId::of(&manifest.encode()) == object.manifest)
 }
 
-/// Lifetime and maximum number of `supplied` entries. A NAR whose entry is dropped is fetched again.
+/// These bound the lifetime and number of `supplied` entries. A NAR whose entry is dropped is fetched again.
 const SUPPLIED_FOR: Duration = Duration::from_secs(10 * 60);
 const SUPPLIED_MAX: usize = 1 << 14;

@@ -1,7 +1,8 @@
-//! Queries on the local replica of the cluster's directory, with one submodule for each subject.
+//! Queries this node's replica of the *directory*: the cluster's caches, paths and members, as computed from the
+//! members' logs. Each submodule adds the queries for one subject.
 //!
-//! A query may read the bodies of records back from the logs, but it never waits for a sync: nobody
-//! holds the replica's lock during one.
+//! A query may read record bodies from the log files, but it never waits for an fsync, because the replica's lock is
+//! not held during one.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -27,21 +28,23 @@ mod paths;
 mod removals;
 mod rights;
 
-/// A handle for querying the directory.
+/// A cloneable handle for querying the directory. Most cluster code reaches it through `ClusterContext::view`.
+///
+/// Its methods lock the replica as they go, so two calls may see different states. [`Self::read`] sees a single one.
 #[derive(Clone)]
 pub(crate) struct DirectoryView {
     replica: Arc<Mutex<Replica<Logs>>>,
-    /// Held while the logs are synced.
+    /// This lock allows only one sync of the logs at a time.
     syncing: Arc<Mutex<()>>,
-    /// Set on a member that has one.
+    /// The cluster's S3 bucket. It is set only on a member that has access to the bucket.
     pub(crate) bucket: Arc<OnceLock<Arc<SharedBucket>>>,
     pub(crate) me: NodeId,
 }
 
-/// The logs on disk, and the segments that a full disk has left in memory.
+/// The log files, together with the segments that stay in memory because the disk is full.
 pub(crate) type Logs = BufferedLog<LogFiles>;
 
-/// The locked directory. The lock is not reentrant: use no [`DirectoryView`] while this lives.
+/// The locked directory. The lock is not reentrant, so do not call a [`DirectoryView`] while this guard lives.
 pub(crate) struct Locked<'a>(MutexGuard<'a, Replica<Logs>>);
 
 impl Deref for Locked<'_> {
@@ -75,13 +78,13 @@ impl DirectoryView {
         work(&self.directory())
     }
 
-    /// For queries that read records back from the logs.
+    /// Runs a query that needs the logs as well as the directory, under one lock.
     pub(crate) fn read<T>(&self, query: impl FnOnce(&Directory, &Logs) -> T) -> T {
         let replica = self.replica();
         query(replica.directory(), replica.log())
     }
 
-    /// Puts all that the directory knows on disk, without holding up its readers.
+    /// Makes all segments that the directory reflects durable, without blocking queries during the fsync.
     pub(crate) fn sync_logs(&self) -> Result<(), LogError> {
         self.replica().log_mut().write_back()?;
         if self.logs().is_synced() {
@@ -91,7 +94,7 @@ impl DirectoryView {
         LogFiles::sync_all(&|| self.logs())
     }
 
-    /// Does the syncs that the replica has left to be done, after those under way.
+    /// Runs the syncs that the replica has requested, after any sync that is already running.
     pub(crate) fn sync_due(&self) {
         let _syncing = self.syncing.lock();
         if let Err(error) = LogFiles::sync_due(&|| self.logs()) {
@@ -104,7 +107,7 @@ impl DirectoryView {
     }
 }
 
-/// A path of a cache of the cluster.
+/// Identifies a store path within one of the cluster's caches.
 pub(crate) type PathKey = (CacheId, StorePathHash);
 
 pub(crate) fn key_of(record: &PathRecord) -> PathKey {
@@ -118,5 +121,5 @@ fn logged<T>(outcome: Result<Option<T>, LogError>) -> Option<T> {
     })
 }
 
-/// Hash parts read at a time.
+/// The number of paths that a scan reads each time it locks the directory.
 const PAGE: usize = 1 << 12;

@@ -1,17 +1,16 @@
-//! Announces the paths of this node, and their removal.
+//! Announces this node's paths, and their removal, by appending records to its log.
 //!
-//! A path is added to the outbox, committed, announced, and cleared from the outbox once the log
-//! has it. A node without write access announces nothing, since peers would ignore it. Paths of a
+//! A path is added to the [outbox](Outbox), committed to the store, announced, and cleared from the outbox once the
+//! log has it. A node without write access announces nothing, since peers would ignore it. Paths of a
 //! private cache stay in the outbox until its key is available.
 //!
-//! Pushing an existing path announces it again, even if this node announced it before. A concurrent
-//! removal may cover all earlier records, and the new push must survive it. So each push gets its
-//! own record, unless that of an earlier push is still unwritten. A record takes 350 to 550 bytes
-//! in the log and in gossip, and supersedes this node's previous one, which the next checkpoint
-//! drops. A plan is one outbox entry, synced before the response, and its records share segments. A
-//! client that pushes faster than the log is written waits.
+//! Pushing an existing path announces it again, even if this node announced it before. A concurrent removal may cover
+//! all earlier records, and the new push must survive it. So each push gets its own record, unless that of an earlier
+//! push is still unwritten. A record takes 350 to 550 bytes in the log and in gossip, and supersedes this node's
+//! previous one, which the next checkpoint drops. The paths of one push plan share one outbox write, which is synced
+//! before the response, and their records share segments. A client that pushes faster than the log is written waits.
 //!
-//! All that is not a push is a [repeat](Cause::Repeated). It is written only if the cluster has
+//! Any announcement that is not a push is a [repeat](AnnounceCause::Repeated). It is written only if the cluster has
 //! neither the path nor a removal since its push.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,20 +44,23 @@ mod publishing;
 mod removal;
 pub(crate) mod whole_cache;
 
-/// Its methods block.
+/// Writes this node's path records. Caches call it for each push through `ClusterLink`, the planner calls it to
+/// repeat or delete paths, and `jobs/member/announce.rs` retries what is left in the outbox.
+///
+/// A pushed path is in the outbox until the log has its record. The methods block, so call them on the blocking pool.
 pub(crate) struct PathAnnouncer {
     local: Arc<Local>,
     view: DirectoryView,
     members: Arc<Members>,
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) promises: Arc<Promises>,
-    /// Held during syncs.
+    /// This lock is held while the outbox file is synced.
     outbox: Mutex<Outbox>,
-    /// The entries of the outbox, for readers.
+    /// The outbox's entries, which can be read without waiting for that lock.
     pending: Arc<RwLock<Entries>>,
-    /// Held while a page of a whole cache is announced, or its cursor is reset.
+    /// This lock is held while a page of a newly shared cache is announced, or its cursor is reset.
     paging: Mutex<()>,
-    /// Wake the jobs in [`jobs::announce`](crate::jobs::member::announce).
+    /// These two wake the jobs in [`jobs::announce`](crate::jobs::member::announce).
     pub(crate) pages_due: Notify,
     pub(crate) retry_due: Notify,
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
@@ -127,20 +129,20 @@ impl PathAnnouncer {
             .collect();
         drop(directory);
         if !times.is_empty() {
-            // The record of a later push replaces this one's, and must know as much.
+            // A later push replaces this push's record, and must know of these quarantines even after a crash.
             self.view.sync_logs().map_err(io::Error::other)?;
         }
         Ok(times)
     }
 
-    /// Notes and announces stored paths that the cluster may lack.
+    /// Adds stored paths to the outbox and announces them as repeats, in case the cluster is missing their records.
     pub(crate) fn repeat(&self, cache: &SharedCache, hashes: &[StorePathHash]) -> io::Result<()> {
         self.note(cache.id, hashes, Cause::Repeated)?;
         self.announce(cache, hashes, Cause::Repeated);
         Ok(())
     }
 
-    /// Announces outbox paths after their commit. One with a pending push is announced as a push.
+    /// Announces outbox paths after their commit. A path with a pending push is announced as a push.
     pub(crate) fn announce(&self, cache: &SharedCache, hashes: &[StorePathHash], cause: Cause) {
         if !self.writer.can_append_for(cache) {
             tracing::debug!(cache = %cache.name, "paths wait for the key of their cache");
@@ -167,7 +169,7 @@ impl PathAnnouncer {
         }
     }
 
-    /// The record for an outbox entry. Clears an entry that needs none.
+    /// Builds the record for an outbox entry. If the entry needs no record, this clears it.
     fn record_to_announce(
         &self,
         cache: &SharedCache,
@@ -175,13 +177,13 @@ impl PathAnnouncer {
         cause: Cause,
     ) -> Result<Option<PathRecord>, StoreError> {
         let Some(mut record) = self.path_record(cache, hash)? else {
-            // Already deleted.
+            // The path is already deleted.
             self.clear(cache.id, &[*hash]);
             return Ok(None);
         };
         if cause == Cause::Pushed {
             let at = self.view.push_time(cache.id, hash, now());
-            // A push that names no pusher counts as its author's. That is right only for a download.
+            // A `Push` record without pushers is attributed to its author, which is right only for an upstream's path.
             let is_of_unknown_member =
                 record.pushers.is_empty() && !is_upstream(&self.local, cache, &record.info);
             record.origin = if is_of_unknown_member {
@@ -211,13 +213,13 @@ impl PathAnnouncer {
         let outbox = self.outbox.lock();
         if outbox.read().cause(cache.id, hash) == Some(Cause::Repeated) {
             self.clear_locked(outbox, cache.id, &[*hash]);
-            // The plan has waited for this entry's record.
+            // The planner was waiting for this entry's record, so it must look at the path again.
             self.promises.queue.paths.add((cache.id, *hash));
         }
         Ok(None)
     }
 
-    /// Appends the records of paths, after this node's promise to keep them.
+    /// Appends the records of paths to the log, preceded by this node's promise to keep them.
     fn append_paths(&self, cache: &SharedCache, paths: Vec<PathRecord>) {
         let mut nars = Vec::new();
         let mut builds = Vec::new();
@@ -239,7 +241,7 @@ impl PathAnnouncer {
                 .iter()
                 .any(|other| *other != nar)
             {
-                // The push may have replaced a build that this node has promised.
+                // The push may have replaced another version of the path that this node has promised.
                 self.promises.queue.request_sweep(Depth::Store);
             }
             nars.push(nar);
@@ -264,7 +266,7 @@ impl PathAnnouncer {
         self.writer.append_for(cache, batch).detach();
     }
 
-    /// A record that repeats the push of a stored path. `None` if the path is not stored.
+    /// Builds a record that repeats the push of a stored path. Returns `None` if the path is not stored.
     pub(crate) fn path_record(
         &self,
         cache: &SharedCache,
@@ -293,7 +295,7 @@ impl PathAnnouncer {
         }))
     }
 
-    /// The quarantine that a stored path has outlived, or 0.
+    /// The time of the quarantine that a later push of this stored path has lifted, or 0.
     fn seen_quarantine(&self, cache: CacheId, row: &PathRow) -> UnixTime {
         let hash = row.info.path.hash();
         if let Some(seen) = self.pending.read().seen_quarantine(cache, hash) {
@@ -318,7 +320,7 @@ impl PathAnnouncer {
         self.members.files.absent_until() >= Some(time)
     }
 
-    /// Number of paths waiting to be announced.
+    /// The number of paths that wait to be announced, without the oversized ones.
     pub(crate) fn noted(&self) -> usize {
         let noted = self.pending.read().len();
         noted.saturating_sub(self.oversized.lock().len())
@@ -329,7 +331,7 @@ impl PathAnnouncer {
         self.pending.read().paths()
     }
 
-    /// Number of paths found too long to announce so far.
+    /// The number of paths whose record has turned out too long to announce.
     pub(crate) fn unannounceable_paths(&self) -> u64 {
         self.oversized.lock().len() as u64
     }
@@ -344,12 +346,12 @@ impl PathAnnouncer {
         self.pending.read().contains(cache, hash)
     }
 
-    /// Why a path has its entry in the outbox.
+    /// Why a path is in the outbox, or `None` if it has no entry of its own.
     pub(crate) fn noted_cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
         self.pending.read().cause(cache, hash)
     }
 
-    /// The paths in the outbox. Returns after pushes under way have committed and announced theirs.
+    /// The paths in the outbox. It returns only after running pushes have committed and announced their paths.
     pub(crate) fn backlog(&self) -> Vec<PathKey> {
         let noted = self.noted_paths();
         for cache in self.local.caches.shared() {
@@ -358,7 +360,7 @@ impl PathAnnouncer {
         noted
     }
 
-    /// Announces the paths of a [`backlog`](Self::backlog) that the log still lacks. Runs at startup
+    /// Announces the paths of a [`backlog`](Self::backlog) that are still missing from the log. This runs at startup
     /// and periodically, because the log is not always writable.
     pub(crate) fn announce_noted(&self, noted: &[PathKey]) -> Result<(), ShareError> {
         for &(id, hash) in noted {
@@ -366,7 +368,7 @@ impl PathAnnouncer {
                 self.clear(id, &[hash]);
                 continue;
             };
-            // A path that is noted but not committed yet must not be taken for deleted.
+            // The lock waits for a running push. Its path is not committed yet, and must not be taken for deleted.
             let _locks = cache.lifecycle.paths.lock(&[hash]);
             if self.is_unannounceable(id, &hash) {
                 if self.local.store.path(&cache.name, &hash)?.is_none() {
@@ -399,7 +401,7 @@ impl PathAnnouncer {
             return;
         }
         let logged_at = self.view.announced_at(cache, hash);
-        // One lock for the test and the change: a push may add the path again at any time.
+        // The check and the change share one lock, because a push may add the path again at any time.
         let outbox = self.outbox.lock();
         if outbox
             .read()

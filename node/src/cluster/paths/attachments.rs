@@ -1,7 +1,7 @@
-//! The build logs and realisations of the cluster's paths.
+//! Announces and tracks *attachments*: the build logs and realisations that belong to the cluster's paths.
 //!
-//! A writer announces each with its hash. Every member that promises the path fetches it, and any
-//! member may serve it. It is deleted with its path.
+//! A writer announces each attachment with its hash. Every member that has promised to keep the path fetches it, and
+//! any member may serve it. An attachment is deleted with its path.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,11 +20,12 @@ use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
 use crate::local::attachments::is_attachment;
 
-/// Its methods block.
+/// Compares this node's attachments with those in the directory, and announces them. The planner and
+/// `jobs/copies/attachments.rs` call it; the latter does the transfers. The methods block on the disk.
 pub(crate) struct Attachments {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
-    /// The paths of the last uploads, the oldest first.
+    /// The paths that recently got an attachment, the oldest first.
     fresh: Mutex<VecDeque<(PathKey, Instant)>>,
 }
 
@@ -37,7 +38,7 @@ impl Attachments {
         }
     }
 
-    /// An upload was tied to the path.
+    /// Records that an upload was attached to the path, and queues the path so that the upload is announced.
     pub(crate) fn attached(&self, path: PathKey) {
         let mut fresh = self.fresh.lock();
         if fresh.len() == FRESH_MAX {
@@ -68,7 +69,7 @@ impl Attachments {
         Ok(paths)
     }
 
-    /// Queues the paths whose attachments differ from the directory. Reads none of their bytes.
+    /// Queues the paths whose stored attachments differ from the directory. It does not read their contents.
     pub(crate) fn review(&self) -> Result<(), ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         for cache in local.caches.shared() {
@@ -86,7 +87,7 @@ impl Attachments {
                 } else {
                     !stored.is_empty()
                 };
-                // A path that waits keeps its growing pause.
+                // Adding a path that is already queued would reset its backoff.
                 let queue = &self.promises.queue.paths;
                 if is_due && !queue.contains(&(cache.id, hash)) {
                     queue.add((cache.id, hash));
@@ -96,7 +97,7 @@ impl Attachments {
         Ok(())
     }
 
-    /// Announces the stored attachments of a live path that no record vouches for.
+    /// Announces those stored attachments of a live path that have no matching record yet.
     pub(crate) fn announce(
         &self,
         cache: &SharedCache,
@@ -140,7 +141,7 @@ impl Attachments {
         let view = &self.context.view;
         let mut records =
             view.read(|directory, log| directory.attachments(log, cache.id, *hash))?;
-        // A record must not make this node write any other object.
+        // A record must not be able to make this node write an object that is not an attachment.
         records.retain(|record| is_attachment(&record.key));
         Ok(records)
     }

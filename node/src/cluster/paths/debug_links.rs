@@ -1,7 +1,7 @@
-//! Announces and finds the links from a build id to its debug information. Blocking.
+//! Announces and finds the links from an ELF build id to its debug information. All functions here block.
 //!
-//! A link follows from its build id and its path, so its record is all that travels, and ends with
-//! the path. Older members ignore such records.
+//! A link can be derived from its build id and its store path, so members exchange only its record, which lives as
+//! long as the path. Members that run an older release ignore such records.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::{Attachment, Record};
@@ -15,7 +15,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::{Commit, LogWriter};
 
-/// The link with this key, if a live path has it.
+/// Returns the link with this key, if it belongs to a live path.
 pub(crate) fn find(view: &DirectoryView, cache: CacheId, key: &str) -> Option<Bytes> {
     let path = records(view, cache, key)
         .iter()
@@ -23,8 +23,8 @@ pub(crate) fn find(view: &DirectoryView, cache: CacheId, key: &str) -> Option<By
     Some(DebugLink::usual(key, &path.info.nar_hash)?.to_bytes())
 }
 
-/// Announces an uploaded link, unless the cluster has it. `None` if that has to wait for its path or
-/// for the right to write.
+/// Announces an uploaded link, unless the cluster already has it. Returns `None` if the caller must retry later,
+/// because the link's path has not arrived or this node cannot write the cache yet.
 pub(crate) fn announce(
     context: &ClusterContext,
     writer: &LogWriter,

@@ -1,6 +1,7 @@
-//! Decides which paths this node may evict. [`may_evict`] is the rule, and the rest finds its facts.
+//! Decides which paths this node may evict. [`may_evict`] is the rule, and the other functions gather its inputs.
 //!
-//! The store itself chooses the least recently used paths, and spares pinned ones.
+//! The store itself picks the least recently used unpinned paths, and checks each through `jobs/eviction_guard.rs`.
+//! A member that has *promised* a path has recorded in its log that it keeps a copy.
 
 use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;
@@ -16,17 +17,17 @@ use crate::local::Local;
 /// The role that this node's copy of a path has in the cluster.
 #[derive(Clone, Copy, Debug)]
 enum CopyState {
-    /// The cluster is starting, or the cache is not reconciled since this node rejoined.
+    /// The cluster is starting, or the cache has not been reconciled since this node rejoined.
     Unknown,
     /// The path's record and promise are not in the log yet.
     Unannounced,
-    /// This node has promised it, or nobody has. Only a copy in the bucket can then clear it for eviction.
+    /// This node has promised the path, or nobody has. The value says whether the bucket's copy allows the eviction.
     Needed(Clearance),
-    /// Only others have promised it, or it has no live record, or this node [`is_alone`].
+    /// Only other members have promised the path, or it has no live record, or this node [`is_standalone`].
     Spare,
 }
 
-/// Pure. `is_upstream` checks a signature, so it is called only if it decides.
+/// This function is pure. `is_upstream` verifies a signature, so it is called only when the result depends on it.
 fn may_evict(copy: CopyState, is_upstream: impl FnOnce() -> bool) -> Clearance {
     match copy {
         CopyState::Spare | CopyState::Needed(Clearance::Granted) => Clearance::Granted,
@@ -36,7 +37,7 @@ fn may_evict(copy: CopyState, is_upstream: impl FnOnce() -> bool) -> Clearance {
     }
 }
 
-/// Whether the store may evict a path now. There is an `announcer` while the cluster runs.
+/// Whether the store may evict a path now. `announcer` is `None` while the cluster is not running.
 pub(crate) fn clearance(
     local: &Local,
     announcer: Option<&PathAnnouncer>,
@@ -49,7 +50,7 @@ pub(crate) fn clearance(
     };
     let row = match local.store.path(&cache.name, hash) {
         Ok(Some(row)) => row,
-        // A damaged path is no copy.
+        // A damaged path does not count as a copy.
         Ok(None) => return Clearance::Granted,
         Err(_) => return Clearance::Refused,
     };
@@ -66,7 +67,7 @@ fn copy_state(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyStat
     if is_alone(&promises.context) {
         CopyState::Spare
     } else if announcer.is_noted(id, &hash) {
-        // A noted path is still in the outbox. That is asked first: a path leaves it once its promise is logged.
+        // The outbox must be checked before the promises, because a path leaves it once its promise is logged.
         CopyState::Unannounced
     } else if promises.must_keep(id, row) {
         CopyState::Needed(promises.bucket_copies.clearance((id, hash)))
@@ -87,7 +88,7 @@ pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: 
     may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != Clearance::Refused
 }
 
-/// With no bucket and no other member, the node evicts like a standalone one.
+/// Whether the cluster has no bucket and no other member. The node then evicts as if it were in no cluster.
 pub(crate) fn is_alone(context: &ClusterContext) -> bool {
     context.local.bucket.get().is_none() && context.view.is_only_member()
 }

@@ -1,6 +1,6 @@
-//! The paths that came from another member before gossip brought their record.
+//! Remembers the paths that were downloaded from another member before gossip delivered their record.
 //!
-//! A stored path that no log mentions may be deleted. These are spared for a while.
+//! The planner may delete a stored path that no log mentions. It spares these paths for a while.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::recent::{Recent, recent};
 
+/// A bounded set of paths whose record should arrive soon. `download/publish.rs` adds to it, and the planner reads it.
 pub(crate) struct ExpectedRecords(Mutex<Recent<PathKey, ()>>);
 
 impl Default for ExpectedRecords {

@@ -1,7 +1,7 @@
-//! Finds out whether members have this node's records, and this node theirs.
+//! Waits until other members have received this node's log, or until this node has received theirs.
 //!
-//! A node delivers its last records before it stops or leaves: peers cannot request them afterwards.
-//! The last record of a node that leaves says so, and the members no longer wait for it.
+//! A node must deliver its last records before it stops or leaves, because peers cannot request them afterwards.
+//! The last record of a leaving node announces its departure, so that the members no longer wait for it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -70,8 +70,8 @@ pub(crate) async fn is_unheard(context: &ClusterContext) -> bool {
     !confirmations.any(|has_log| async move { has_log }).await
 }
 
-/// Fetches what the connected members have in their logs. Returns false if there are other members,
-/// and that succeeds with none.
+/// Fetches the new log segments of the connected members. Returns false if the cluster has other members, but the
+/// comparison of logs succeeded with none of them.
 pub(crate) async fn catch_up(writer: &LogWriter, context: &ClusterContext) -> bool {
     let Some(mut peers) = reached_members(context) else {
         return true;
@@ -80,7 +80,7 @@ pub(crate) async fn catch_up(writer: &LogWriter, context: &ClusterContext) -> bo
     for peer in &peers {
         context.view.replica().request_comparison(*peer);
     }
-    // Any event starts them.
+    // The requested comparisons start at the replica's next event, so this sends an empty one.
     writer.fold(Vec::new()).await;
     let has_compared = |peer: &NodeId| context.view.replica().has_compared(*peer);
     let deadline = Instant::now() + REACH_PATIENCE;
@@ -90,7 +90,7 @@ pub(crate) async fn catch_up(writer: &LogWriter, context: &ClusterContext) -> bo
     peers.iter().any(has_compared)
 }
 
-/// The connected members that can pass news on, as a CI job cannot. `None` if there are no others.
+/// The connected members, without CI jobs, which cannot pass records on. `None` if no other such member exists.
 fn reached_members(context: &ClusterContext) -> Option<Vec<NodeId>> {
     let view = &context.view;
     let mut others: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();
@@ -102,7 +102,7 @@ fn reached_members(context: &ClusterContext) -> Option<Vec<NodeId>> {
     Some(others)
 }
 
-/// For some of `peers`, a wait until each has all of this node's log.
+/// Returns one future for each of the first few `peers`, which waits until that peer has all of this node's log.
 fn confirmations(
     context: &ClusterContext,
     peers: Vec<NodeId>,
@@ -114,8 +114,8 @@ fn confirmations(
         .collect()
 }
 
-/// Waits until a peer has this node's log up to `seq`. False if the peer cannot be asked, or gets
-/// no further within `patience` and over several answers.
+/// Waits until a peer has this node's log up to `seq`. Returns false if a request fails, or if the peer makes no
+/// progress for `time_limit` and for at least [`POLLS_MIN`] polls.
 async fn log_reaches(context: &ClusterContext, peer: NodeId, seq: u64, patience: Duration) -> bool {
     let groups = group_of(&context.me);
     let request = SyncLogs(SyncRequest::Tips { groups }.encode());
@@ -161,7 +161,7 @@ pub(crate) async fn not_reached(
     missed.await.into_iter().flatten().collect()
 }
 
-/// Maximum peers polled for the record. Each forwards it to the rest.
+/// At most this many peers are polled. Each forwards the records to the others.
 const CONFIRMERS_MAX: usize = 8;
 const DEPARTURE_PATIENCE: Duration = Duration::from_secs(3);
 /// After a start without peers, the log takes no records for three seconds.
@@ -171,5 +171,5 @@ const CONFIRM_PATIENCE: Duration = Duration::from_secs(2);
 const SPREAD_MILLIS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(50);
 const REACH_PATIENCE: Duration = Duration::from_secs(5);
-/// Polls queue with the log on a slow line, so their number measures time at its pace.
+/// On a slow link, polls queue behind the log segments. Counting polls thus adapts the timeout to the link's speed.
 const POLLS_MIN: u32 = 20;

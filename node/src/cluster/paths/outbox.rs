@@ -1,4 +1,4 @@
-//! Locally published paths that may not have been announced yet.
+//! A file that lists the locally published paths that may not have been announced to the cluster yet.
 //!
 //! A path is added before its commit and cleared once the log has it, so a crash loses no
 //! announcement. A local path with neither a live record nor an outbox entry has been removed.
@@ -6,11 +6,12 @@
 //! Each entry stores the end of this node's log when it was added. Only a later record clears it,
 //! because a removal in flight may cover the earlier ones.
 //!
-//! **Shape** of `cluster/outbox`: lines, `+<cache id> <hash part> <end of the log>` and
-//! `-<cache id> <hash part>`; `*<cache id>` notes all paths of a cache, and
-//! `*<cache id> <hash part>` only those after that one. A `+` line ends with ` renewed` if it is no
-//! push; earlier versions take it for a push. It ends with ` seen=<time>` if the push lifts a
-//! quarantine. A torn last line is ignored.
+//! **Shape** of `cluster/outbox`: one change on each line. A partially written last line is ignored.
+//!
+//! - `+<cache id> <hash part> <end of the log>` adds a path. The line ends with ` seen=<time>` if the push lifts a
+//!   quarantine, or with ` renewed` if it is not a push (older releases still take it for one).
+//! - `-<cache id> <hash part>` clears a path.
+//! - `*<cache id>` marks all paths of a cache as pending, and `*<cache id> <hash part>` only those after that path.
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -30,21 +31,21 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use crate::caches::announce::Cause;
 use crate::cluster::directory::view::PathKey;
 
-/// Pending announcements. Every call blocks on the disk.
+/// The durable list of pending announcements. `PathAnnouncer` owns it. Every change blocks on the disk.
 pub(crate) struct Outbox {
     path: PathBuf,
     file: File,
-    /// Never write-locked during a sync, so readers need not lock the outbox.
+    /// This is never write-locked during an fsync, so readers can use it without locking the outbox.
     pub(super) entries: Arc<RwLock<Entries>>,
-    /// Lines in the file.
+    /// The number of lines in the file.
     lines: usize,
 }
 
-/// The contents of an outbox.
+/// The in-memory contents of an [`Outbox`].
 #[derive(Default)]
 pub(crate) struct Entries {
     paths: BTreeMap<PathKey, OutboxEntry>,
-    /// Caches whose paths are all pending, or all after the given one.
+    /// The caches in which all paths are pending, or all paths after the given one.
     caches: BTreeMap<CacheId, Option<StorePathHash>>,
 }
 
@@ -70,7 +71,7 @@ impl OutboxEntry {
 }
 
 impl Outbox {
-    /// Loads the outbox. Entries from older versions have no log position and get `end`.
+    /// Loads the outbox. Entries from older releases have no log position and get `end`.
     pub(crate) fn open(path: &Path, end: u64) -> io::Result<Outbox> {
         let mut file = open_to_append(path)?;
         let mut bytes = Vec::new();
@@ -104,7 +105,8 @@ impl Outbox {
         cause: Cause,
         quarantines: &BTreeMap<StorePathHash, u64>,
     ) -> io::Result<Vec<StorePathHash>> {
-        let change = |hash: &StorePathHash| {
+        let mut changed = Vec::new();
+        for hash in hashes {
             let old = self.read().paths.get(&(cache, *hash)).copied();
             let seen = quarantines.get(hash).copied().unwrap_or(0);
             let new = old.map_or(OutboxEntry { end, cause, seen }, |old| OutboxEntry {
@@ -112,9 +114,10 @@ impl Outbox {
                 cause: old.cause.max(cause),
                 seen: old.seen.max(seen),
             });
-            (old != Some(new)).then_some(((cache, *hash), new))
-        };
-        let changed: Vec<_> = hashes.iter().filter_map(change).collect();
+            if old != Some(new) {
+                changed.push(((cache, *hash), new));
+            }
+        }
         if !changed.is_empty() {
             let lines: String = changed
                 .iter()
@@ -135,7 +138,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Narrows a whole-cache entry to the paths after `last`, without syncing.
+    /// Narrows a cache-wide entry to the paths after `last`, without syncing.
     pub(crate) fn advance(&mut self, cache: CacheId, last: StorePathHash) -> io::Result<()> {
         self.write(&format!("*{cache} {last}\n"), 1)?;
         self.entries.write().caches.insert(cache, Some(last));
@@ -152,8 +155,10 @@ impl Outbox {
             self.lines = 0;
             return Ok(());
         }
-        let line = |hash| format!("-{cache} {hash}\n");
-        let lines: String = hashes.iter().map(line).collect();
+        let lines: String = hashes
+            .iter()
+            .map(|hash| format!("-{cache} {hash}\n"))
+            .collect();
         self.write(&lines, hashes.len())?;
         if self.lines > LINES_MIN + 4 * self.read().paths.len() {
             self.rewrite()?;
@@ -161,7 +166,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Clears the whole-cache entry.
+    /// Clears the cache-wide entry.
     pub(crate) fn clear_cache(&mut self, cache: CacheId) -> io::Result<()> {
         self.entries.write().caches.remove(&cache);
         self.rewrite()
@@ -186,7 +191,7 @@ impl Outbox {
     fn rewrite(&mut self) -> io::Result<()> {
         let mut text = String::new();
         for (cache, last) in &self.read().caches {
-            // Earlier versions know only the first line.
+            // Older releases understand only the first of these two lines.
             let _ = writeln!(text, "*{cache}");
             text.extend(last.map(|last| format!("*{cache} {last}\n")));
         }
@@ -230,7 +235,7 @@ impl Entries {
         (entry.cause == Cause::Pushed).then_some(entry.seen)
     }
 
-    /// Number of individual path entries.
+    /// The number of individual path entries.
     pub(crate) fn len(&self) -> usize {
         self.paths.len()
     }
@@ -239,18 +244,18 @@ impl Entries {
         self.paths.keys().copied().collect()
     }
 
-    /// Number of individual entries of one cache.
+    /// The number of individual path entries of one cache.
     pub(crate) fn len_of(&self, cache: CacheId) -> usize {
         let key = |byte| (cache, StorePathHash::from_bytes([byte; 20]));
         self.paths.range(key(0)..=key(u8::MAX)).count()
     }
 
-    /// The caches with a whole-cache entry, each with the path after which it begins.
+    /// The caches that have a cache-wide entry, each with the path after which the pending paths begin.
     pub(crate) fn caches(&self) -> &BTreeMap<CacheId, Option<StorePathHash>> {
         &self.caches
     }
 
-    /// `None` for a corrupt line.
+    /// Applies one line of the file. Returns `None` if the line is corrupt.
     fn apply(&mut self, line: &str, end_now: u64) -> Option<()> {
         let (sign, rest) = line.split_at_checked(1)?;
         let mut words = rest.split(' ');
@@ -293,7 +298,7 @@ fn open_to_append(path: &Path) -> io::Result<File> {
 
 const SEEN: &str = "seen=";
 const RENEWED: &str = "renewed";
-/// Line count below which the file is not worth rewriting.
+/// A file with fewer lines is not worth rewriting.
 const LINES_MIN: usize = 1024;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Runs [`plan`] on this node's paths, and carries out the actions that need no other member.
+//! Runs [`plan`] on this node's paths, and executes the resulting actions that need no other member.
 //!
-//! Call [`Planner::follow`] when paths have changed. It deletes and announces at once, and queues
-//! the paths that need more. The [jobs](crate::jobs::copies) plan those again with
-//! [`Planner::act`], and do the rest.
+//! Call [`PathPlanner::plan_changed_paths`] when paths have changed. It deletes and announces at once, and queues the
+//! paths that need the network. The [jobs](crate::jobs::copies) plan those again with [`PathPlanner::plan_paths`], and
+//! execute the remaining actions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +31,11 @@ use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::local::rows::each_page;
 use crate::sys::log::chain;
 
-/// Its methods block.
+/// Brings this node's stored paths into line with the cluster's directory. It is called when records change
+/// (`service/members/reactor.rs`), after a download, after a rejoin, and by the workers in `jobs/copies`.
+///
+/// Planning a path twice is harmless, so callers may always retry. Nothing is planned while the cluster ignores this
+/// node's log. The methods block on the disk, so call them on the blocking pool.
 pub(crate) struct Planner {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
@@ -39,14 +43,14 @@ pub(crate) struct Planner {
     pub(crate) expected: ExpectedRecords,
     attachments: Arc<Attachments>,
     retention: Arc<Retention>,
-    /// The paths whose last plan had [`Action::Report`].
+    /// The paths whose last plan was [`PathAction::Report`]: they have no record, and this node may not write one.
     unrecorded: Mutex<BTreeSet<PathKey>>,
 }
 
-/// The actions that are left for a job.
+/// The planned actions that the planner has not executed, and that a background job must handle.
 pub(crate) type Remaining = Vec<(StorePathHash, Action)>;
 
-/// The paths of a batch whose plan has failed, and the last error.
+/// The paths of a batch that could not be planned, and the last error.
 pub(crate) struct PlanFailure {
     pub(crate) paths: Vec<StorePathHash>,
     pub(crate) error: ShareError,
@@ -69,7 +73,7 @@ impl Planner {
         }
     }
 
-    /// The directory has reported a change of these paths.
+    /// Handles the directory's report that the records of these paths have changed.
     pub(crate) fn records_changed(&self, id: CacheId, hashes: &[StorePathHash]) {
         let (pushed, others): (Vec<_>, Vec<_>) = hashes
             .iter()
@@ -89,9 +93,9 @@ impl Planner {
         self.enqueue(id, self.act(id, hashes, Trigger::Change), Cause::Repeated);
     }
 
-    /// Follows the stored paths that are out of order, and queues those whose attachments are.
+    /// Plans all stored paths that differ from the directory, and queues those whose attachments differ.
     ///
-    /// **Errors**: store and log errors; earlier changes remain.
+    /// **Errors**: the store or a log fails. Changes that were already made remain.
     pub(crate) fn sweep(&self, depth: Depth) -> Result<(), ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         if depth == Depth::Records {
@@ -117,7 +121,7 @@ impl Planner {
     }
 
     /// Plans all paths of a cache that this node brings back into the cluster, and marks the cache
-    /// as shared again. After an error the next attempt begins anew.
+    /// as shared again. After an error, the next attempt starts from the beginning.
     pub(crate) fn rejoin(&self, cache: &SharedCache) -> Result<(), ShareError> {
         let local = &self.context.local;
         let mut remaining = Remaining::new();
@@ -139,7 +143,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Like [`try_act`](Self::try_act), for callers that have a failed path planned again.
+    /// Like [`try_plan_paths`](Self::try_plan_paths), but only logs a failure. The caller must retry the paths.
     pub(crate) fn act(&self, id: CacheId, hashes: &[StorePathHash], trigger: Trigger) -> Remaining {
         let (remaining, failure) = self.try_act(id, hashes, trigger);
         if let Some(PlanFailure { error, .. }) = failure {
@@ -148,7 +152,7 @@ impl Planner {
         remaining
     }
 
-    /// Plans paths, and carries out what needs no other member. A path that fails has to wait.
+    /// Plans paths, and executes the actions that need no other member. A path that fails gets [`PathAction::Wait`].
     pub(crate) fn try_act(
         &self,
         id: CacheId,
@@ -177,7 +181,7 @@ impl Planner {
             }
         }
         match self.announce(&cache, &mut remaining) {
-            // The other members are away, which is no fault of this node.
+            // `OutOfTouch` means that the other members are offline, which is not a failure of this node.
             Ok(()) | Err(ShareError::OutOfTouch) => {}
             Err(error) => {
                 paths.extend(to_announce(&remaining));
@@ -204,7 +208,7 @@ impl Planner {
         Ok(store.evict_paths(&cache.name, unpinned)?)
     }
 
-    /// See [`awaits_record`].
+    /// Whether a record for a stored path is about to arrive, from the outbox or from another member.
     pub(crate) fn awaits_record(&self, path: PathKey) -> bool {
         awaits_record(&self.announcer, &self.expected, path)
     }
@@ -214,7 +218,7 @@ impl Planner {
         self.unrecorded.lock().len() as u64
     }
 
-    /// `None` while this node's records are void, or it has yet to [`rejoin`](Self::rejoin).
+    /// Returns `None` while the cluster ignores this node's log, or the cache still has to [`rejoin`](Self::rejoin).
     fn cache_to_plan(&self, id: CacheId) -> Option<SharedCache> {
         let ClusterContext { local, view, .. } = &self.context;
         let cache = local.caches.find_shared(&id)?;
@@ -247,7 +251,7 @@ impl Planner {
         if let Some(stored) = &state.stored
             && stored.difference.is_none()
         {
-            // It may have been pushed again while its removal was failing.
+            // The store hides a path whose deletion has failed, but the path may have been pushed again since.
             store.stop_withholding(&cache.name, &hash);
         }
         let actions = plan(&state);
@@ -263,7 +267,7 @@ impl Planner {
         Ok(remaining)
     }
 
-    /// Returns what is left of the action.
+    /// Executes an action if it is local. Returns the action that is left for the caller, if any.
     fn carry_out(
         &self,
         cache: &SharedCache,
@@ -304,7 +308,7 @@ impl Planner {
         Ok(None)
     }
 
-    /// Carries out the announcements among `actions` together, since each write of the outbox is synced.
+    /// Executes all `Announce` actions in one batch, because each write to the outbox costs an fsync.
     fn announce(&self, cache: &SharedCache, actions: &mut Remaining) -> Result<(), ShareError> {
         let hashes = to_announce(actions);
         if !hashes.is_empty() {

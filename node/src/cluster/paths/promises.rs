@@ -1,19 +1,8 @@
-//! This node's promises to keep paths. Only promised copies count: see [`attic_p2p::copies`].
+//! Tracks this node's *promises*: records in its log by which it commits to keep a path until another member or the
+//! bucket has it. Only promised copies count towards a path's replicas; see [`attic_p2p::copies`].
 //!
-//! The promises themselves are records in this node's log. [`Promises`] holds the changes that are
-//! on their way there, and what the node has learnt about other copies. None of that is on disk.
-//!
-//! Always true:
-//!
-//! - A promise holds from the moment it is given until the log has its withdrawal.
-//! - A member gets a promise only for a build that is stored whole, and none while that is being
-//!   handed over or withdrawn, or this node leaves.
-//! - A promise is withdrawn only if a successor has confirmed its own, or the path is no longer
-//!   stored whole. The next [review](Promises::review) finds evicted and damaged paths.
-//!
-//! Only this file changes `unlogged`. Files of `jobs/copies` call it: `promiser.rs` to promise,
-//! `handover.rs` to hand over, and `sweep.rs` to review. A push gets its promise in `announce.rs`, and
-//! whoever deletes or replaces a path withdraws it. Each other field names the files that change it.
+//! A promise covers one *version* of a path, which is the path with one particular NAR. In a *handover*, another member
+//! (the *successor*) promises the version, so that this node can withdraw its own promise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,28 +39,40 @@ pub(crate) mod older;
 pub(crate) mod shortage;
 pub(crate) mod space;
 
-/// Its methods block, unless async.
+/// Gives and withdraws this node's promises. It keeps the changes that have not reached the log yet, and what the node
+/// has learnt about other copies. None of that is on disk. The methods block, unless they are async.
+///
+/// A push gets its promise in `announce.rs`, and code that deletes or replaces a path withdraws it. The workers in
+/// `jobs/copies` make the other calls: `responder.rs` promises, `handover.rs` hands over, and `sweep.rs` cleans up.
+///
+/// These invariants always hold:
+///
+/// - A promise is binding from the moment it is given until the log has its withdrawal.
+/// - A member gets a promise only for a version that is stored intact, and none while that version is being handed over
+///   or withdrawn, or while this node is leaving.
+/// - A promise is withdrawn only if a successor has confirmed its own, or the version is no longer stored intact. The
+///   next [`withdraw_broken`](Self::withdraw_broken) finds evicted and damaged paths.
 pub(crate) struct Promises {
     pub(crate) context: ClusterContext,
     pub(crate) writer: Arc<LogWriter>,
-    /// Recent looks into the bucket, for `jobs/guard.rs`, `handover.rs` and `leave.rs`.
+    /// Recent checks of the bucket. `jobs/eviction_guard.rs`, `handover.rs` and `leave.rs` use them.
     pub(crate) bucket_copies: Arc<BucketCopies>,
-    /// Answers of members that log no promises. `ask.rs` adds; `planner.rs` and `promiser.rs` drop.
+    /// The copies on members that log no promises. `requester.rs` adds them; `planner.rs` and `responder.rs` drop them.
     pub(crate) older: OlderCopies,
-    /// Paths to look at again. Anybody adds; `follow.rs`, `sweep.rs` and `census.rs` take.
+    /// The paths to plan again. Any code may add to it, and the workers in `jobs/copies` take from it.
     pub(crate) queue: PathQueue,
-    /// Counts for `status`, from `census.rs` and `lost.rs`.
+    /// The counts that `status` shows. `monitor.rs` and `lost.rs` update them.
     pub(crate) shortage: Shortage,
-    /// Room below the size cap. `promiser.rs` and pushes reserve it, and `handover.rs` frees it.
+    /// The capacity below the size cap. `responder.rs` and pushes reserve it, and `handover.rs` frees it.
     pub(crate) space: Space,
     /// `service/members/membership.rs` locks it for writing while this node leaves the cluster.
     pub(crate) leaving: RwLock<()>,
-    /// The node of a CI job promises nothing.
+    /// Whether this is the node of a CI job, which promises nothing.
     pub(crate) is_temporary: bool,
     unlogged: Arc<Mutex<InFlight>>,
 }
 
-/// The changes that the log does not have yet.
+/// The promises, handovers and withdrawals that the log does not have yet. Only this file changes them.
 #[derive(Default)]
 struct InFlight {
     /// Each promise, with the number of calls that still wait for the log to take it.
@@ -81,10 +82,10 @@ struct InFlight {
     withdrawn: BTreeSet<(CacheId, BuildTag)>,
 }
 
-/// A wait for the log that need not be awaited.
+/// Resolves when the log has a record, or has refused it. Dropping it does not cancel the write.
 pub(crate) type Settled = BoxFuture<'static, Result<(), Unlogged>>;
 
-/// The members of a cache and their copies, at one time.
+/// Counts the promised copies of paths in one cache, using a snapshot of the cache's members.
 pub(crate) struct CopyCounter<'a> {
     pub(crate) members: CacheMembers,
     older: &'a OlderCopies,
@@ -97,7 +98,7 @@ impl CopyCounter<'_> {
         self.copies_within(directory, build, RECONFIRM_AFTER)
     }
 
-    /// Older members log no promises and are asked instead. A connected one's answer counts for `age_max`.
+    /// Legacy members log no promises, so they are queried instead. A connected one's reply counts for `age_max`.
     fn copies_within(&self, directory: &Directory, build: Build, age_max: Duration) -> Copies {
         let path = (self.cache, build.hash);
         let older = self.older.confirmed(path, &self.connected, age_max);
@@ -154,7 +155,7 @@ impl Promises {
         self.is_temporary || self.leaving.try_read().is_err()
     }
 
-    /// The number of promises in this node's log. Scans all promises.
+    /// The number of promises in this node's log. This scans all of them.
     pub(crate) fn count(&self) -> usize {
         let directory = self.context.view.directory();
         let caches = directory.caches().into_iter();
@@ -169,15 +170,15 @@ impl Promises {
         directory.has_promised(self.context.me, cache, Build::of(&row.info).tag())
     }
 
-    /// Like `is_promised`, or the promise is on its way into the log.
+    /// Like `has_logged_promise`, but also true while the promise is on its way into the log.
     pub(crate) fn has_given(&self, cache: CacheId, row: &PathRow) -> bool {
-        // Read before the directory: a promise leaves this set once the directory has it.
+        // This set must be read before the directory, because a promise leaves it once the directory has it.
         let key = (cache, Build::of(&row.info).tag());
         let is_unlogged = self.unlogged.lock().promised.contains_key(&key);
         is_unlogged || self.is_promised(cache, row)
     }
 
-    /// The state of a build that wins over the one stored here.
+    /// How available the version in `record` is, which wins over the version stored here.
     pub(crate) fn rival(&self, record: &PathRecord) -> Rival {
         let build = Build::of(&record.info);
         let members = self.copy_counter(record.cache).members;
@@ -195,19 +196,19 @@ impl Promises {
         counter.members.must_keep(&directory, &copies)
     }
 
-    /// The promise that goes with the announcement of paths. The outbox protects them until then.
+    /// The promise record to log with the announcement of paths. Until then, the outbox protects them from eviction.
     pub(crate) fn for_own_paths(&self, cache: CacheId, builds: Vec<BuildTag>) -> Option<Record> {
         (!self.is_temporary).then_some(Record::Promise(record::Promises { cache, builds }))
     }
 
-    /// Promises those of `builds` that are stored whole and not on their way out. Returns them, and
-    /// a wait for the log.
+    /// Promises those `versions` that are stored intact and are not being handed over or withdrawn. Returns them, and a
+    /// future that resolves when the log has the promises.
     pub(crate) fn promise(
         &self,
         cache: &SharedCache,
         builds: &[Build],
     ) -> Result<(Vec<Build>, Settled), StoreError> {
-        // The logs go to disk first: after a crash, a path without its record could be deleted.
+        // The logs are synced first. Otherwise a crash could lose the path's record, and the path would be deleted.
         if builds.is_empty() || log_failure(self.context.view.sync_logs()).is_none() {
             return Ok((Vec::new(), Box::pin(async { Ok(()) })));
         }
@@ -249,7 +250,7 @@ impl Promises {
         Ok((given, logged))
     }
 
-    /// Moves the promise for a stored path, if there is one, to the build that has replaced it.
+    /// Moves the promise for a stored path, if there is one, to the version that has replaced it.
     pub(crate) fn pass_on(
         &self,
         cache: &SharedCache,
@@ -259,13 +260,13 @@ impl Promises {
         if self.has_given(cache.id, &replaced) {
             drop(self.promise(cache, &[build])?);
         }
-        // The sweep takes back this node's announcement that it holds the replaced NAR.
+        // The sweep retracts this node's announcement that it has the replaced NAR.
         self.queue.request_sweep(Depth::Store);
         self.withdraw_deleted(cache, &[replaced])
     }
 
-    /// Marks paths as being handed over, so that this node confirms none of them to another.
-    /// Returns those that had no mark: the end of one handover must not clear that of another.
+    /// Marks paths as being handed over, so that this node confirms none of them to another member. Returns only the
+    /// paths that were not marked yet, because the end of one handover must not clear the mark of another.
     pub(crate) fn begin_handover(&self, cache: CacheId, mut builds: Vec<Build>) -> Vec<Build> {
         let mut unlogged = self.unlogged.lock();
         builds.retain(|build| !unlogged.handovers.contains_key(&(cache, build.hash)));
@@ -335,11 +336,11 @@ impl Promises {
         Ok(())
     }
 
-    /// Withdraws all promises whose path is evicted, damaged or replaced. Scans all paths.
+    /// Withdraws all promises whose path is evicted, damaged or replaced. This scans all paths.
     pub(crate) fn review(&self) -> Result<(), StoreError> {
         let ClusterContext { local, view, .. } = &self.context;
         for cache in local.caches.shared() {
-            // Read before the scan, which may miss a path that arrives meanwhile.
+            // This is read before the scan, so that a path that arrives during the scan does not lose its promise.
             let mut broken = view.directory().promised_by(self.context.me, cache.id);
             if broken.is_empty() || !self.writer.can_append_for(&cache) {
                 continue;
@@ -361,7 +362,7 @@ impl Promises {
         Ok(())
     }
 
-    /// Appends the withdrawals that [`InFlight::withdraw`] has allowed.
+    /// Appends the withdrawals that [`UnloggedChanges::try_begin_withdrawal`] has allowed.
     fn withdraw(&self, cache: &SharedCache, tags: Vec<BuildTag>) -> Settled {
         let commit = self.append(cache, &tags, Record::Withdraw);
         let id = cache.id;
@@ -389,7 +390,7 @@ impl Promises {
         commit
     }
 
-    /// Runs `end` when the log has dealt with a commit, even if the returned future is dropped.
+    /// Runs `end` once the log has accepted or refused a commit, even if the returned future is dropped.
     fn once_settled(
         &self,
         commit: Commit,
@@ -406,7 +407,7 @@ impl Promises {
 }
 
 impl InFlight {
-    /// Notes a withdrawal. Returns false if it is under way, or a new promise is.
+    /// Registers a withdrawal. Returns false if a withdrawal or a new promise is already in flight for this version.
     fn withdraw(&mut self, cache: CacheId, tag: BuildTag) -> bool {
         !self.promised.contains_key(&(cache, tag)) && self.withdrawn.insert((cache, tag))
     }
@@ -418,5 +419,5 @@ impl Writes for Promises {
     }
 }
 
-/// Paths named in one record.
+/// The most versions that one record names.
 const BUILDS_MAX: usize = 512;

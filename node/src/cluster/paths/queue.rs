@@ -1,4 +1,4 @@
-//! The paths that have to be planned, and the requests for a sweep.
+//! Queues the paths that have to be planned again, and the requests for a *sweep*, which is a scan of all paths.
 //!
 //! The queue only makes work happen sooner. A sweep finds the same paths in the store and the
 //! directory, so nothing is lost when the queue is full or the node stops.
@@ -15,6 +15,7 @@ use crate::caches::announce::Cause;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::work_queue::WorkQueue;
 
+/// The in-memory work list of the workers in `jobs/copies`. Any code that changes a path may add to it.
 pub(crate) struct PathQueue {
     pub(crate) paths: WorkQueue<PathKey>,
     sweeps: Mutex<BTreeSet<Depth>>,
@@ -32,8 +33,8 @@ impl Default for PathQueue {
 }
 
 impl PathQueue {
-    /// Adds a path that only needs copies. Those that were not pushed just now come in bulk, and
-    /// are left to the sweep before they would hold up a push.
+    /// Adds a path that only needs more copies. Paths that were not just pushed come in bulk, so they have a lower
+    /// limit and cannot delay a push. Paths above the limit are left to the sweep.
     pub(crate) fn add_for_copies(&self, path: PathKey, cause: Cause) {
         let len_max = match cause {
             Cause::Pushed => PUSHED_MAX,
@@ -44,7 +45,7 @@ impl PathQueue {
             return;
         }
         let due = match self.paths.first_due() {
-            // The queue is behind, and a push goes ahead of the backlog.
+            // The queue is running late, so a push goes ahead of the backlog.
             Some(first) if cause == Cause::Pushed && first.elapsed() > GOSSIP_TAKES => {
                 first - Duration::from_nanos(1)
             }
@@ -59,7 +60,7 @@ impl PathQueue {
         }
     }
 
-    /// Puts a failed sweep back, without ending the pause after its failure.
+    /// Requests a failed sweep again, without waking the worker from its pause after the failure.
     pub(crate) fn repeat_sweep(&self, depth: Depth) {
         self.sweeps.lock().insert(depth);
     }
@@ -70,10 +71,10 @@ impl PathQueue {
 }
 
 const PATHS_MAX: usize = 200_000;
-/// Short in tests, so that they fill the queue.
+/// The limit is low in tests, so that they can fill the queue.
 const PUSHED_MAX: usize = if cfg!(test) { 8 } else { 4096 };
 const REPEATED_MAX: usize = PUSHED_MAX / 8;
-/// Members find a path in its record, so that should reach them before the request for a copy.
+/// A request for a copy waits this long, so that the path's record reaches the members first.
 const GOSSIP_TAKES: Duration = Duration::from_millis(250);
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! How long the cluster's paths stay: [`pins`], and the [`uses`] by which they expire.
+//! Decides how long the cluster's paths stay. [`pins`] protect a path, and it expires when its last [use](uses) is
+//! older than the cache's retention period.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -17,21 +18,22 @@ use crate::local::Local;
 pub(crate) mod pins;
 pub(crate) mod uses;
 
-/// Its methods block.
+/// Sets pins, announces uses and expires paths for the shared caches. `jobs/gc/retention.rs` runs the expiry, and the
+/// planner checks here whether a path is still needed. The methods block, unless they say otherwise.
 pub(crate) struct Retention {
     local: Arc<Local>,
     view: DirectoryView,
     writer: Arc<LogWriter>,
     announcer: Arc<PathAnnouncer>,
-    /// Serializes expiry and pinning, so that a path cannot expire while it is being pinned.
+    /// This lock serializes expiry and pinning, so that a path cannot expire while it is being pinned.
     lifetimes: Mutex<()>,
-    /// The caches whose pins could not be copied to the store. Held while copying, so that an older
+    /// The caches whose pins could not be copied to the store. The lock is held while copying, so that an older
     /// list does not replace a newer one.
     lagging_pins: Mutex<BTreeSet<CacheId>>,
     unused: Mutex<BTreeMap<(CacheId, Needed), Snapshot>>,
-    /// Uses that are not announced yet, of paths that were evicted or never stored.
+    /// The last unannounced use of each path that was evicted or never stored.
     pub(crate) unstored: Mutex<BTreeMap<PathKey, u64>>,
-    /// Notified when a client has read a path that is not stored.
+    /// This is notified when a client has read a path that is not stored.
     pub(crate) read: Notify,
 }
 
@@ -61,15 +63,15 @@ impl Writes for Retention {
     }
 }
 
-/// Why a path is needed.
+/// A reason to keep a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Needed {
-    /// Recently used, referenced by a recently used path, or pinned.
+    /// The path was recently used, is referenced by a recently used path, or is pinned.
     ByUse,
-    /// In the closure of a pin.
+    /// The path is in the closure of a pin.
     ByPins,
 }
 
-/// A cache's unused paths or, for [`Needed::ByPins`], its pinned ones. Cached briefly, since many
+/// A cache's unused paths or, for [`RetentionReason::Pin`], its pinned paths. The set is cached briefly, because many
 /// paths expire at once.
 type Snapshot = (Instant, HashSet<StorePathHash>);

@@ -1,4 +1,4 @@
-//! Finds the paths of which this node has the only copy, or that no server has. All of this blocks.
+//! Finds the paths of which this node has the only copy, or that no *server* (a member that keeps every path) has.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::promises::Promises;
 
-/// Looks at the paths of one cache.
+/// Checks how well the paths of one cache are replicated, for `status`, pushes and leaving. The methods block.
 pub(crate) struct SoleCopies<'a> {
     promises: &'a Promises,
     pub(crate) cache: SharedCache,
@@ -19,11 +19,11 @@ pub(crate) struct SoleCopies<'a> {
     upstream: UpstreamKeys,
 }
 
-/// Some of the paths that were asked for, with the sizes of their NARs.
+/// The first matching paths of a list, with the sizes of their NARs.
 #[derive(Default)]
 pub(crate) struct Sample {
     pub(crate) paths: Vec<(Build, u64)>,
-    /// An estimate of how many more there are.
+    /// An estimate of how many further paths match.
     pub(crate) more: u64,
 }
 
@@ -42,7 +42,7 @@ impl SoleCopies<'_> {
         self.members.wanted() > 1
     }
 
-    /// A path that the bucket has is with the team.
+    /// Where the other copies of a path are. A path in the bucket counts as safe without this node.
     pub(crate) fn whereabouts(&self, hash: StorePathHash) -> Whereabouts {
         let view = &self.promises.context.view;
         let promised = view.with_directory(|directory| self.members.whereabouts(directory, hash));
@@ -68,14 +68,14 @@ impl SoleCopies<'_> {
         Some(store.path(&self.cache.name, hash).ok()??.info)
     }
 
-    /// A path that the cache has here or on another member.
+    /// Looks up a path of the cache in the local store, and then in the directory.
     fn known(&self, hash: &StorePathHash) -> Option<PathInfo> {
         let view = &self.promises.context.view;
         self.stored(hash)
             .or_else(|| Some(view.unverified_path(self.cache.id, hash)?.info))
     }
 
-    /// The paths and all that they need, as far as the cache knows their references. Ascending.
+    /// The sorted closure of `roots`, as far as the cache knows their references.
     pub(crate) fn closure(&self, roots: &[StorePathHash]) -> Vec<StorePathHash> {
         let mut closure = BTreeSet::new();
         let mut todo = roots.to_vec();
@@ -102,7 +102,7 @@ impl SoleCopies<'_> {
         self.sample(hashes, Whereabouts::NotOnServer, Self::known)
     }
 
-    /// Leaves out the paths that an upstream has, and those that `find` does not find.
+    /// Samples the paths with this `status`. It skips paths that an upstream has, and those that `find` does not find.
     fn sample(
         &self,
         hashes: &[StorePathHash],
@@ -126,5 +126,5 @@ impl SoleCopies<'_> {
     }
 }
 
-/// Each path costs a read of the index, and a person waits for `status`.
+/// Samples are bounded, because each path costs a read of the index while a user waits for `status`.
 pub(crate) const SAMPLE_LEN: usize = if cfg!(test) { 32 } else { 2048 };

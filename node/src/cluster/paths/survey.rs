@@ -1,4 +1,4 @@
-//! Gathers what this node knows of a path, for [`attic_p2p::copies::plan()`]. Blocks, and changes nothing.
+//! Gathers a path's state from the store and the directory, as the input of [`attic_p2p::copies::plan()`].
 
 use attic_p2p::copies::{Difference, PathState, Rejoined, Replacement, StoredPath, Trigger};
 use attic_p2p::directory::{Directory, Standing};
@@ -19,7 +19,7 @@ use crate::cluster::paths::promises::CopyCounter;
 use crate::cluster::paths::retention::{Needed, Retention};
 use crate::cluster::replica::share_error::ShareError;
 
-/// Looks at a batch of paths of one cache.
+/// Builds a [`PathState`] for paths of one cache. The planner makes one for each batch. It blocks and changes nothing.
 pub(crate) struct Survey<'a> {
     pub(crate) announcer: &'a PathAnnouncer,
     pub(crate) attachments: &'a Attachments,
@@ -33,7 +33,7 @@ pub(crate) struct Survey<'a> {
 }
 
 impl Survey<'_> {
-    /// `row` is the path in the store, damaged or not.
+    /// `row` is the path's entry in the store, whether or not its NAR is damaged.
     pub(crate) fn state(
         &self,
         hash: StorePathHash,
@@ -139,7 +139,7 @@ impl Survey<'_> {
     }
 }
 
-/// When this node left the cluster of a cache, if that may have forgotten removals since.
+/// The time at which this node left a cache's cluster, if that is so long ago that removals may have been forgotten.
 pub(crate) fn left_long_ago(cache: &SharedCache) -> Option<u64> {
     left_at(cache).filter(|at| Directory::is_too_long_ago(UnixTime(*at), now()))
 }

@@ -1,9 +1,10 @@
-//! Which older versions may be the base of deltas between this node and a member.
+//! Chooses the *base* of a delta transfer between this node and a member: an older version of the same package that
+//! both have, so that only the differences need to be sent.
 //!
-//! A delta tells about its base, and so does its length. And whoever sends a delta can have any
-//! bytes of the receiver's base copied into the result. So both sides use only a base that the other
-//! could fetch from them *through the request's cache*: a path of that cache, or one that their Nix
-//! store offers for it. A sender answers any other base exactly as one that it lacks.
+//! A delta, and even its length, reveals data about its base. And the sender of a delta can have any bytes of the
+//! receiver's base copied into the result. So each side uses only a base that the other could fetch from it
+//! *through the request's cache*: a path of that cache, or one that its Nix store offers for it. A sender treats any
+//! other base exactly like a missing one.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -20,9 +21,9 @@ use crate::local::Local;
 use crate::local::base::{Base, NoBase};
 use crate::sys::task::blocking;
 
-/// Opens the bases that members name.
+/// Opens the base that a member names in a delta request, if the member may read it. `provider/deltas.rs` calls it.
 pub(crate) trait BaseSource: Send + Sync + 'static {
-    /// Blocks.
+    /// This call blocks.
     fn open(&self, member: NodeId, cache: CacheId, name: BaseName) -> Result<Base, NoBase>;
 }
 
@@ -45,17 +46,17 @@ impl BaseSource for ClusterContext {
     }
 }
 
-/// An older version that this node has.
+/// An older version of a package that this node has, and could use as a base.
 #[derive(Clone)]
 pub(crate) struct Candidate {
     pub(crate) info: PathInfo,
     pub(crate) is_in_nix_store: bool,
-    /// The members to which it may be named.
+    /// The members that may be told about this path.
     pub(crate) members: Vec<NodeId>,
 }
 
 impl Candidate {
-    /// Waits a little for its turn, as a closure has many paths hashed at once.
+    /// Opens the base. It retries briefly while the store is busy, because a closure has many paths hashed at once.
     pub(crate) async fn open(&self, local: &Arc<Local>) -> Option<Base> {
         let started = Instant::now();
         loop {
@@ -77,8 +78,8 @@ impl Candidate {
     }
 }
 
-/// The older versions of `path` that may be named to one of `members`: first those in the cache,
-/// then those in the Nix store, each from new to old. Blocks.
+/// The older versions of `path` that at least one of `members` may be told about. Those in the cache come first,
+/// then those in the Nix store, each from new to old. This call blocks.
 pub(crate) fn candidates(
     context: &ClusterContext,
     id: CacheId,
@@ -105,13 +106,13 @@ pub(crate) fn candidates(
             info,
         });
     }
-    // Whoever fetches a path that is here repairs it.
+    // A stored path is fetched only for repair, so it cannot be its own base.
     candidates.retain(|candidate| candidate.info.path != *path);
     candidates
 }
 
-/// Of the first candidates that a member `holds`, the one with the most `shared_chunks`, and then
-/// the nearest in size. Only the members that hold it remain.
+/// Compares the first few candidates that some member has, and returns the one with the most `shared_chunks`, or on a
+/// tie the nearest in size. Its `members` are reduced to those that have it.
 pub(crate) fn choose(
     mut candidates: Vec<Candidate>,
     nar_size: u64,

@@ -1,7 +1,7 @@
-//! Reads build logs and realisations from the members that have them.
+//! Fetches *blobs*, which are build logs and realisations, from the members that have them, and serves this node's.
 //!
-//! They carry no signature of the cache. So an answer counts only if it comes from a member that may
-//! write the cache, or if the record of such a member vouches for it.
+//! Blobs carry no signature of the cache. So a reply is accepted only if it comes from a member that may
+//! write the cache, or if it matches the hash that such a member has announced.
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -16,8 +16,8 @@ use crate::cluster::replica::share_error::log_failure;
 use crate::sys::task::blocking;
 
 impl ClusterContext {
-    /// The blob from the first member that has it. Only one that is on record may take longer than
-    /// `mesh.deadline`.
+    /// Returns the blob from the first member that has it. The lookup may take longer than `mesh.deadline` only if the
+    /// blob was announced.
     pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
         if self.network.dials_on_demand() {
             let context = self.clone();
@@ -63,7 +63,7 @@ impl ClusterContext {
             .ok()?
     }
 
-    /// The other members that keep the path with which a blob is on record. Blocks.
+    /// The other members that have promised to keep the path to which a blob is attached. This call blocks.
     fn promisers_of_blob(&self, cache: CacheId, key: &str) -> Vec<NodeId> {
         self.view.read(|directory, log| {
             let mut nodes = Vec::new();
@@ -79,7 +79,7 @@ impl ClusterContext {
         })
     }
 
-    /// A local blob, if the peer may read its cache. Blocks on the disk.
+    /// Reads a local blob, if the peer may read its cache. This call blocks on the disk.
     pub(crate) fn blob_for(&self, peer: NodeId, id: CacheId, key: &str) -> Option<Bytes> {
         let cache = self.local.caches.find_shared(&id)?;
         if !self.view.may_read(peer, id) {

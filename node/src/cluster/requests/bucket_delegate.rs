@@ -1,7 +1,7 @@
-//! Finds a member that reads a NAR from the bucket for a node that cannot: its *delegate*.
+//! Finds a *delegate*: a member that reads a NAR from the S3 bucket for a node that cannot reach the bucket itself.
 //!
-//! The delegate then answers like a holder ([`provider::bucket`](crate::provider::bucket)). It reads only its own
-//! bucket, so no request is passed on.
+//! The delegate then serves the NAR as if it stored it ([`provider::bucket`](crate::provider::bucket)). It reads only
+//! its own bucket, so no request is forwarded further.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::cluster::network::query::FromBucket;
 use crate::exchange::announced::AnnouncedNar;
 
 impl ClusterContext {
-    /// The first member that agrees. Near ones are asked first, each with a head start. Cancel safe.
+    /// Returns the first member that agrees. Nearer members are queried first, each with a head start. Cancel safe.
     pub(crate) async fn bucket_delegate(&self, nar: &AnnouncedNar) -> Option<NodeId> {
         let request = FromBucket {
             cache: nar.cache,
@@ -38,7 +38,7 @@ impl ClusterContext {
         }
     }
 
-    /// The other members that would read a cache's paths from the bucket, keepers first.
+    /// The other members that would read a cache's paths from the bucket. Its *keepers*, which write it, come first.
     pub(crate) fn bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
         let directory = self.view.directory();
         let mut nodes: Vec<NodeId> = directory
@@ -63,7 +63,7 @@ impl ClusterContext {
         }
         let mut tiers = self.source_tiers(&nodes);
         tiers.sort_by_key(|(_, tier)| *tier);
-        // A whole site may be cut off from the bucket, so a far keeper is always asked.
+        // An entire site may be cut off from the bucket, so keepers are queried even if they are far away.
         tiers
             .into_iter()
             .enumerate()
@@ -75,7 +75,7 @@ impl ClusterContext {
     async fn ask_for_offer(&self, node: NodeId, request: FromBucket) -> Option<NodeId> {
         let link = self.network.link(node);
         let Ok(reply) = link.wait(PATIENCE, self.call(node, request)).await else {
-            // Further look-ups do not wait for it.
+            // This marks the member as unresponsive, so that further lookups do not wait for it.
             link.failed_client();
             return None;
         };
@@ -84,6 +84,6 @@ impl ClusterContext {
 }
 
 const HEAD_START: Duration = Duration::from_millis(150);
-/// Far longer than `mesh.deadline`: the path exists, and after a miss Nix would build it.
+/// This is far longer than `mesh.deadline`, because the path is known to exist and Nix would build it after a miss.
 const PATIENCE: Duration = Duration::from_secs(2);
 const NEAREST_MAX: usize = 8;

@@ -1,4 +1,6 @@
-//! Carries the reports of [`Claims`] between members.
+//! Exchanges build claims with other members, so that two of them do not build the same derivation at the same time.
+//!
+//! A *claim* says that a member is running a build, and a [`ClaimReport`] lists all claims of its sender.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,11 +18,13 @@ use crate::cluster::network::context::ClusterContext;
 use crate::sys::task::{Tasks, blocking};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
+/// Connects the [`ClaimTable`] state machine to the network and the clock. The code in `builds` calls it. Only writers
+/// of a cache can claim its builds, and only its readers are told.
 pub(crate) struct ClaimExchange {
     context: ClusterContext,
     clock: Clock,
     claims: Mutex<Claims>,
-    /// A report may be due.
+    /// This wakes the [`BuildClaimSender`], because a report may be due.
     changed: Notify,
     replies: watch::Sender<()>,
 }
@@ -47,22 +51,22 @@ impl ClaimExchange {
         outcome
     }
 
-    /// Proposes a build and waits for objections. The caller then confirms or releases it. If this is
-    /// dropped, the proposal stays.
+    /// Proposes to run a build, and waits for objections. The caller then confirms or releases the claim. If the future
+    /// is dropped, the proposal remains.
     pub(crate) async fn propose(&self, build: BuildId, cache: CacheId) {
         let mut replies = self.replies.subscribe();
         let version = self.change(|claims, now| claims.propose(build, cache, now));
         let objections = async {
             let audience = self.audience(cache).await;
             while !self.read(|claims, now| claims.is_heard(version, &audience, now)) {
-                // `self` holds the sender.
+                // This cannot fail, because `self` owns the sender.
                 let _ = replies.changed().await;
             }
         };
         let _ = timeout(OBJECTION_TIME, objections).await;
     }
 
-    /// Takes a member's report, and returns the reply. Blocks.
+    /// Processes a member's report, and returns this node's report as the reply. This call blocks.
     pub(crate) fn respond(&self, from: NodeId, report: Report) -> Report {
         let report = self.checked(from, report);
         let own = self.change(|claims, now| {
@@ -85,7 +89,7 @@ impl ClaimExchange {
         .await;
     }
 
-    /// Leaves nothing of the report of a member that may not write its cache. Blocks.
+    /// Replaces the report with an empty one if its sender may not write its cache. This call blocks.
     fn checked(&self, from: NodeId, report: Report) -> Report {
         match report.cache {
             Some(cache) if !self.context.view.may_write(from, cache) => Report::default(),
@@ -93,7 +97,7 @@ impl ClaimExchange {
         }
     }
 
-    /// The members that could fetch a result.
+    /// The connected members that may read the cache, and so could fetch a build's outputs.
     async fn audience(&self, cache: CacheId) -> Vec<NodeId> {
         let mut nodes = self.context.connected();
         let view = self.context.view.clone();
@@ -105,7 +109,7 @@ impl ClaimExchange {
     }
 }
 
-/// Sends the reports that are due. Sleeps while this node builds nothing.
+/// The worker that sends the reports that are due. It sleeps while this node builds nothing.
 pub(crate) struct ClaimSender {
     exchange: Arc<ClaimExchange>,
     requests: Tasks,

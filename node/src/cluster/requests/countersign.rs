@@ -1,8 +1,8 @@
 //! Signs paths on demand with a cache's newest key, when the nodes that would re-sign them have
 //! been offline since the key changed.
 //!
-//! A node with the key signs the paths it serves. A read-only node asks a node with the key. Only
-//! paths already signed by a valid key are signed, so a request reveals nothing beyond read access.
+//! A node with the key signs the paths it serves. A read-only node requests the signature from a node with the key.
+//! Only paths already signed by a valid key are signed, so a request reveals nothing beyond read access.
 
 use std::slice;
 use std::time::Duration;
@@ -82,39 +82,39 @@ pub(crate) async fn reach_signer(context: &ClusterContext, id: CacheId) {
     context.network.reach(&writers.await).await;
 }
 
-/// Connected members that may have the key of a cache and may be asked for a path of it.
+/// The connected members that may have the key of a cache, and may be told about this path.
 async fn signers(context: &ClusterContext, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
     let mut writers = context.network.peer_ids();
     let context = context.clone();
-    let find = move || {
+    blocking(move || {
         writers.retain(|node| context.view.may_sign(*node, id));
         let mut signers = context.audience((id, hash), rank(id.as_bytes(), writers));
         signers.truncate(SIGNERS_MAX);
         signers
-    };
-    blocking(find).await
+    })
+    .await
 }
 
-/// Answers a peer with the directory's records for these paths, signed with the local keys.
-/// Blocks.
+/// Replies to a peer with the directory's records for these paths, signed with the local keys. This call blocks.
 pub(crate) fn countersign(
     context: &ClusterContext,
     from: NodeId,
     cache: CacheId,
     hashes: &[StorePathHash],
 ) -> Reply {
-    let local = context.local.caches.find_shared(&cache);
-    let local = local.filter(|local| local.secret.is_some() && context.view.may_read(from, cache));
-    let signed = |hash: &StorePathHash| {
-        let local = local.as_ref()?;
+    let mut local = context.local.caches.find_shared(&cache);
+    if !context.view.may_read(from, cache) {
+        local = None;
+    }
+    Reply::paths(hashes.iter().map(|hash| {
+        let local = local.as_ref().filter(|local| local.secret.is_some())?;
         let record = context.view.path(cache, hash)?;
         let info = countersigned(local, record.info.clone());
         Some(PathRecord { info, ..record })
-    };
-    Reply::paths(hashes.iter().map(signed))
+    }))
 }
 
-/// Nodes that are asked at a time.
+/// At most this many members are queried for one signature.
 const SIGNERS_MAX: usize = 3;
-/// After this much silence the path is served with its existing signatures.
+/// If no member replies within this time, the path is served with its existing signatures.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -1,10 +1,10 @@
-//! Finds a path in the cluster: in the directory first, then by a query to the peers.
+//! Finds a path in the cluster: in this node's directory first, then by a query to the peers.
 //!
-//! The directory covers all paths received by gossip. If it lacks a path or no holder is connected,
-//! peers are queried. Concurrent callers share one query per path, and their queries one request
-//! per peer. At the deadline the caller gets a miss, but the query continues so that a retry sees
-//! its result. A far peer that is [quiet](PushNotices) is still asked, but no miss waits for it. The
-//! same holds for a peer that keeps answering late, except just after a push there.
+//! The directory covers all paths received by gossip. If the path is missing there, or no *holder* (a member with its
+//! NAR) is connected, peers are queried. Concurrent callers share one query per path, and their queries share one
+//! request per peer. At the deadline the caller gets a miss, but the query continues so that a retry sees its result.
+//! A distant peer that is [quiet](PushNotices) is still queried, but a miss does not wait for it. Nor does it wait for
+//! a peer that keeps replying late, except just after a push to that peer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -23,7 +23,6 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout, timeout_at};
 use tracing::instrument;
 
-use crate::caches::SharedCache;
 use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::HASHES_MAX;
@@ -34,12 +33,13 @@ use crate::sys::clock::unix_now;
 use crate::sys::log::TRACED;
 use crate::sys::task::{blocking, spawn};
 
-/// Looks paths up in the cluster.
+/// Looks up paths and their holders for the download sources in `source/`. It returns a peer's record only if a key of
+/// the cache has signed it, and hides paths that were just removed on this node.
 pub(crate) struct Finder {
     pub(crate) context: ClusterContext,
-    /// No miss is reported until it is over.
+    /// No miss is reported until the startup sync is over.
     pub(crate) sync: StartupSync,
-    /// Time limit per lookup.
+    /// The time limit for each lookup.
     pub(crate) deadline: Duration,
     pub(crate) notices: Arc<PushNotices>,
     pub(crate) state: Arc<Mutex<FinderState>>,
@@ -47,7 +47,7 @@ pub(crate) struct Finder {
 
 #[derive(Default)]
 pub(crate) struct FinderState {
-    /// Lookups in flight. Each closes its channel when it is over.
+    /// The lookups in flight. Each closes its channel when it is over.
     queries: BTreeMap<PathKey, watch::Receiver<Option<Arc<PathRecord>>>>,
     /// The queries that are not sent yet.
     unsent: Vec<PathQuery>,
@@ -56,10 +56,10 @@ pub(crate) struct FinderState {
     results: VecDeque<QueryResult>,
     /// Local removals that the directory may not reflect yet.
     removed: BTreeMap<PathKey, Instant>,
-    /// The NARs that a living peer has failed to deliver to a waiting client, until it answers a query.
+    /// The NARs that a connected peer has failed to deliver to a waiting client. A peer's next hit clears its entries.
     undelivered: BTreeMap<(NodeId, NarHash), Instant>,
-    /// The absent holders for which a client has waited in vain, and when. The wall clock also counts
-    /// a sleep, after which they may be in reach.
+    /// The offline holders for which a client has waited in vain, and when. This uses the wall clock, which also counts
+    /// the time that this machine sleeps, after which they may be reachable.
     missed: BTreeMap<NodeId, u64>,
 }
 
@@ -90,7 +90,7 @@ impl Finder {
             return None;
         }
         let mut announced = Vec::new();
-        // Most look-ups are misses, which read no log and so need no other thread.
+        // Most lookups are misses. Those read no log, and so need no blocking thread.
         if self.context.view.is_announced(cache, &hash) {
             let view = self.context.view.clone();
             let builds = blocking(move || view.builds(cache, &hash)).await;
@@ -120,16 +120,17 @@ impl Finder {
         let id = record.cache;
         let nar = record.info.nar_hash;
         blocking(move || {
-            let is_shown =
-                |cache: SharedCache| local.store.shows_nar(&cache.name, &nar).unwrap_or(false);
-            local.caches.find_shared(&id).is_some_and(is_shown)
+            let Some(cache) = local.caches.find_shared(&id) else {
+                return false;
+            };
+            local.store.shows_nar(&cache.name, &nar).unwrap_or(false)
                 && matches!(local.store.nar(&nar), Ok(Some(_)))
                 && !local.store.is_damaged(&nar)
         })
         .await
     }
 
-    /// A path of the directory, whether or not a holder is connected.
+    /// Finds a path in the directory, whether or not a holder is connected.
     pub(crate) async fn announced(
         &self,
         cache: CacheId,
@@ -142,7 +143,7 @@ impl Finder {
         Some(record)
     }
 
-    /// A path of the directory or, ahead of gossip, of a connected peer.
+    /// Finds a path in the directory or, if gossip has not delivered it yet, on a connected peer.
     pub(crate) async fn announced_or_found(
         &self,
         cache: CacheId,
@@ -167,8 +168,9 @@ impl Finder {
         self.sync.is_over()
     }
 
-    /// Finds a path of the cache with this NAR in the directory or in recent peer replies. Of
-    /// several, prefers `path`.
+    /// Finds a path of the cache with this NAR in the directory or in recent peer replies. If several paths have the
+    /// NAR,
+    /// it prefers `path`.
     pub(crate) async fn nar(
         &self,
         cache: CacheId,
@@ -192,16 +194,18 @@ impl Finder {
     /// The connected holders of a NAR.
     pub(crate) fn holders(&self, nar: &NarHash) -> Vec<NodeId> {
         let mut holders = self.context.view.holders(nar);
-        let sender =
-            |reply: &QueryResult| (reply.record.info.nar_hash == *nar).then_some(reply.from);
-        holders.extend(self.state.lock().results.iter().filter_map(sender));
+        for reply in &self.state.lock().results {
+            if reply.record.info.nar_hash == *nar {
+                holders.push(reply.from);
+            }
+        }
         holders.sort();
         holders.dedup();
         holders.retain(|node| self.context.is_connected(node));
         holders
     }
 
-    /// Whether a holder answers but cannot send the NAR, like an older member behind a relay.
+    /// Whether a holder replies to requests but cannot send the NAR, like a member of an older release behind a relay.
     pub(crate) fn is_out_of_reach(&self, nar: &NarHash) -> bool {
         let context = &self.context;
         context
@@ -222,7 +226,7 @@ impl Finder {
         let context = &self.context;
         let mut holders = self.responsive(nar, context.view.holders(nar));
         holders.retain(|node| context.is_connected(node) || !context.answers(node));
-        // Ranking all holders of a popular NAR would be wasted.
+        // A popular NAR has many holders. If two are connected, ranking all the others would be wasted work.
         if holders
             .iter()
             .filter(|node| context.is_connected(node))
@@ -252,8 +256,9 @@ impl Finder {
         holders
     }
 
-    /// Notes that a client received nothing from a NAR's holders. Until they answer, the NAR is a
-    /// miss, and so is all that only a silent one has. More clients then do not wait.
+    /// Records that a client received nothing from a NAR's holders. Until they reply again, the NAR counts as a miss,
+    /// and
+    /// so does every NAR that only a silent holder has. This keeps further clients from waiting too.
     pub(crate) fn mark_holders_unresponsive(&self, nar: &NarHash) {
         let holders = self.holders(nar);
         if holders.is_empty() {
@@ -273,7 +278,7 @@ impl Finder {
         }
     }
 
-    /// Whether a client has lately waited in vain for each holder of a NAR to connect.
+    /// Whether a client has recently waited in vain for each holder of a NAR to connect.
     pub(crate) fn has_missed_holders(&self, nar: &NarHash) -> bool {
         let holders = self.context.view.holders(nar);
         let missed = &self.state.lock().missed;
@@ -283,7 +288,7 @@ impl Finder {
                 .all(|node| missed.get(node).is_some_and(|at| is_lately(*at)))
     }
 
-    /// The next absence of this member is worth a wait again.
+    /// Forgets earlier waits for this member, so that clients wait for it again the next time it is offline.
     pub(crate) fn peer_connected(&self, node: &NodeId) {
         self.state.lock().missed.remove(node);
     }
@@ -305,12 +310,13 @@ impl Finder {
     pub(crate) fn hide(&self, cache: CacheId, hashes: &[StorePathHash]) {
         let keys = hashes.iter().map(|hash| (cache, *hash));
         let all: BTreeSet<PathKey> = keys.clone().collect();
-        let stays = |answer: &QueryResult| !all.contains(&key_of(&answer.record));
         let hidden = keys.take(CACHED_MAX).map(|key| (key, Instant::now()));
         let mut state = self.state.lock();
         state.removed.retain(|_, at| at.elapsed() < CACHED_FOR);
         state.removed.extend(hidden);
-        state.results.retain(stays);
+        state
+            .results
+            .retain(|reply| !all.contains(&key_of(&reply.record)));
     }
 
     /// Whether a path was just removed here, and the directory may still have it.
@@ -339,14 +345,17 @@ impl Finder {
 
     fn recent_result(&self, wanted: impl Fn(&PathRecord) -> bool) -> Option<Arc<PathRecord>> {
         let state = self.state.lock();
-        let fits = |reply: &&QueryResult| reply.at.elapsed() < CACHED_FOR && wanted(&reply.record);
-        let record = Arc::clone(&state.results.iter().rfind(fits)?.record);
+        let result = state
+            .results
+            .iter()
+            .rfind(|reply| reply.at.elapsed() < CACHED_FOR && wanted(&reply.record))?;
+        let record = Arc::clone(&result.record);
         drop(state);
         // A removal may have arrived since.
         self.context.view.accepts_answer(&record).then_some(record)
     }
 
-    /// The query for a path: the one under way, or a new one among the nearest peers.
+    /// Joins the running query for a path, or starts one. Returns `None` without peers, or with too many queries.
     fn query(&self, key: PathKey) -> Option<watch::Receiver<Option<Arc<PathRecord>>>> {
         let mut state = self.state.lock();
         if let Some(result) = state.queries.get(&key) {
@@ -377,17 +386,18 @@ impl Finder {
     }
 }
 
-/// A query to several peers at once. The first good answer counts.
+/// A query for one path to several peers at once. The first valid reply wins.
 struct PathQuery {
     key: PathKey,
-    /// The peers whose answer is still wanted.
+    /// The peers whose reply is still awaited.
     open: Vec<NodeId>,
-    /// Then any peer may have a copy that its log does not show yet.
+    /// Whether the directory has the path. If so, even a quiet peer may have a copy that its log does not show yet.
     is_announced: bool,
-    /// Taken when the callers have their answer.
+    /// This is taken when the callers get their result.
     done: Option<watch::Sender<Option<Arc<PathRecord>>>>,
 }
 
+/// The task that batches the unsent queries, sends them to the peers, and processes the replies.
 #[derive(Clone)]
 struct QuerySender {
     context: ClusterContext,
@@ -397,8 +407,8 @@ struct QuerySender {
 }
 
 impl QuerySender {
-    /// A request costs far more than one more path in it. So the queries that arrive while one is
-    /// on its way share the next.
+    /// A request costs far more than one more path in it. So the queries that arrive while a request is in flight share
+    /// the next request.
     async fn send_all(self) {
         loop {
             let Some((cache, batch)) = self.state.lock().next_batch() else {
@@ -456,7 +466,7 @@ impl QuerySender {
         }
     }
 
-    /// Answers the queries that have no peer worth waiting for. Returns all peers that are still open.
+    /// Reports a miss for the queries that have no peer worth waiting for. Returns all peers that have not replied yet.
     fn answer_misses(&self, batch: &mut [PathQuery], quiet: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let mut open = BTreeSet::new();
         for query in batch {
@@ -495,7 +505,7 @@ impl QuerySender {
     }
 }
 
-/// Gives each query the nearest peers that may learn of its path. Blocks.
+/// Assigns to each query the nearest peers that may be told about its path. This call blocks.
 fn with_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQuery> {
     let mut peers = context.network.peers();
     peers.retain(|peer| peer.carries_paths);
@@ -509,7 +519,7 @@ fn with_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQu
 }
 
 impl FinderState {
-    /// The oldest unsent queries of one cache. `None` ends the sending.
+    /// Takes the oldest unsent queries of one cache. After `None`, the [`QuerySender`] must stop.
     fn next_batch(&mut self) -> Option<(CacheId, Vec<PathQuery>)> {
         self.is_sending = !self.unsent.is_empty();
         let (cache, _) = self.unsent.first()?.key;
@@ -534,7 +544,7 @@ impl FinderState {
     }
 }
 
-/// The record, if a key of its cache signed it and it was not removed since its push.
+/// Returns the record if a key of its cache signed it, and it was not removed since its push.
 fn verified(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRecord>> {
     let config = view.cache(record.cache)?;
     let fingerprint = record.info.fingerprint(&config.store_dir);
@@ -547,15 +557,14 @@ fn is_lately(at: u64) -> bool {
     unix_now().abs_diff(at) < MISSED_FOR.as_secs()
 }
 
-/// The longest that a query waits for the request before it. A LAN answers sooner.
+/// A query waits at most this long for the previous request. On a LAN the reply comes sooner.
 const GATHER_MAX: Duration = Duration::from_millis(1);
-/// Peers asked about one path.
 const ASKED_MAX: usize = 8;
-/// Maximum lookups in flight. Beyond this, a path missing from the directory is a miss.
+/// At most this many lookups are in flight. Beyond that, a path missing from the directory is a miss.
 const QUERIES_MAX: usize = 1024;
-/// Lifetime of a cached reply. Exceeds the gossip delay.
+/// A cached reply must live longer than gossip takes to deliver the record.
 const CACHED_FOR: Duration = Duration::from_secs(30);
 const MISSED_FOR: Duration = Duration::from_secs(600);
 const UNDELIVERED_FOR: Duration = Duration::from_secs(60);
-/// Maximum cached replies.
+/// At most this many replies are cached.
 const CACHED_MAX: usize = 1024;

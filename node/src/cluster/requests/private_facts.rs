@@ -1,7 +1,8 @@
-//! Asks members which paths are private, and answers them. For a node that cannot tell itself.
+//! Queries other members for which paths belong to private caches, when this node cannot tell itself, and replies to
+//! such queries.
 //!
-//! A path is named only to a member that may read all that the asker may. An answer covers only the
-//! caches that the asker may read, so a member without a right learns nothing from it.
+//! A path is named only to a member that may read everything that the requester may. A reply covers only the
+//! caches that the requester may read, so a member without that right learns nothing from it.
 
 use attic_p2p::copies::Knowledge;
 use attic_p2p::ids::NodeId;
@@ -15,13 +16,13 @@ use crate::cluster::network::request::FindPrivate;
 use crate::sys::task::blocking;
 
 impl ClusterContext {
-    /// All that a few members know of these paths. `None` if no member that can tell is on.
+    /// Merges what a few members know about these paths. Returns `None` if no member that can tell is online.
     pub(crate) async fn ask_private_facts(&self, hashes: &[StorePathHash]) -> Option<PrivateFacts> {
         let context = self.clone();
         let mut members = blocking(move || context.members_that_may_tell()).await;
         self.network.reach(&members).await;
         members.retain(|node| self.answers(node));
-        // One that has joined late lacks the history of the others, so several are asked.
+        // A member that joined late is missing older history, so several members are queried.
         for group in members.chunks(ASKED_AT_ONCE) {
             let answers = join_all(group.iter().map(|node| self.ask_member(*node, hashes))).await;
             if let Some(facts) = answers.into_iter().flatten().reduce(merged) {
@@ -31,7 +32,7 @@ impl ClusterContext {
         None
     }
 
-    /// Administrators first, and CI jobs last. Blocks.
+    /// The trusted members that support this query, with administrators first and CI jobs last. This call blocks.
     fn members_that_may_tell(&self) -> Vec<NodeId> {
         let view = &self.view;
         let mut nodes: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();
@@ -51,7 +52,7 @@ impl ClusterContext {
         Some(facts)
     }
 
-    /// The answer to a member's query. `None` if this node cannot tell either. Blocks.
+    /// Builds the reply to a member's query. Returns `None` if this node cannot tell either. This call blocks.
     pub(crate) fn private_facts_for(
         &self,
         member: NodeId,
@@ -59,7 +60,7 @@ impl ClusterContext {
     ) -> Option<PrivateFacts> {
         // A member whose Nix uses a tenant's cache reads that cache's log itself.
         let knowledge = self.local.privacy.for_client(&[]);
-        // Without the member's certificate, the answer would be that nothing is private.
+        // Without the member's certificate, the reply would wrongly say that nothing is private.
         let knows_rights = self.view.member(member).is_some();
         if !knows_rights || self.view.knowledge() == Knowledge::CatchingUp {
             return None;

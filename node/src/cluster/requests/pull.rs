@@ -1,12 +1,12 @@
-//! Reads a whole NAR from one peer, in order, for NARs without a known manifest.
+//! Reads a complete NAR from one peer, in order, when its manifest (the list of its chunks) is not known.
 //!
 //! It is used for an upstream's NAR that another member downloads
 //! ([`delegate`](crate::source::upstream::delegate)), and by a signing node for a NAR that was
 //! pushed to another ([`signing`](crate::service::push::signing)). The sender is
 //! [`provider::upstream`](crate::provider::upstream).
 //!
-//! The frames are not trusted: the caller hashes the whole NAR. A peer that is downloading for its
-//! own clients gets more time ([`TimeLimit`]), as a second download may be as slow.
+//! The frames are not trusted, so the caller must hash the NAR. A peer that is still downloading for its
+//! own clients gets more time ([`PullTimeLimit`]), as a second download may be just as slow.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,29 +21,29 @@ use crate::cluster::network::query::{Pull, Pulled};
 use crate::exchange::Exchange;
 use crate::sys::pipe::Piece;
 
-/// A NAR to read from one peer.
+/// The parameters for reading one NAR from one peer.
 pub(crate) struct NarPull<'a> {
     pub(crate) node: NodeId,
     /// The first request.
     pub(crate) pull: Pull,
     pub(crate) nar_size: u64,
-    /// Receives the frames.
+    /// This channel receives the compressed frames.
     pub(crate) pieces: &'a Sender<Piece>,
-    /// Counts frame bytes.
+    /// This counts the bytes of the frames received.
     pub(crate) received: &'a AtomicU64,
     pub(crate) time_limit: Option<TimeLimit>,
 }
 
-/// When a peer is too slow to be worth waiting for.
+/// The limits beyond which a peer is too slow to be worth waiting for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TimeLimit {
-    /// For the transfer. It is given up once it is clear, after half of this, that it takes longer.
+    /// The limit for the transfer. After half of it, the transfer is abandoned if it would clearly take longer.
     pub(crate) transfer: Duration,
-    /// For how long it does not count that the peer waits for the NAR too.
+    /// During this time from the start, waiting for the peer's own download does not count against `transfer`.
     pub(crate) peer_download: Duration,
 }
 
-/// Sends [`Pull`] requests.
+/// Streams NARs from peers by sending a series of [`PullRequest`] requests.
 pub(crate) struct PullClient {
     pub(crate) context: ClusterContext,
     pub(crate) exchange: Exchange,
@@ -95,14 +95,14 @@ impl PullClient {
     }
 }
 
-/// Whether a pull will end in time. That depends on the peer's upstream as well as on its link.
+/// Estimates whether a pull will finish in time. That depends on the peer's upstream as well as on its link.
 struct PullPace {
     size: u64,
-    /// Current offset in the NAR.
+    /// The number of NAR bytes received so far, including those before the pull's start.
     at: u64,
     /// When this node or the peer last received data.
     moved: Instant,
-    /// Time and offset at which this node last caught up with the peer. Progress since then
+    /// The time and offset at which this node last caught up with the peer. The progress since then
     /// measures the peer's speed.
     caught_up: (Instant, u64),
     begun: Instant,
@@ -121,7 +121,7 @@ impl PullPace {
         }
     }
 
-    /// Records a reply that ends at offset `at`. `is_all` means that the peer has no more yet.
+    /// Records a reply that ends at `offset`. `is_peer_waiting` means that the peer has no more data yet.
     fn answered(&mut self, now: Instant, at: u64, is_all: bool) {
         if is_all || at > self.at {
             self.moved = now;
@@ -164,9 +164,9 @@ impl PullPace {
 
 /// A peer that has nothing new replies after two seconds.
 const CAUGHT_UP_GRACE: Duration = Duration::from_secs(3);
-/// Delay after an empty reply.
+/// The delay after an empty reply.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Time without progress after which a peer is abandoned.
+/// A peer is abandoned after this long without progress.
 const STALLED_MAX: Duration = Duration::from_secs(20);
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Lets a miss do without the answer of a far member, and still finds a path right after its push.
+//! Lets a path lookup report a miss without waiting for distant members, yet still find a path right after its push.
 //!
-//! A peer knows more than the directory only while a push there is ahead of gossip. So a node with
-//! misses *watches* its far peers, and a push ends only after the watchers have had a notice. A watched
-//! peer that has sent none lately is *quiet*. An older member refuses the watch, and is never quiet.
+//! A peer knows more than this node's directory only while a push to it is ahead of gossip. So a node with misses
+//! *watches* its distant peers, and a push completes only after the watchers were sent a *notice*. A watched peer that
+//! has sent no notice recently is *quiet*. A member of an older release refuses the watch, and is never quiet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::{Pushing, WatchPushes};
 use crate::sys::task::spawn;
 
+/// Tracks both the peers that this node watches, for `PathFinder`, and the peers that watch it, for pushes.
 pub(crate) struct PushNotices {
     context: ClusterContext,
     watches: Mutex<BTreeMap<NodeId, Watch>>,
@@ -30,12 +31,14 @@ struct Watch {
     noticed_at: Option<Instant>,
 }
 
+/// The time of the latest push to this node, and the peers that must be notified of the next.
 #[derive(Default)]
 struct OwnPushes {
     latest: Option<Instant>,
     watchers: BTreeMap<NodeId, Watcher>,
 }
 
+/// A peer that watches this node's pushes.
 struct Watcher {
     since: Instant,
     told_at: Option<Instant>,
@@ -50,7 +53,7 @@ impl PushNotices {
         }
     }
 
-    /// Whether a peer is far, and the directory has all that was pushed there. Begins to watch it.
+    /// Whether a peer is distant, and the directory has everything that was pushed to it. This also starts the watch.
     pub(super) fn is_quiet(self: &Arc<Self>, node: NodeId) -> bool {
         let connected_at = match self.context.network.status().peer(&node) {
             Some(peer) if peer.tier.is_far() => peer.since,
@@ -81,7 +84,7 @@ impl PushNotices {
         false
     }
 
-    /// Whether a peer has lately sent a notice, and is near enough to answer a lookup in time.
+    /// Whether a peer has recently sent a notice, and is near enough to reply to a lookup in time.
     pub(super) fn is_awaited(&self, node: NodeId) -> bool {
         if self.context.round_trip(&node) >= self.context.local.config.cluster.deadline {
             return false;
@@ -101,14 +104,14 @@ impl PushNotices {
         }
     }
 
-    /// A peer is taking pushes.
+    /// Records a peer's notice that it is receiving pushes.
     pub(crate) fn receive(&self, node: NodeId) {
         if let Some(watch) = self.watches.lock().get_mut(&node) {
             watch.noticed_at = Some(Instant::now());
         }
     }
 
-    /// Returns whether a push to this node may be ahead of gossip.
+    /// Registers a peer as a watcher. Returns whether a push to this node may be ahead of gossip.
     pub(crate) fn add_watcher(&self, node: NodeId) -> bool {
         let mut own = self.own.lock();
         own.drop_expired();
@@ -122,7 +125,7 @@ impl PushNotices {
         is_within(own.latest, NOTICE_FOR / 2)
     }
 
-    /// Call it before a push is confirmed. Waits for a watcher no longer than a lookup would. Cancel safe.
+    /// Call this before confirming a push. It waits for a watcher no longer than a lookup would, and is cancel safe.
     pub(crate) async fn send(&self) {
         let now = Instant::now();
         let due = self.own.lock().note_push(now);
@@ -173,5 +176,5 @@ fn is_within(at: Option<Instant>, time: Duration) -> bool {
 }
 
 const WATCHED_FOR: Duration = Duration::from_secs(600);
-/// A notice is renewed after half of this. The other half is for gossip.
+/// A notice is renewed after half of this time. The other half gives gossip time to deliver the record.
 const NOTICE_FOR: Duration = Duration::from_secs(20);

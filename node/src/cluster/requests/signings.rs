@@ -1,4 +1,5 @@
-//! The signing tasks that members run for each other, and the NARs that signers may read.
+//! Tracks remote signing: a member without a cache's signing key has its pushes signed by a *signer*, which has the
+//! key and reads the NAR from it first.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -12,15 +13,15 @@ use tokio::task::spawn_blocking;
 
 use crate::cluster::network::query::SignReply;
 
-/// Paths that nodes sign for each other.
+/// The state of both sides. `service/push/signing.rs` uses it as the requester, and `sign_for_peer.rs` as the signer.
 pub(crate) struct Signings {
-    /// Running tasks for peers.
+    /// The signing tasks that this node is running for peers.
     tasks: Mutex<BTreeMap<TaskKey, watch::Receiver<SignReply>>>,
     /// Reference counts of the NARs that each signer may read.
     granted: Mutex<BTreeMap<(NodeId, NarHash), usize>>,
     /// Path records that are too long for a request, by their hash.
     long_paths: Mutex<BTreeMap<[u8; 32], Weak<Bytes>>>,
-    /// One permit per client request that needs remote signing.
+    /// Each client request that needs remote signing takes one permit.
     pub(crate) requests: Arc<Semaphore>,
 }
 
@@ -60,13 +61,13 @@ impl Signings {
         (hash, granted)
     }
 
-    /// A granted path record. Only a signer, or a node that has the record already, knows the hash.
+    /// Returns an offered path record. Only a signer, or a node that has the record already, knows the hash.
     pub(crate) fn long_path(&self, hash: &[u8; 32]) -> Option<Bytes> {
         let granted = self.long_paths.lock().get(hash)?.upgrade()?;
         Some(Bytes::clone(&granted))
     }
 
-    /// Runs a blocking task and publishes its reply. Always removes the entry, which would otherwise
+    /// Runs a blocking task and publishes its reply. It always removes the task's entry, which would otherwise
     /// report `Working` forever.
     pub(crate) async fn run(
         &self,
@@ -76,8 +77,9 @@ impl Signings {
     ) {
         let reply = spawn_blocking(work).await;
         // A panic is already logged.
-        let failed = |_| SignReply::Failed("the node failed; its log has the cause".to_owned());
-        status.send_replace(reply.unwrap_or_else(failed));
+        status.send_replace(reply.unwrap_or_else(|_| {
+            SignReply::Failed("the node failed; its log has the cause".to_owned())
+        }));
         self.tasks().remove(&key);
     }
 
@@ -93,7 +95,7 @@ impl Signings {
 /// The requester and the hash of its request.
 type TaskKey = (NodeId, [u8; 32]);
 
-/// A NAR that one node may read.
+/// A guard that lets one signer read one NAR until it is dropped.
 pub(crate) struct ReadGrant<'a>(&'a Signings, (NodeId, NarHash));
 
 impl Drop for ReadGrant<'_> {
@@ -106,5 +108,5 @@ impl Drop for ReadGrant<'_> {
     }
 }
 
-/// Maximum concurrent client requests that need remote signing. Further clients must retry.
+/// At most this many client requests use remote signing at once. Further clients must retry.
 const REQUESTS_MAX: usize = 128;

@@ -1,7 +1,6 @@
-//! The first seconds of a member, before its peers are connected.
+//! Delays misses during a member's first seconds, until its peers are connected and its logs have caught up.
 //!
-//! A path held by another node must not be reported missing in this phase, because Nix caches the
-//! miss for an hour.
+//! A path that another node has must not be reported missing in this phase, because Nix caches the miss for an hour.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::peer_exchange::meet_members;
 
-/// Whether this node has contacted the promptly reachable members since startup.
+/// Tells lookups whether this node has contacted the promptly reachable members since startup.
 #[derive(Clone)]
 pub(crate) struct StartupSync(pub(crate) watch::Receiver<bool>);
 
@@ -23,11 +22,11 @@ impl StartupSync {
     }
 
     pub(crate) async fn wait(&self) {
-        // Fails when the node has left the cluster.
+        // This fails only when the node has left the cluster.
         let _ = self.0.clone().wait_for(|is_over| *is_over).await;
     }
 
-    /// Looks something up. After a miss during the sync, waits for its end and looks again.
+    /// Runs a lookup. If it misses during the sync, this waits for the end of the sync and runs it again.
     pub(crate) async fn look_up<T, F: Future<Output = Option<T>>>(
         &self,
         look: impl Fn() -> F,
@@ -42,15 +41,17 @@ impl StartupSync {
     }
 }
 
-/// Waits until known members are connected and the logs have caught up, with the bucket too. Then sets `end`.
+/// Waits until known members are connected and the logs have caught up, also from the bucket. Then it sets `done`.
 pub(crate) async fn sync(context: ClusterContext, end: watch::Sender<bool>) {
     let ClusterContext { network, view, .. } = &context;
     let is_alone = view.is_only_member();
     // Members whose addresses changed are discovered, or dial in, a moment later.
-    let is_connected =
-        move |status: &Status| status.tried_all && (is_alone || !status.peers.is_empty());
     let synced = async {
-        network.until(is_connected).await;
+        network
+            .until(move |status: &Status| {
+                status.tried_all && (is_alone || !status.peers.is_empty())
+            })
+            .await;
         while !network.peers().is_empty() && !view.has_caught_up() {
             sleep(PAUSE).await;
         }
@@ -59,12 +60,12 @@ pub(crate) async fn sync(context: ClusterContext, end: watch::Sender<bool>) {
             sleep(PAUSE).await;
         }
     };
-    // Limit the wait for offline members.
+    // The timeout limits the wait for offline members.
     let _ = timeout(SYNC_MAX, synced).await;
     end.send_replace(true);
 }
 
-/// Whether the bucket may have news of a keeper that is away.
+/// Whether the bucket may have unread log segments from an offline *keeper*, a member that writes the bucket.
 fn awaits_bucket(context: &ClusterContext) -> bool {
     let bucket = context.view.bucket.get();
     let keepers = context.view.other_keepers_with_bucket();

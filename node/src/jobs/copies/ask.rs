@@ -1,7 +1,7 @@
-//! Asks members, this node included, for promises to keep paths.
+//! Requests *promises* from members, including this node: commitments to keep a copy of a path.
 //!
-//! A [`Search`] says whom to ask next for one build, and collects the answers. This file sends the
-//! requests, one to a member for many builds. *Older* members log no promises, and get other requests.
+//! A [`PromiseSearch`] chooses the next members for one path version, and collects their replies. This file sends the
+//! requests, one per member for many versions. *Legacy* members, which log no promises, get older request types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::promiser::Promiser;
 use crate::sys::task::blocking;
 
-/// Asks for the paths of one cache. A member that takes none of a large request is not asked again
-/// for a moment: a new one declines until it has the logs.
+/// Requests promises for the paths of one cache, during a repair or a handover. During a repair, a member that refuses
+/// all of a large request is skipped for a moment, because a new member declines until it has the logs.
 pub(crate) struct Asker {
     promiser: Arc<Promiser>,
     cache: CacheId,
@@ -40,7 +40,7 @@ impl Asker {
         }
     }
 
-    /// Runs the search for each build to its end. `builds` must fit one request (`HASHES_MAX`).
+    /// Runs the search for each version to its end. `versions` must fit into one request (`HASHES_MAX`).
     pub(crate) async fn search(&self, builds: &[Build]) -> Vec<Search> {
         let promises = &self.promiser.promises;
         let (members, searches) =
@@ -61,7 +61,7 @@ impl Asker {
         let context = &self.promiser.context;
         let cache = self.cache;
         let is_handover = self.goal != Goal::Repair;
-        // A successor must have the logs up to these positions, or it would lack the paths' records.
+        // The member that takes over must have the logs up to these positions, or it would miss the paths' records.
         let mut frontiers = Vec::new();
         if is_handover {
             let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
@@ -98,7 +98,7 @@ impl Asker {
         answers
     }
 
-    /// Has a member of an older version confirm the paths that it has, and fetch the others.
+    /// Requests that a legacy member confirm the paths that it has, and fetch the others.
     async fn ask_older(
         &self,
         members: &CacheMembers,
@@ -134,7 +134,7 @@ impl Asker {
         }
         let hashes = to_fetch.iter().map(|(_, hash)| *hash).collect();
         if let Ok(accepted @ 1..) = context.call(node, Hold { cache, hashes }).await {
-            // It takes them in order until it is busy, and the next sweep asks for the rest.
+            // The member accepts paths in order until it is busy. The next sweep requests the rest.
             for (count, (place, hash)) in to_fetch.into_iter().enumerate() {
                 if count < accepted as usize {
                     older.asked((cache, hash), node);
@@ -145,7 +145,7 @@ impl Asker {
         Some(answers)
     }
 
-    /// Older members give promises only among writers. Any other can just say what it has.
+    /// A legacy member gives promises only if both sides may write the cache. Otherwise it only lists what it stores.
     async fn kept_by_older(
         &self,
         members: &CacheMembers,
@@ -188,8 +188,7 @@ pub(super) async fn begin_searches(
     begun.await
 }
 
-/// Runs the search for each item to its end. `ask` sends one member its items, and returns an
-/// answer for each.
+/// Runs the search for each item to its end. `send_request` sends one member its items, and returns one reply for each.
 pub(super) async fn run_searches<Item: Clone, Answers: Future<Output = Vec<Answer>>>(
     mut searches: Vec<Search>,
     items: &[Item],
@@ -220,5 +219,5 @@ pub(super) async fn run_searches<Item: Clone, Answers: Future<Output = Vec<Answe
 
 const LARGE_REQUEST: usize = 64;
 const REFUSAL_LASTS: Duration = Duration::from_secs(2);
-/// An older member that has not confirmed a copy by then is taken to have no room.
+/// A legacy member that has not confirmed a copy within this time is assumed to have no capacity.
 const OLDER_FETCH_MAX: Duration = Duration::from_secs(20);

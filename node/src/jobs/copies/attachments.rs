@@ -1,6 +1,7 @@
-//! Fetches the *attachments* of promised paths, their build logs and realisations, and hands them over.
+//! Copies *attachments* (build logs and realisations) between members, so that they stay with their paths.
 //!
-//! A node that has evicted a path, or leaves, offers them to others until one confirms that it has them.
+//! A node fetches the attachments of the paths that it has promised to keep. When it has evicted a path, or leaves, it
+//! offers the attachments to other members until one confirms that it has them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,18 +27,21 @@ use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::ask::{begin_searches, run_searches};
 use crate::sys::recent::{Recent, recent};
 
+/// Transfers attachments for the queue worker, for leaving, and on a member's request. It stores only bytes that
+/// match an announced record.
 pub(crate) struct AttachmentCopier {
     context: ClusterContext,
     pub(crate) attachments: Arc<Attachments>,
     tasks: ClusterTasks,
     fetches: Semaphore,
-    /// The paths for which `start_fetch` has a task.
+    /// The paths for which `start_fetch` has a running task.
     planned: Mutex<BTreeSet<PathKey>>,
     /// Planned fetches queue here first, so that a member's request does not wait behind them at `fetches`.
     planned_fetches: Semaphore,
-    /// The attachments that are being fetched on request.
+    /// The attachments that are being fetched on a member's request.
     working: Mutex<BTreeSet<(PathKey, String)>>,
-    /// Attachments whose fetch has failed. They are declined for a while, so that the next member is asked.
+    /// The attachments whose fetch has failed. They are declined for a while, so that the requester tries another
+    /// member.
     failed: Mutex<Recent<(PathKey, String), ()>>,
 }
 
@@ -63,7 +67,7 @@ impl AttachmentCopier {
         }
     }
 
-    /// Announces the attachments of paths, and returns those for which that has failed.
+    /// Announces the attachments of paths, and returns the paths for which that has failed.
     pub(super) async fn announce(
         self: &Arc<Self>,
         id: CacheId,
@@ -72,23 +76,24 @@ impl AttachmentCopier {
         let Some(cache) = self.context.local.caches.find_shared(&id) else {
             return Vec::new();
         };
-        let announce = move |attachments: &Attachments| {
-            let mut commit = Commit::default();
-            let mut failed = Vec::new();
-            for hash in hashes {
-                match log_failure(attachments.announce(&cache, &hash)) {
-                    Some(appended) => commit.add(appended),
-                    None => failed.push(hash),
+        self.attachments
+            .blocking(move |attachments| {
+                let mut commit = Commit::default();
+                let mut failed = Vec::new();
+                for hash in hashes {
+                    match log_failure(attachments.announce(&cache, &hash)) {
+                        Some(appended) => commit.add(appended),
+                        None => failed.push(hash),
+                    }
                 }
-            }
-            // The next plan must find these records.
-            log_failure(commit.wait());
-            failed
-        };
-        self.attachments.blocking(announce).await
+                // The next plan must find these records.
+                log_failure(commit.wait());
+                failed
+            })
+            .await
     }
 
-    /// Fetches a path's attachments in the background. Returns false if that has to wait for others.
+    /// Fetches a path's attachments in the background. Returns false if too many fetches, or one for this path, exist.
     pub(super) fn start_fetch(self: &Arc<Self>, path: PathKey, records: Vec<Attachment>) -> bool {
         let mut planned = self.planned.lock();
         if planned.len() >= PLANNED_MAX || !planned.insert(path) {
@@ -106,8 +111,8 @@ impl AttachmentCopier {
         true
     }
 
-    /// Deletes the attachments that other members confirm. Returns the paths whose attachments are
-    /// being fetched. The next sweep tries again for those that nobody takes.
+    /// Deletes the attachments that other members confirm having. Returns the paths whose attachments are still
+    /// being fetched. The next sweep retries those that no member accepts.
     pub(super) async fn hand_over_and_delete(
         self: &Arc<Self>,
         id: CacheId,
@@ -134,7 +139,7 @@ impl AttachmentCopier {
         nodes
     }
 
-    /// Stores one attachment for each key of `records`. Returns whether it has them all.
+    /// Fetches and stores one attachment for each key in `records`. Returns whether all were stored.
     async fn fetch(
         self: &Arc<Self>,
         cache: &SharedCache,
@@ -180,7 +185,7 @@ impl AttachmentCopier {
         stored.and_then(log_failure).is_some()
     }
 
-    /// Has other members confirm that they keep this node's attachments of these paths.
+    /// Requests that other members keep this node's attachments of these paths. Returns those that none has confirmed.
     pub(crate) async fn hand_over(
         self: &Arc<Self>,
         paths: &[PathKey],
@@ -266,8 +271,8 @@ impl AttachmentCopier {
         vec![Answer::Declined; count]
     }
 
-    /// Confirms the attachments that are on disk with their records, and begins to fetch the others.
-    /// Blocks.
+    /// Handles a member's request to take over attachments. It confirms those that are on disk with their records, and
+    /// starts to fetch the others. This call blocks.
     pub(crate) fn answer(
         self: &Arc<Self>,
         from: NodeId,
@@ -301,7 +306,7 @@ impl AttachmentCopier {
         let mut records = self.attachments.announced(cache, &hash)?;
         records.retain(|record| record.key == key);
         if records.is_empty() {
-            // The record is on its way.
+            // The record has not arrived yet.
             return Ok(Answer::Working);
         }
         let store = &self.context.local.store;
@@ -336,16 +341,17 @@ impl Writes for AttachmentCopier {
     }
 }
 
+/// The attachments to offer to other members, each as its path and key.
 #[derive(Default)]
 struct Offer {
     by_cache: BTreeMap<CacheId, Vec<(Build, String)>>,
-    /// Attachments without a record, which nobody could take.
+    /// The attachments without a record, which no member could accept.
     untaken: Vec<Untaken>,
 }
 
 const FETCHES_MAX: usize = 4;
 const PLANNED_MAX: usize = 4096;
 const WORKING_MAX: usize = 1024;
-/// With the longest keys, a request still fits.
+/// This many attachments fit into a request even with the longest keys.
 const OFFERED_AT_ONCE: usize = 64;
 const FAILED_FOR: Duration = Duration::from_secs(15);

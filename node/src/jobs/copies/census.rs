@@ -1,7 +1,7 @@
-//! Counts the paths that lack copies, as when promises end or lapse, and starts their [`Repair`].
+//! Counts the paths that have too few copies, for example after a member has gone, and starts their [`CopyRepair`].
 //!
-//! The counts are for `status`. The repair runs as a task of its own, one at a time, so a long one
-//! delays neither a removal nor a push's copy. The [`Schedule`] says when each is due.
+//! The counts are shown by `status`. The repair runs as a separate task, so that a long one delays neither a removal
+//! nor the copy of a new push. The [`RepairSchedule`] says when each is due.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use crate::jobs::copies::repair::{Outcome, Repair};
 use crate::jobs::copies::schedule::Schedule;
 use crate::jobs::copies::shortfalls::{ByCache, find_shortfalls};
 
+/// Runs the counts and repairs for the scan worker in `scans.rs`. At most one repair runs at a time.
 pub(super) struct Census {
     pub(super) schedule: Schedule,
     promises: Arc<Promises>,
@@ -68,9 +69,9 @@ impl Census {
         }
     }
 
-    /// Waits for an event that changes the schedule. Cancel safe.
+    /// Waits for an event that changes the schedule. This is cancel safe.
     pub(super) async fn changed(&mut self) {
-        // A change during a repair counts after it, since the repair has missed it for some paths.
+        // Events during a repair are handled after it, because the repair has missed them for some paths.
         if let Some(running) = &mut self.running_repair {
             let outcome = running.await.unwrap_or_default();
             self.running_repair = None;
@@ -85,7 +86,7 @@ impl Census {
         }
     }
 
-    /// Returns the paths to repair. An administrator also counts those that have no copy at all.
+    /// Updates the counts, and returns the paths to repair. An administrator also counts the paths without any copy.
     async fn count(&mut self) -> ByCache {
         let promises = &self.promises;
         let begun = Instant::now();
@@ -113,7 +114,7 @@ impl Census {
     }
 }
 
-/// The members that have said that they are no CI job.
+/// The members that have announced that they are not CI jobs.
 fn lasting_members(directory: &Directory) -> BTreeSet<NodeId> {
     directory
         .current_members()

@@ -1,7 +1,7 @@
-//! Takes changed paths from the queue, and has the planner decide on their [`Action`]s.
+//! Takes changed paths from the queue, has the planner decide on their [`PathAction`]s, and executes the actions that
+//! need other members.
 //!
-//! The planner does what is local, and this file what needs other members. An unfinished path returns
-//! to the queue with a growing pause. A *rival* is another build of a path, which wins over the stored one.
+//! A *rival* is a version of a path (the same path with another NAR) that wins over the stored one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +25,7 @@ use crate::jobs::copies::handover::hand_over_batch;
 use crate::jobs::copies::promiser::Promiser;
 use crate::sys::worker::{CpuShare, UNTIL_WOKEN, Worker};
 
+/// The worker that drains the path queue. A path that is not finished returns to the queue with a growing pause.
 pub(super) struct PathFollower {
     planner: Arc<Planner>,
     promiser: Arc<Promiser>,
@@ -37,7 +38,7 @@ pub(super) struct PathFollower {
     last_error: Option<Arc<ShareError>>,
 }
 
-/// The paths that have to be planned again, each with its pauses.
+/// The paths that have to be planned again, each with the backoff to use.
 type Retries = BTreeMap<StorePathHash, &'static Backoff>;
 
 impl Worker for PathFollower {
@@ -60,8 +61,10 @@ impl Worker for PathFollower {
             for hash in &hashes {
                 self.failing.remove(&(id, *hash));
             }
-            let act = move |planner: &Planner| planner.try_act(id, &hashes, Trigger::Queue);
-            let (remaining, failure) = self.planner.blocking(act).await;
+            let (remaining, failure) = self
+                .planner
+                .blocking(move |planner| planner.try_act(id, &hashes, Trigger::Queue))
+                .await;
             if let Some(PlanFailure { paths, error }) = failure {
                 self.failing
                     .extend(paths.into_iter().map(|hash| (id, hash)));
@@ -94,7 +97,7 @@ impl Worker for PathFollower {
         }
     }
 
-    /// The queue sets the time, so that the pause after an error delays no other path.
+    /// The queue decides when to wake, so that the worker's pause after an error does not delay other paths.
     async fn woken(&mut self) {
         let paths = &self.planner.promises.queue.paths;
         tokio::select! {
@@ -124,7 +127,7 @@ impl PathFollower {
         }
     }
 
-    /// Sorts the actions by kind, since one request names many paths.
+    /// Groups the actions by kind, because one request can name many paths, and executes them.
     async fn carry_out(&self, id: CacheId, remaining: Remaining) -> Retries {
         let mut batch = Batch::default();
         let mut unwanted = Vec::new();
@@ -162,7 +165,7 @@ impl PathFollower {
         retries
     }
 
-    /// Returns the paths that are not done. A sweep finds those that still lack copies.
+    /// Returns the paths that need a retry. Paths that still have too few copies are left to a sweep instead.
     async fn ask_members(&self, id: CacheId, batch: Batch) -> Vec<StorePathHash> {
         let mut unfinished = Vec::new();
         if !batch.lacking_copies.is_empty() {
@@ -178,8 +181,9 @@ impl PathFollower {
         if !batch.rivals.is_empty() {
             unfinished.extend(batch.rivals.iter().map(|build| build.hash));
             let too_large = self.promiser.fetch_copies(id, batch.rivals).await;
-            let act = move |planner: &Planner| planner.act(id, &too_large, Trigger::NoRoom);
-            self.planner.blocking(act).await;
+            self.planner
+                .blocking(move |planner| planner.act(id, &too_large, Trigger::NoRoom))
+                .await;
         }
         if !batch.only_attachments.is_empty() {
             let moving = self.copier.hand_over_and_delete(id, batch.only_attachments);
@@ -188,7 +192,7 @@ impl PathFollower {
         unfinished
     }
 
-    /// Hands unwanted builds over and evicts them. All are planned again, since their attachments stay behind.
+    /// Hands over and evicts versions that this node need not keep. All are planned again, as their attachments remain.
     async fn hand_over(&self, id: CacheId, builds: Vec<Build>) -> Retries {
         let mut retries: Retries = builds.iter().map(|build| (build.hash, &SOON)).collect();
         let mut taken = Vec::new();
@@ -202,14 +206,16 @@ impl PathFollower {
             }
         }
         if !taken.is_empty() {
-            let evict = move |planner: &Planner| planner.evict(id, &taken);
-            log_failure(self.planner.blocking(evict).await);
+            let evicted = self
+                .planner
+                .blocking(move |planner| planner.evict(id, &taken));
+            log_failure(evicted.await);
         }
         retries
     }
 }
 
-/// The paths of one cache, by their action.
+/// The paths of one cache, grouped by the action that they need.
 #[derive(Default)]
 struct Batch {
     lacking_copies: Vec<Build>,
@@ -222,12 +228,13 @@ const SOON: Backoff = Backoff {
     first: Duration::from_millis(250),
     max: Duration::from_secs(30),
 };
-/// For a path that a successor is fetching or checking. Its check counts for only 15 s, so it is asked often.
+/// This is for a path that another member is fetching or checking. Its check is valid for only 15 s, so it is polled
+/// often.
 const WHILE_MOVING: Backoff = Backoff {
     max: Duration::from_secs(2),
     ..SOON
 };
-/// For attempts that ask every connected member, or have a successor check its copy in vain.
+/// This is for costly attempts, which query every connected member or make one check its copy in vain.
 const SELDOM: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(10 * 60),

@@ -1,4 +1,4 @@
-//! Makes room on a full node, by handing its promises to keep paths over to other members.
+//! Frees space on a full node, by handing its promises to keep paths over to other members.
 //!
 //! Each *round* takes the least recently used paths that this node may not evict. A path that is found
 //! in the bucket is evicted at once. For any other, a *successor* has to fetch and promise it. Then
@@ -26,7 +26,8 @@ use crate::jobs::copies::promiser::Promiser;
 use crate::sys::clock::until_next_second;
 use crate::sys::worker::Worker;
 
-/// Hands promises over when they take too much of the size cap, or a push needs their room.
+/// The worker that hands promises over when they take too much of the size cap, or a push needs their space. It runs
+/// only on a node that has a size cap.
 pub(super) struct HandoverJob {
     planner: Arc<Planner>,
     promiser: Arc<Promiser>,
@@ -42,7 +43,7 @@ impl HandoverJob {
         }
     }
 
-    /// Hands paths over, in their order, until `excess` bytes are free or on their way.
+    /// Hands paths over in the given order, until `excess` bytes are freed or in transfer.
     async fn hand_over(&self, paths: Vec<Kept>, excess: u64) -> Round {
         let mut round = Round::default();
         let mut paths = paths.into_iter().peekable();
@@ -69,7 +70,7 @@ impl HandoverJob {
                     } else if search.has(Answer::Working) {
                         round.moving_bytes += lens[&build];
                     }
-                    // A member that only reads is no successor for one that writes.
+                    // A read-only member cannot be the successor of a writer.
                     round.lacks_writer |= search.lacks_writer();
                 }
             }
@@ -86,7 +87,7 @@ impl Worker for HandoverJob {
         "handover"
     }
 
-    /// One round. Pushes wait for its end, so it wakes them even after an error.
+    /// Runs one round. Pushes wait for its end, so it wakes them even after an error.
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let promises = &self.promiser.promises;
         let space = &promises.space;
@@ -136,15 +137,15 @@ struct Kept {
 #[derive(PartialEq)]
 enum KeptBecause {
     Promised,
-    /// The log has no promise of this node to hand over, so only the bucket can free the path.
+    /// The log has no promise of this node to hand over, so the path can be evicted only if the bucket has it.
     MayBeLastCopy,
 }
 
-/// The bytes to free, and the paths to choose from, least recently used first.
+/// Returns the bytes to free and the paths to choose from, least recently used first, or `None` if nothing is due.
 fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, StoreError> {
     let Promises { context, space, .. } = promises;
     let store = &context.local.store;
-    // While the bucket is away its paths cannot be evicted, which is no reason to move them.
+    // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them.
     let can_wait = promises.bucket_copies.is_bucket_away() && !space.is_push_waiting();
     if can_wait || is_alone(context) || context.connected().is_empty() {
         return Ok(None);
@@ -176,8 +177,8 @@ fn due_for_handover(promises: &Promises) -> Result<Option<(u64, Vec<Kept>)>, Sto
     Ok(Some((excess, paths)))
 }
 
-/// Takes the paths in the bucket out of `paths`, and returns their bytes. They are evicted at once,
-/// since a look into the bucket counts only for seconds.
+/// Removes the paths that are in the bucket from `paths`, and returns their size. They are evicted at once,
+/// because a check of the bucket is valid only for seconds.
 async fn evict_durable(planner: &Arc<Planner>, id: CacheId, paths: &mut Vec<Kept>) -> u64 {
     let hashes = paths.iter().map(|path| path.build.hash).collect();
     let confirmed = planner.promises.bucket_copies.confirm(id, hashes).await;
@@ -191,8 +192,8 @@ async fn evict_durable(planner: &Arc<Planner>, id: CacheId, paths: &mut Vec<Kept
     log_failure(evicted.await).map_or(0, |()| len)
 }
 
-/// Asks members to keep `builds`, and withdraws this node's promise for each that finds a successor.
-/// Returns the members' answers for each build, except for those whose handover was under way.
+/// Requests that members keep `versions`, and withdraws this node's promise for each that finds a successor.
+/// Returns the members' replies for each version, except for those that were already being handed over.
 pub(super) async fn hand_over_batch(
     promiser: &Arc<Promiser>,
     id: CacheId,
@@ -203,7 +204,7 @@ pub(super) async fn hand_over_batch(
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return Vec::new();
     };
-    // Marked before anybody is asked, so that two full members cannot rely on each other.
+    // The paths are marked before any request is sent, so that two full members cannot rely on each other.
     let builds = promises.begin_handover(id, builds);
     let asker = Asker::new(Arc::clone(promiser), id, goal);
     let searches = asker.search(&builds).await;
@@ -218,7 +219,7 @@ pub(super) async fn hand_over_batch(
     searched
 }
 
-/// A store whose cap was lowered can shrink only as its promises are handed over.
+/// Collects garbage if the store is above its cap. After the cap was lowered, it can shrink only through handovers.
 fn shrink(store: &Store) -> Result<(), StoreError> {
     if store.bytes_above(CapShare::Whole) > 0 {
         store.collect(&CollectOptions::default())?;

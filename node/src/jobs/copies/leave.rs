@@ -1,6 +1,5 @@
-//! Before this node leaves, finds a *successor* for each path that it keeps: a member that promises it.
-//!
-//! A *noted* path is still in the outbox, so the cluster lacks its record.
+//! Before this node leaves its cluster, finds a *successor* for each path that it keeps: a member that promises to
+//! keep the path instead. A *pending* path is still in the outbox, so the cluster does not have its record yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,7 +7,6 @@ use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::copies::{Answer, Goal};
-use attic_p2p::directory::Directory;
 use attic_p2p::ids::CacheId;
 use attic_p2p::progress::{QUOTA, RATE_SPAN};
 use attic_store::StoreError;
@@ -28,11 +26,12 @@ use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::promiser::Promiser;
 use crate::local::rows::each_row;
 
+/// How many paths a leaving node has handed over, and how many it could not.
 #[derive(Default)]
 pub(crate) struct HandOver {
-    /// Paths that no connected member kept, and one does now.
+    /// The paths that no connected member kept before, and that one keeps now.
     pub(crate) handed_off: u64,
-    /// Paths that no connected member has promised.
+    /// The paths that found no successor.
     pub(crate) left: u64,
 }
 
@@ -46,9 +45,9 @@ struct Duty {
 
 type Duties = BTreeMap<CacheId, Vec<Duty>>;
 
-/// Finds a successor for each path. Gives up when `Patience` ends, and counts the paths that are left.
+/// Finds a successor for each path. It gives up at the [`ProgressTimeout`], and counts the paths that remain.
 ///
-/// The caller holds `Promises::leaving`, so this node promises nothing to a member that is leaving too.
+/// The caller holds `PromiseLedger::leaving`, so this node promises nothing to a member that is leaving too.
 pub(crate) async fn hand_over_all(
     promiser: &Arc<Promiser>,
     announcer: &Arc<PathAnnouncer>,
@@ -81,7 +80,7 @@ pub(crate) async fn hand_over_all(
                     waiting.extend(batch);
                     continue;
                 }
-                // A successor is of no use while the cluster lacks the path's record.
+                // A successor is of no use until the cluster has the path's record.
                 let (unannounced, announced): (Vec<Duty>, Vec<Duty>) = batch
                     .iter()
                     .partition(|duty| announcer.is_noted(*id, &duty.build.hash));
@@ -113,7 +112,7 @@ pub(crate) async fn hand_over_all(
     Ok(outcome)
 }
 
-/// Hands the attachments of these paths over until `Patience` ends. Returns the keys of those that are left.
+/// Hands over the attachments of these paths until the [`ProgressTimeout`]. Returns the keys of those that remain.
 pub(crate) async fn hand_over_attachments(
     copier: &Arc<AttachmentCopier>,
     mut paths: Vec<PathKey>,
@@ -144,10 +143,10 @@ pub(crate) async fn hand_over_attachments(
     }
 }
 
-/// Drops the duties for the paths that are found in the bucket.
+/// Drops the transfers of paths that are found in the bucket.
 async fn drop_durable(promises: &Promises, announcer: &PathAnnouncer, duties: &mut Duties) {
     for (id, paths) in duties.iter_mut() {
-        // A confirmation stops after some seconds, so a long list takes several.
+        // Each `confirm` stops after some seconds, so a long list takes several calls.
         loop {
             let hashes = paths.iter().map(|duty| duty.build.hash);
             let announced = hashes
@@ -163,7 +162,7 @@ async fn drop_durable(promises: &Promises, announcer: &PathAnnouncer, duties: &m
     duties.retain(|_, paths| !paths.is_empty());
 }
 
-/// The paths that this node's bucket has, and neither this node nor another member.
+/// Lists the paths that this node's bucket has, but neither this node nor another member.
 fn only_in_bucket(promises: &Promises) -> Duties {
     let context = &promises.context;
     let mut duties = Duties::new();
@@ -174,10 +173,10 @@ fn only_in_bucket(promises: &Promises) -> Duties {
         let id = cache.id;
         let copies = SoleCopies::new(promises, cache);
         for hash in context.view.hashes(id) {
-            let is_kept =
-                |directory: &Directory| copies.members.is_kept_by_another(directory, hash);
             if context.view.may_be_durable(id, hash)
-                && !context.view.with_directory(is_kept)
+                && !context
+                    .view
+                    .with_directory(|directory| copies.members.is_kept_by_another(directory, hash))
                 && copies.stored(&hash).is_none()
                 && let Some(record) = context.view.path(id, &hash)
                 && !copies.is_upstream(&record.info)
@@ -192,8 +191,8 @@ fn only_in_bucket(promises: &Promises) -> Duties {
     duties
 }
 
-/// The stored paths that this node has promised or no connected member has.
-/// Also the number of promised paths that nobody can take, since the cluster lacks their record.
+/// Lists the stored paths that this node has promised, or that no connected member has. It also counts the promised
+/// paths that no member can take over, because the cluster is missing their record.
 fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64), StoreError> {
     let context = &promises.context;
     let connected = context.connected();
@@ -233,13 +232,14 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
     Ok((duties, unrecorded))
 }
 
-/// Ends a handover after 30 s (`RATE_SPAN`) with no path taken, under 60 kB (`QUOTA`) sent, and no congestion.
+/// Ends a handover after 30 s (`RATE_SPAN`) in which no path was taken over, less than 60 kB (`QUOTA`) was sent, and
+/// no link was congested.
 struct Patience<'a> {
     exchange: &'a Exchange,
     begun: Instant,
     advanced_at: Instant,
     sent: u64,
-    /// Whether a request may have failed behind this node's own uploads, which looks like a refusal.
+    /// Whether a request may have timed out behind this node's own uploads, which looks like a refusal.
     has_timed_out: bool,
 }
 
@@ -258,8 +258,8 @@ impl Patience<'_> {
         self.advanced_at = Instant::now();
     }
 
-    /// Whether a refusal may be a member that is starting, is handing the same path over, or waits
-    /// for records that are still on the line.
+    /// Whether a refusal may be temporary: the member may be starting, handing the same path over, or waiting for
+    /// records that are still in transit.
     fn asks_again(&self) -> bool {
         self.begun.elapsed() < ASK_AGAIN_FOR
             || self.has_timed_out

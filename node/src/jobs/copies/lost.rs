@@ -1,4 +1,5 @@
-//! Finds the paths that have no copy left. A member that is off still has its copies. All of this blocks.
+//! Finds the paths that have no copy left anywhere, for `status`. An offline member still counts as having its copies.
+//! All functions here block.
 
 use attic_p2p::copies::Knowledge;
 use attic_p2p::record::BuildTag;
@@ -13,7 +14,7 @@ use crate::cluster::paths::eviction::is_alone;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::promises::shortage::Lost;
 
-/// Scans the directory, and notes the outcome for [`lost_paths`].
+/// Scans the directory, and stores the result for [`lost_paths`].
 pub(crate) fn count_lost(promises: &Promises) {
     let context = &promises.context;
     let mut lost = Lost::default();
@@ -32,11 +33,11 @@ pub(crate) fn count_lost(promises: &Promises) {
     promises.shortage.set_lost(lost);
 }
 
-/// The paths of the last count, without those that were pushed or removed since.
+/// The lost paths of the last count, without those that were pushed or removed since.
 pub(crate) fn lost_paths(promises: &Promises) -> LostPaths {
     let context = &promises.context;
     let Lost { named, unnamed } = promises.shortage.lost();
-    // The next segment may bring a promise.
+    // While the logs are catching up, the next segment may show that a member keeps the path.
     if named.is_empty() || context.view.knowledge() == Knowledge::CatchingUp {
         return LostPaths::default();
     }
@@ -67,7 +68,7 @@ fn path_if_lost(
     {
         return None;
     }
-    // The only member may evict its own pushes. That is no loss, unless it has relied on a bucket for them.
+    // The only member of a cluster may evict its own pushes. That is not a loss, unless it relied on a bucket for them.
     if is_alone(context)
         && view.announced_here(cache.id, &hash).is_some()
         && !view.was_made_durable(cache.id, hash)
@@ -81,7 +82,7 @@ fn path_if_lost(
     Some(view.path(cache.id, &hash)?.info.path)
 }
 
-/// Whether a member has promised a build of the path, or announces its NAR.
+/// Whether a member has promised to keep a version of the path, or has announced its NAR.
 fn is_on_a_member(context: &ClusterContext, cache: &SharedCache, hash: StorePathHash) -> bool {
     let directory = context.view.directory();
     let is_member =

@@ -1,7 +1,8 @@
-//! Answers the requests of members to keep paths: checks or fetches them, and promises them.
+//! Handles requests from members to keep a copy of a path: it verifies or fetches the path, and then *promises* it,
+//! which means that it records in its log that it keeps the path.
 //!
-//! [`Request::step`] decides for each build, which is a path with one particular NAR. Long work goes on
-//! in the background: the answer is then `Working`, and the asker comes back.
+//! [`EvaluatedKeepRequest::next_step`] decides for each *version*, which is a path with one particular NAR. Slow work
+//! continues in the background. The reply is then `Working`, and the requester tries again later.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,6 +33,8 @@ use crate::download::spec::Purpose;
 use crate::source::cluster_path::ClusterPaths;
 use crate::sys::recent::{Recent, recent};
 
+/// Replies to the keep requests of other members, and of this node's own repairs. It replies `Promised` only once the
+/// promise is in the log, and runs at most one fetch or check for each version.
 pub(crate) struct Promiser {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
@@ -43,7 +46,7 @@ pub(crate) struct Promiser {
 struct PromiserState {
     /// The paths that are being fetched or checked.
     working: BTreeSet<(CacheId, Build)>,
-    /// Builds whose fetch has failed. They are refused for a while, so that the next member is asked.
+    /// The versions whose fetch has failed. They are refused for a while, so that the requester tries another member.
     failed: Recent<(CacheId, Build), FailedFetch>,
     checked: Recent<NarHash, ()>,
 }
@@ -52,20 +55,20 @@ struct PromiserState {
 struct FailedFetch {
     answer: Answer,
     nar: NarHash,
-    /// The holders that were connected when it began.
+    /// The members with the NAR that were connected when the fetch began.
     holders: Vec<NodeId>,
 }
 
-/// The work that a request for one path takes.
+/// The work that is needed to handle the request for one path.
 enum Task {
     Answer(Answer),
-    /// The path is stored and checked.
+    /// The path is stored and verified, so it only has to be promised.
     Promise,
     Check(Work, NarHash),
     Fetch(Work, Arc<PathRecord>),
 }
 
-/// One build that is being fetched or checked. Holds `len` reserved bytes and an entry in `working` until dropped.
+/// A guard for a version that is being fetched or checked. It owns `len` reserved bytes and an entry in `working`.
 struct Work {
     promiser: Arc<Promiser>,
     id: CacheId,
@@ -97,7 +100,7 @@ impl Promiser {
         }
     }
 
-    /// Answers when the copies have begun, which paces the asker, and within two seconds.
+    /// Replies once the downloads have started, which paces the requester. It waits at most two seconds for them.
     pub(crate) async fn answer(
         self: &Arc<Self>,
         from: NodeId,
@@ -150,7 +153,7 @@ impl Promiser {
         answers
     }
 
-    /// Starts the downloads of `builds`, to promise them here. Returns the paths that have no room.
+    /// Starts the downloads of `versions`, to promise them here. Returns the paths for which there is no capacity.
     pub(crate) async fn fetch_copies(
         self: &Arc<Self>,
         cache: CacheId,
@@ -171,8 +174,8 @@ impl Promiser {
             .collect()
     }
 
-    /// Answers an older member, which names no builds: fetches paths or, for a handover, promises
-    /// those that are stored.
+    /// Handles the request of a member of an older release, which names paths instead of versions. It fetches the paths
+    /// or, for a handover, promises those that are stored.
     pub(crate) async fn answer_older(
         self: &Arc<Self>,
         from: NodeId,
@@ -203,12 +206,12 @@ impl Promiser {
         for (place, answer) in places.into_iter().zip(self.answer(from, request).await) {
             answers[place] = answer;
         }
-        // An older member asks for no further copies, so this node's sweep has to.
+        // Such a member requests no further copies, so this node's sweep has to.
         self.promises.queue.request_sweep(Depth::Copies);
         answers
     }
 
-    /// Asks the peers for paths that gossip has not brought yet.
+    /// Queries the peers for the requested paths whose records gossip has not delivered yet.
     async fn look_up_unannounced(self: &Arc<Self>, from: NodeId, request: &KeepRequest) {
         let id = request.cache;
         let mut builds = request.builds.clone();
@@ -222,7 +225,7 @@ impl Promiser {
         join_all(unannounced.map(|build| self.paths.finder.path(id, build.hash))).await;
     }
 
-    /// The task for each path, and the wait for the promises among them.
+    /// Decides the task for each path, and promises those that are ready. Also returns the wait for those promises.
     fn decide(
         self: &Arc<Self>,
         from: NodeId,
@@ -264,8 +267,9 @@ impl Promiser {
         Ok((tasks, logged))
     }
 
-    /// Whether the asker, a holder or the bucket can send the build. A connected asker may be a holder that the
-    /// directory does not show yet. An older member can ask through a relay, but sends no path that way.
+    /// Whether the requester, a holder or the bucket can send the version. A connected requester may be a holder that
+    /// the
+    /// directory does not show yet. A member of an older release can send requests through a relay, but no paths.
     fn can_fetch(&self, members: &CacheMembers, asker: NodeId, build: Build) -> bool {
         members.is_connected(asker)
             || members.is_in_reach(&self.context.view.directory(), build.hash, build.nar)
@@ -305,7 +309,7 @@ impl Promiser {
         })
     }
 
-    /// `other` is another build of the path, if this node stores one.
+    /// `other` is a different version of the path, if this node stores one.
     fn task_for_missing(
         self: &Arc<Self>,
         cache: &SharedCache,
@@ -355,8 +359,8 @@ impl Promiser {
         })
     }
 
-    /// The answer for a build whose fetch has just failed, unless it has a new holder. That may be a CI
-    /// job, which cannot wait.
+    /// The reply for a version whose fetch has just failed. A new holder makes this `None`, because it may be a CI job,
+    /// which cannot wait for the failure to expire.
     fn recent_refusal(&self, id: CacheId, build: Build) -> Option<Answer> {
         let failed = self.state.lock().failed.find(&(id, build), now())?.clone();
         let holders = self.paths.finder.holders(&failed.nar);
@@ -369,7 +373,7 @@ impl Promiser {
         Ok(nar.map_or(0, |nar| nar.file_size))
     }
 
-    /// `None` if the build is being worked on, or too many others are. The asker comes back.
+    /// Returns `None` if this version, or too many others, are being worked on. The requester then tries again later.
     fn begin(self: &Arc<Self>, id: CacheId, build: Build) -> Option<Work> {
         let working = &mut self.state.lock().working;
         if working.len() >= WORKING_MAX || !working.insert((id, build)) {
@@ -383,7 +387,7 @@ impl Promiser {
         })
     }
 
-    /// Like [`Promises::promise`], and has the attachments of the paths fetched.
+    /// Like [`PromiseLedger::promise`], but also queues the paths so that their attachments are fetched.
     fn promise(
         &self,
         cache: &SharedCache,
@@ -410,7 +414,7 @@ impl Promiser {
 }
 
 impl Work {
-    /// Takes room for the path until the work is over. Returns false if there is none.
+    /// Reserves space for the path until the work is over. Returns false if it does not fit.
     fn reserve(&mut self, len: u64, need: Need) -> bool {
         let space = &self.promiser.promises.space;
         let fits = len == 0 || log_failure(space.reserve(len, need)) == Some(true);
@@ -487,13 +491,13 @@ fn now() -> std::time::Instant {
     Instant::now().into_std()
 }
 
-/// Together well below the time limit of a request.
+/// The sum of these two must stay well below the time limit of a request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const LOGGED_WITHIN: Duration = Duration::from_secs(2);
 /// A larger NAR is checked in the background.
 const CHECKED_AT_ONCE_MAX: u64 = 32 << 20;
 const WORKING_MAX: usize = 1024;
 const FAILED_FOR: Duration = Duration::from_secs(15);
-/// Long enough for the asker to come back.
+/// A check stays valid long enough for the requester to try again.
 const CHECKED_FOR: Duration = Duration::from_secs(15);
 const REMEMBERED_MAX: usize = 4096;

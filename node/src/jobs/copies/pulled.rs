@@ -1,6 +1,6 @@
-//! Frees a CI job's disk of the paths that Nix has fetched from another cache than the job's.
+//! Frees a CI job's disk of *pulled* paths: those that Nix has fetched from a cache other than the job's own.
 //!
-//! They are pushed with the builds that refer to them, and are stored only until members keep them.
+//! The job pushes them along with the outputs that refer to them, and needs to store them only until members keep them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use crate::cluster::replica::writer::Writes;
 use crate::local::rows::each_row;
 use crate::sys::worker::{CpuShare, Worker};
 
+/// The worker that evicts those paths and then collects garbage. It runs only on the node of a CI job.
 pub(super) struct PulledPaths {
     planner: Arc<Planner>,
     garbage: Garbage,
@@ -55,7 +56,7 @@ impl Worker for PulledPaths {
     }
 }
 
-/// Evicted NARs that no collection has freed yet.
+/// The size of the evicted NARs that no garbage collection has freed yet.
 #[derive(Default)]
 struct Garbage {
     bytes: u64,
@@ -63,8 +64,8 @@ struct Garbage {
 }
 
 impl Garbage {
-    /// Whether to collect now. The pauses double, since a push or download holds packs for a while,
-    /// but chunks that other paths share are never freed.
+    /// Records one step, and returns whether to collect now. It retries because a push or download locks packs for a
+    /// while. The pauses double because chunks that other paths share are never freed.
     fn step(&mut self, evicted_bytes: u64) -> bool {
         if evicted_bytes > 0 {
             self.bytes += evicted_bytes;
@@ -75,8 +76,8 @@ impl Garbage {
     }
 }
 
-/// Evicts the paths that another cache has too, once a server or enough members keep them in theirs.
-/// Returns their compressed size.
+/// Evicts the paths that another cache has too, once a member that keeps all paths, or enough other members, have
+/// promised them. Returns their compressed size.
 pub(crate) fn evict_pulled(planner: &Planner) -> Result<u64, ShareError> {
     let context = &planner.promises.context;
     let store = &context.local.store;

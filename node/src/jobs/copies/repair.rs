@@ -1,6 +1,6 @@
-//! Plans the paths in which a count has found too few copies, and asks members for them.
+//! Requests more copies from members for the paths that a count has found with too few.
 //!
-//! A member answers when it has begun the copies, which paces the repair.
+//! A member replies only once it has started the downloads, which paces the repair.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::copies::shortfalls::{ByCache, SOLE_MAX, sole_paths};
 
+/// Runs repairs. The replication monitor starts one after a count, and the node runs a short one before it stops.
 #[derive(Clone)]
 pub(crate) struct Repair {
     pub(super) planner: Arc<Planner>,
@@ -47,7 +48,7 @@ impl Repair {
         }
     }
 
-    /// Takes the caches in turn. A long repair slows down while clients use the node.
+    /// Repairs the caches in turns, a batch at a time. A long repair slows down while clients use the node.
     pub(super) async fn run(&self, paths: ByCache) -> Outcome {
         let begun = Instant::now();
         let is_long = paths.values().any(|hashes| hashes.len() > HASHES_MAX);
@@ -80,7 +81,8 @@ impl Repair {
         Asker::new(Arc::clone(&self.promiser), id, Goal::Repair)
     }
 
-    /// Plans the paths and asks for their copies; the queue has their other actions. Returns whether any is fetched.
+    /// Plans the paths and requests their copies, leaving other actions to the queue. Returns whether any is in
+    /// transfer.
     async fn ask(
         &self,
         id: CacheId,
@@ -89,9 +91,11 @@ impl Repair {
         stuck: &mut Stuck,
     ) -> bool {
         let hashes = hashes.to_vec();
-        let act = move |planner: &Planner| planner.act(id, &hashes, Trigger::Sweep);
+        let planned = self
+            .planner
+            .blocking(move |planner| planner.act(id, &hashes, Trigger::Sweep));
         let mut builds = Vec::new();
-        for (hash, action) in self.planner.blocking(act).await {
+        for (hash, action) in planned.await {
             if let Action::AskForCopies(nar) = action {
                 builds.push(Build { hash, nar });
             }
@@ -105,7 +109,7 @@ impl Repair {
         is_moving
     }
 
-    /// Notes the paths whose search has ended without the copies, and why.
+    /// Adds to `stuck` the paths whose search has ended without enough copies, and the reason.
     async fn count_stuck(
         &self,
         id: CacheId,
@@ -166,8 +170,7 @@ impl Repair {
         stuck.without_room += without_room as u64;
     }
 
-    /// Before a stop: sends pending announcements, and has members copy the paths that are nowhere
-    /// else yet.
+    /// Runs before the node stops. It sends pending announcements, and has members copy the paths that only it has.
     pub(crate) async fn hand_over_pushes(&self) {
         let Planner {
             context, promises, ..
@@ -207,7 +210,7 @@ impl Repair {
     }
 }
 
-/// Tells from the count of their requests whether clients use the node.
+/// Detects whether clients are using the node, from changes in the count of their requests.
 #[derive(Default)]
 struct Clients {
     requests: Option<u64>,
@@ -229,6 +232,6 @@ impl Clients {
 }
 
 const STOP_PAUSE: Duration = Duration::from_millis(100);
-/// While clients use the node, a long repair asks for so many copies after each pause.
+/// While clients use the node, a long repair requests only this many copies after each pause.
 const YIELDING_LEN: usize = 4;
 const YIELDING_PAUSE: Duration = Duration::from_millis(30);

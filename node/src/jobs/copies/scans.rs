@@ -1,5 +1,5 @@
-//! The worker that looks at all paths. The [`Sweeper`] and the [`Census`] take turns in it, so only one
-//! of them scans at a time.
+//! Runs the periodic scans of all paths: the [`StoreSweeper`] finds paths that differ from the directory, and the
+//! [`ReplicationMonitor`] finds paths with too few copies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,12 @@ use crate::jobs::copies::sweep::Sweeper;
 use crate::sys::clock::until_next_second;
 use crate::sys::worker::Worker;
 
+/// The worker that runs both scans in turn, so that only one runs at a time.
 pub(super) struct Scans {
     planner: Arc<Planner>,
     sweeper: Sweeper,
     census: Census,
-    /// False until the log is writable.
+    /// This is false until the log is writable.
     has_begun: bool,
 }
 

@@ -1,6 +1,6 @@
-//! When to count the paths that lack copies, and when to repair them.
+//! Decides when to count the paths that have too few copies, and when to repair them.
 //!
-//! Each looks at all paths, so it is followed by a *rest* that grows with the time that it took. While no member takes
+//! Both scan all paths, so each is followed by a *rest* that grows with the time that it took. While no member accepts
 //! the missing copies, repairs become rare.
 
 use std::collections::BTreeSet;
@@ -13,19 +13,20 @@ use tokio::time::Instant;
 use crate::jobs::copies::repair::Outcome;
 use crate::sys::worker::CpuShare;
 
+/// The deadlines of the replication monitor. It does no I/O: the monitor reports each event to it.
 pub(super) struct Schedule {
     count_at: Instant,
     repair_at: Instant,
-    /// The earliest time that a change can move the count and the repair to.
+    /// The end of the rest. A change cannot move the count or the repair before this time.
     rested_at: Instant,
-    /// During a repair the count only shows progress, and must not slow the copies.
+    /// The time of the next count during a repair. Such a count only shows progress, and must not slow the copies.
     progress_at: Instant,
-    /// The earliest time of the next search for paths without a copy, which nobody waits for.
+    /// The earliest time of the next count of paths without any copy, which is never urgent.
     losses_at: Instant,
-    /// Repairs in a row that have achieved nothing. The start counts as one.
+    /// The number of consecutive repairs that have achieved nothing. It starts at one.
     failures: u32,
     members: BTreeSet<NodeId>,
-    /// Until then a new member may be waiting for its first copies, and rests are short.
+    /// Rests are short until this time, because a new member may be waiting for its first copies.
     hurried_until: Instant,
 }
 
@@ -62,13 +63,13 @@ impl Schedule {
         self.count_at = self.count_at.min(soon);
     }
 
-    /// Other peers or other copies may let a repair succeed that has failed so far.
+    /// Resets the backoff, because a change of peers or copies may let a failing repair succeed.
     pub(super) fn after_change(&mut self) {
         self.failures = 0;
         self.bring_forward();
     }
 
-    /// Takes the members that may keep copies. A new one ends the rest.
+    /// Updates the members that may keep copies. A new member ends the rest.
     pub(super) fn set_members(&mut self, members: BTreeSet<NodeId>) {
         if !members.is_subset(&self.members) {
             self.rested_at = Instant::now();
@@ -103,7 +104,7 @@ impl Schedule {
         self.losses_at = Instant::now() + took * 200;
     }
 
-    /// A repair begins only after a count.
+    /// Moves the next count forward to the time of the next repair, because a repair starts only after a count.
     pub(super) fn count_before_repair(&mut self) {
         self.count_at = self.count_at.min(self.repair_at.max(self.rested_at));
     }
@@ -125,15 +126,15 @@ impl Schedule {
     }
 }
 
-/// Time for copies to arrive, or for a new member to fetch the logs.
+/// This delay gives copies time to arrive, and a new member time to fetch the logs.
 const SETTLE: Duration = Duration::from_secs(1);
 const HURRIED_FOR: Duration = Duration::from_secs(60);
-/// Pauses between repairs that achieve nothing.
+/// The backoff between repairs that achieve nothing.
 const RETRY: Backoff = Backoff {
     first: Duration::from_secs(4),
     max: Duration::from_secs(5 * 60),
 };
-/// The pause between counts while nothing changes: promises lapse without an event. Longer for a large directory.
+/// Counts run this often even without events, because promises lapse silently. A large directory gets longer pauses.
 const COUNT_EVERY: Duration = Duration::from_secs(20);
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Scans the cluster's directory for the builds that need another copy. All of this blocks.
+//! Scans the cluster's directory for the path versions that need another copy. All functions here block.
 //!
-//! A *build* is a path with one particular NAR. It has a *shortfall* if too few members have promised
+//! A *version* is a path with one particular NAR. It has a *shortfall* if too few members have promised
 //! to keep it, or if this node has `copies = "all"` and has not. A *sole* copy is on no other member.
 
 use std::collections::BTreeMap;
@@ -20,19 +20,19 @@ pub(super) type ByCache = BTreeMap<CacheId, Vec<StorePathHash>>;
 
 #[derive(Default)]
 pub(crate) struct Shortfalls {
-    /// Stored paths that lack copies.
+    /// The number of stored paths that have too few copies.
     pub(crate) lacking: u64,
-    /// Paths that this node lacks although it keeps all.
+    /// The number of paths that this node has not promised although it has `copies = "all"`.
     pub(crate) missed: u64,
-    /// Paths for which this node should ask members for a copy.
+    /// The paths for which this node should request a copy from members.
     pub(super) due: ByCache,
-    /// This node's pushes that are not with the team, for each cache that wants a second copy.
+    /// This node's pushes that are not yet safe without it, for each cache that needs more than one copy.
     pub(super) sole: BTreeMap<CacheId, SolePushes>,
 }
 
 /// Counts the shortfalls for `status`, and lists those to repair.
 pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
-    // Read before the scan: `status` itself looks at the pushes that the log gets after this.
+    // This is read before the scan, because `status` itself checks the pushes that are logged after this position.
     let log_end = promises.context.view.log_end();
     let shared = promises.context.local.caches.shared();
     let caches: Vec<SoleCopies<'_>> = shared
@@ -61,7 +61,7 @@ pub(crate) fn find_shortfalls(promises: &Promises) -> Shortfalls {
     shortfalls
 }
 
-/// The samples leave out what the bucket or an upstream has. Of a long list, they only estimate the rest.
+/// Samples the pushes that are only here or on no server, without those that the bucket or an upstream has.
 fn sole_pushes(
     context: &ClusterContext,
     copies: &SoleCopies<'_>,
@@ -70,7 +70,7 @@ fn sole_pushes(
 ) -> SolePushes {
     let only_here = copies.only_here(only_here);
     let servers = copies.members.servers().to_vec();
-    // The scan has passed over a path that has all its copies, even if no server has one.
+    // The scan skips a path that has enough copies, even if none is on a server (a member that keeps all paths).
     let mut pushes = Vec::new();
     if !servers.is_empty() {
         let directory = context.view.directory();
@@ -90,7 +90,7 @@ fn sole_pushes(
     }
 }
 
-/// Up to [`SOLE_MAX`] stored paths that lack a copy, and have none on a peer or in the bucket.
+/// Lists up to [`SOLE_MAX`] stored paths that have too few copies, and none on a peer or in the bucket.
 pub(super) fn sole_paths(promises: &Promises) -> ByCache {
     let view = &promises.context.view;
     let mut paths = ByCache::new();
@@ -107,19 +107,19 @@ pub(super) fn sole_paths(promises: &Promises) -> ByCache {
     paths
 }
 
-/// A build with a shortfall.
+/// A path version with a shortfall.
 struct Found {
     cache: CacheId,
     build: Build,
     shortfall: Shortfall,
-    /// Whether this node has it.
+    /// Whether this node stores the version.
     is_stored: bool,
     spread: Spread,
 }
 
 #[derive(PartialEq)]
 enum Spread {
-    /// Another member has promised it, or has it and is too old to write promises.
+    /// Another member has promised it, or has it and runs a release that logs no promises.
     OnAnotherMember,
     /// No other member keeps it, and it was pushed to this node.
     SolePush,
@@ -139,7 +139,7 @@ fn scan(promises: &Promises) -> impl Iterator<Item = Found> {
     })
 }
 
-/// The shortfalls in one page of a cache, and the `after` of the next page if there is one.
+/// Returns the shortfalls in one page of a cache, and the `after` of the next page if there is one.
 fn page(
     promises: &Promises,
     cache: &SharedCache,
@@ -174,10 +174,10 @@ fn page(
             });
         })
     });
-    // Several members may have pushed a build.
+    // A version appears once for each member that has pushed it.
     page.sort_by_key(|found| found.build);
     page.dedup_by_key(|found| found.build);
-    // A build may be stored without a promise. The disk is read only once the directory is unlocked.
+    // A version may be stored without a promise. The disk is read only once the directory is unlocked.
     for found in page.iter_mut().filter(|found| !found.is_stored) {
         let row = local.store.path(&cache.name, &found.build.hash);
         found.is_stored = matches!(row, Ok(Some(row)) if Build::of(&row.info) == found.build);
@@ -185,7 +185,7 @@ fn page(
     (page, next)
 }
 
-/// A node has its sole copies fetched before it stops, and has no time for more than these.
+/// A stopping node has other members fetch its sole copies, and has no time for more than this many.
 pub(super) const SOLE_MAX: usize = 4096;
-/// Short in tests, so that they take several.
+/// Pages are short in tests, so that the tests need several.
 const SCAN_PAGE: usize = if cfg!(test) { 16 } else { 512 };

@@ -1,8 +1,8 @@
-//! Compares the whole store with the directory, and plans the paths that differ.
+//! Runs *sweeps*, which compare the entire store with the cluster's directory and plan the paths that differ.
 //!
-//! That finds what the queue lacks: after a start, an eviction or damage, and after more changes than
-//! the directory lists. A sweep of depth `Store` compares the stored builds, and one of depth `Records`
-//! their signatures too. Neither waits for another member.
+//! A sweep finds the changes that are not in the path queue: after a start, an eviction or damage, and after more
+//! changes than the directory can list. A sweep of depth `Store` compares the stored versions, and one of depth
+//! `Records` their signatures too. Neither waits for another member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,14 @@ use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Writes;
 use crate::sys::worker::CpuShare;
 
+/// Runs the requested sweeps for the scan worker in `scans.rs`, with a rest after each to limit the CPU use.
 pub(super) struct Sweeper {
     planner: Arc<Planner>,
     last_seen: Option<StoreState>,
     last_sweep: LastSweep,
 }
 
-/// The store sends no events, so a change of these values calls for a sweep.
+/// Values that reveal a change in the store. The store sends no events, so a difference here triggers a sweep.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct StoreState {
     evicted_paths: u64,
@@ -45,7 +46,7 @@ impl Sweeper {
         }
     }
 
-    /// The depth of the sweep that should run now, if any. Takes the requests for it.
+    /// Returns the depth of the sweep that should run now, if any, and consumes the requests for it.
     pub(super) fn take_due(&mut self) -> Option<Depth> {
         let queue = &self.planner.promises.queue;
         let state = StoreState::of(&self.planner);
@@ -59,7 +60,7 @@ impl Sweeper {
         Some(depth)
     }
 
-    /// A sweep that fails is requested again.
+    /// Runs a sweep. If it fails, it is requested again.
     pub(super) async fn run(&mut self, depth: Depth) -> Result<(), ShareError> {
         let planner = &self.planner;
         let begun = Instant::now();
@@ -72,8 +73,8 @@ impl Sweeper {
     }
 }
 
-/// Plans the stored paths that differ from the directory. Promises and announcements of held NARs
-/// (hints) do not name their path, so they are compared with the whole store.
+/// Plans the stored paths that differ from the directory. Promises and announcements of stored NARs
+/// do not name their path, so they are compared with the entire store.
 fn sweep(planner: &Planner, depth: Depth) -> Result<(), ShareError> {
     if depth == Depth::Records {
         planner.announcer.review_removals();
@@ -81,7 +82,7 @@ fn sweep(planner: &Planner, depth: Depth) -> Result<(), ShareError> {
     let planned = planner.sweep(depth);
     planner.context.events.send(ClusterEvent::DirectoryApplied);
     planner.promises.review()?;
-    // While a whole cache is announced, its hints are still to come.
+    // While a newly shared cache is announced page by page, the later pages will announce its NARs.
     if !StoreState::of(planner).is_being_announced {
         planner.announcer.announce_holdings()?;
     }

@@ -1,4 +1,4 @@
-//! The log of one node: a file of entries end to end.
+//! Reads and writes the file that stores one node's log, as a sequence of checksummed entries.
 //!
 //! **Shape** of an entry: length of the segment as u32, its number as u64, both big-endian, the
 //! first 8 bytes of the BLAKE3 of number and segment, the segment.
@@ -10,7 +10,7 @@
 //! After a corrupt length field, the next entry must be found by scanning bytes that the author
 //! controls. A match counts only if it is a segment signed by the author.
 //!
-//! Nothing here syncs.
+//! This module never calls fsync. That is left to `sync.rs`.
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 
@@ -26,13 +26,14 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::segment::Segment;
 use bytes::Bytes;
 
+/// One node's log file, with an in-memory index of its entries. `LogFiles` has one for each node.
 pub(super) struct LogFile {
     author: NodeId,
-    /// Ends with `.next` from a rewrite until [`LogFile::put_in_place`].
+    /// The extension is `.next` between a rewrite and [`LogFile::replace_original`].
     pub(super) path: PathBuf,
-    /// `None` once the log is [closed](LogFile::close).
+    /// This is `None` while the log is [closed](LogFile::close).
     file: Option<Arc<File>>,
-    /// A segment that is written behind the last entry, and is no entry yet.
+    /// A segment that is already written after the last entry, but is not in `entries` yet.
     pub(super) ahead: Option<Bytes>,
     /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in
     /// a compacted log.
@@ -48,12 +49,12 @@ pub(super) struct SegmentSpan {
 }
 
 impl SegmentSpan {
-    /// Length including the header.
+    /// The length of the entry, including its header.
     pub(super) fn whole_len(&self) -> u64 {
         HEAD_LEN as u64 + u64::from(self.len)
     }
 
-    /// Offset of the next entry.
+    /// The offset of the next entry.
     fn end(&self) -> u64 {
         self.offset + u64::from(self.len)
     }
@@ -80,7 +81,7 @@ impl LogFile {
         Ok(log)
     }
 
-    /// From now on, each access opens the file anew.
+    /// Closes the file. Each later access opens it again.
     pub(super) fn close(&mut self) {
         self.file = None;
     }
@@ -127,7 +128,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// The entry at `offset`, if it is intact and in sequence.
+    /// Reads the entry at `offset`, if it is intact and its number is higher than all indexed ones.
     fn whole_at(&self, offset: u64, end: u64) -> io::Result<Option<(u64, SegmentSpan, Bytes)>> {
         let Some(head) = self.head_at(offset, end)? else {
             return Ok(None);
@@ -143,7 +144,7 @@ impl LogFile {
         Ok(segment.map(|segment| (seq, entry, segment)))
     }
 
-    /// Offset and number of the first intact, signed entry at or after `from`.
+    /// Returns the offset and number of the first intact, signed entry at or after `from`.
     fn find_whole(&self, mut from: u64, end: u64) -> io::Result<Option<(u64, u64)>> {
         let mut window = vec![0; SEARCH_LEN];
         while from + HEAD_LEN as u64 <= end {
@@ -151,7 +152,7 @@ impl LogFile {
             self.file()?.read_exact_at(&mut window[..len], from)?;
             for (at, head) in (from..).zip(window[..len].windows(HEAD_LEN)) {
                 let (len, seq, _) = split(head.first_chunk().expect("that long"));
-                // A cheap filter that passes only about one offset in 10^9.
+                // This cheap filter passes only about one offset in 10^9.
                 let may_be = len <= SEGMENT_LEN_MAX && self.last() < seq && seq <= SEQ_MAX;
                 if may_be
                     && let Some((_, _, segment)) = self.whole_at(at, end)?
@@ -182,7 +183,7 @@ impl LogFile {
         let left = end - at - HEAD_LEN as u64;
         let reaches_end = len <= SEGMENT_LEN_MAX && u64::from(len) >= left;
         if reaches_end || head == [0; HEAD_LEN] {
-            // A page that was allocated but never written.
+            // A last page of zeros was allocated but never written.
             let page = at.max((end - 1) / PAGE_LEN * PAGE_LEN);
             let mut last = vec![0; (end - page) as usize];
             self.file()?.read_exact_at(&mut last, page)?;
@@ -217,7 +218,7 @@ impl LogFile {
         self.note_lost(at, next, first.max(seq.saturating_sub(room))..seq)
     }
 
-    /// Like [`LogFile::note_corrupt`] when no intact entry follows. Records at least one entry.
+    /// Like [`LogFile::index_corrupt_range`] when no intact entry follows. It records at least one entry.
     fn note_corrupt_end(&mut self, at: u64, end: u64) -> io::Result<()> {
         let first = self.last() + 1;
         let mut after = first + 1;
@@ -270,8 +271,8 @@ impl LogFile {
         self.entries.keys().next_back().copied().unwrap_or(0)
     }
 
-    /// Goes on in a copy of this log from `first` on, optionally replacing or adding one segment.
-    /// Unreadable entries keep their numbers. A crash leaves the original.
+    /// Copies the entries from `first` on into a new file, and switches to that file. `patch` replaces or adds one
+    /// segment. Unreadable entries keep their numbers. A crash leaves the original file intact.
     pub(super) fn rewrite(&mut self, first: u64, patch: Option<(u64, &[u8])>) -> io::Result<()> {
         let path = self.path.with_extension(COPY_EXTENSION);
         let next = AtomicFile::create_via(path.with_extension("tmp"), &path, PRIVATE_MODE)?;
@@ -303,7 +304,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Replaces the original with the copy of a rewrite, which must be synced.
+    /// Replaces the original file with the rewritten copy. The caller must have synced the copy.
     pub(super) fn put_in_place(&mut self) -> io::Result<()> {
         let path = self.path.with_extension("log");
         fs::rename(&self.path, &path)?;
@@ -346,7 +347,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Writes a segment that is appended later. Returns the file, to be synced.
+    /// Writes a segment without indexing it, which a later `append` does. Returns the file, for the caller to sync.
     pub(super) fn write_ahead(&mut self, seq: u64, segment: &Bytes) -> io::Result<File> {
         self.write_at_end(seq, segment, check(seq, segment))?;
         self.ahead = Some(segment.clone());
@@ -412,7 +413,7 @@ fn read_entry(file: &File, seq: u64, entry: SegmentSpan) -> io::Result<Option<By
     Ok(intact.then_some(segment))
 }
 
-/// Length, number and check.
+/// Returns the length, sequence number and checksum in an entry's header.
 fn split(head: &[u8; HEAD_LEN]) -> (u32, u64, [u8; 8]) {
     let [a, b, c, d, rest @ ..] = head;
     let (seq, check) = rest.split_at(8);
@@ -433,13 +434,13 @@ pub(super) fn check(seq: u64, segment: &[u8]) -> [u8; 8] {
 
 pub(super) const COPY_EXTENSION: &str = "next";
 pub(super) const HEAD_LEN: usize = 20;
-/// Far above the real limit, so a larger value means a corrupt length.
+/// This is far above the real limit, so a larger value means a corrupt length.
 const SEGMENT_LEN_MAX: u32 = 1 << 20;
 /// Record positions have 32 bits, so a higher number is corrupt.
 const SEQ_MAX: u64 = u32::MAX as u64;
 /// The unit in which the OS writes.
 const PAGE_LEN: u64 = 4096;
-/// Bytes that are searched for an entry at a time.
+/// The number of bytes read at a time while searching for an entry.
 const SEARCH_LEN: usize = 64 << 10;
-/// Checksum of the placeholder for an unreadable entry in a rewritten file. Matches no segment.
+/// The checksum of the placeholder for an unreadable entry in a rewritten file. It matches no segment.
 const NO_CHECK: [u8; 8] = [0; 8];

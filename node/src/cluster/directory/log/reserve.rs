@@ -1,19 +1,19 @@
-//! The space that the logs leave free on a nearly full disk, and the space that a removal may take.
+//! Keeps some disk space free, so that this node can still log its own records and removals on a nearly full disk.
 
 use std::io;
 
 use attic_store::Store;
 
-/// Without a store, the logs take all the space there is.
+/// The free space that other members' logs and this node's checkpoints must not use. The default reserves nothing.
 #[derive(Clone, Default)]
 pub(crate) struct Reserve {
     store: Option<Store>,
-    /// Bytes that stay free for this node's own records, for removals, and for compaction.
+    /// This many bytes stay free for this node's own records, for removals, and for compaction.
     pub(crate) free_min: u64,
 }
 
 impl Reserve {
-    /// The store refuses pushes long before this reserve is reached.
+    /// Sizes the reserve for the store's disk. The store refuses pushes long before the reserve is reached.
     pub(crate) fn beside(store: &Store) -> Reserve {
         let disk = store.disk_space().map_or(0, |(disk, _)| disk);
         Reserve {
@@ -33,7 +33,7 @@ impl Reserve {
         Ok(())
     }
 
-    /// Runs `write`. If other programs have filled the disk, the store's ballast makes room for it.
+    /// Runs `write`. If other programs have filled the disk, the store releases space that it has set aside.
     pub(super) fn take<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match &self.store {
             Some(store) => store.with_ballast(write),

@@ -1,7 +1,7 @@
-//! Syncs logs that are in use.
+//! Syncs the log files to disk while other threads keep reading and appending to them.
 //!
-//! Each function gets the logs from `lock`, and releases them before it waits for the disk. Only one
-//! may run at a time.
+//! Each function calls `lock` to get the logs, and releases them before it waits for the disk. The caller must ensure
+//! that only one of these functions runs at a time.
 
 use std::fs::{self, File};
 use std::mem::take;
@@ -15,7 +15,7 @@ use crate::cluster::directory::log::{LogFiles, at};
 impl LogFiles {
     /// Writes the staged segment, and syncs repairs and rewrites.
     ///
-    /// **Errors**: the next sync tries again. The segment's outcome goes to its next `stage`.
+    /// **Errors**: the next sync tries again. The result for the staged segment is returned by the next `Log::stage`.
     pub(crate) fn sync_due<G: DerefMut<Target = LogFiles>>(
         lock: &impl Fn() -> G,
     ) -> Result<(), LogError> {
@@ -31,7 +31,7 @@ impl LogFiles {
     pub(crate) fn sync_all<G: DerefMut<Target = LogFiles>>(
         lock: &impl Fn() -> G,
     ) -> Result<(), LogError> {
-        // Each further round takes the repair of a damaged segment.
+        // A retry is needed only if the repair of a damaged segment has rewritten a file during the sync.
         while !try_sync_all(lock)? {}
         Ok(())
     }
@@ -84,7 +84,7 @@ fn write_own<G: DerefMut<Target = LogFiles>>(
     Ok(())
 }
 
-/// Returns false if a copy was rewritten meanwhile, so that the synced file is gone.
+/// Returns false if a rewritten copy was rewritten again meanwhile, so that the synced file no longer exists.
 fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result<bool, LogError> {
     let logs = lock();
     if logs.is_synced() {
@@ -107,10 +107,10 @@ fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result
             .and_then(|file| file.sync_data())
             .map_err(at(node, 0))?;
     }
-    // A file may be new.
+    // The directory is synced too, because a file may be new.
     dir.sync_all().map_err(at(own, 0))?;
 
-    // Only now may the originals go: a checkpoint in a copy depends on the other logs.
+    // The originals may be replaced only now, because a checkpoint in a copy depends on the other logs.
     if !rewritten.is_empty() {
         let mut logs = lock();
         if rewritten
@@ -129,7 +129,7 @@ fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result
         dir.sync_all().map_err(at(own, 0))?;
     }
     for path in &dropped {
-        // The next start drops a log again that is still there.
+        // If this fails, the next start drops the log again.
         let _ = fs::remove_file(path);
     }
     let mut logs = lock();

@@ -1,3 +1,5 @@
+//! Tests that the log files survive restarts, torn writes, corruption and rewrites.
+
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::ClusterId;
 use attic_p2p::record::Record;

@@ -1,4 +1,5 @@
-//! The keepers, and which paths the bucket has.
+//! Directory queries about the S3 bucket. A *keeper* is a member that may write the bucket, a *durable* path is one
+//! that a keeper has written there, and a [`Dot`] identifies a record by its position in its author's log.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -33,18 +34,18 @@ impl DirectoryView {
         self.bucket.get().is_some() || !self.other_keepers_with_bucket().is_empty()
     }
 
-    /// Whether a node is to write the bucket now.
+    /// Whether a node currently has the task of writing the bucket.
     pub(crate) fn acts_as_keeper(&self, node: NodeId) -> bool {
         self.directory().acts_as_keeper(node)
     }
 
-    /// Whether the journals and claims of a node count, as those of a former keeper do.
+    /// Whether a node's journals and durability claims are trusted. This is also true of a former keeper.
     pub(crate) fn is_keeper(&self, node: NodeId) -> bool {
         self.directory().is_keeper(node)
     }
 
     /// Whether the bucket has a path: a keeper has said so, and this node has no reason to doubt it.
-    /// That is not enough to delete a copy.
+    /// This is not certain enough to justify deleting a local copy.
     pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         self.may_be_durable(cache, hash)
             && self
@@ -53,7 +54,7 @@ impl DirectoryView {
                 .is_none_or(|bucket| bucket.losses.is_listed())
     }
 
-    /// Like `is_durable`, but also while a sign of a loss is being looked into.
+    /// Like `is_durable`, but also true while this node is still checking a suspected loss of data in the bucket.
     pub(crate) fn may_be_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         self.was_made_durable(cache, hash)
             && self.has_bucket()
@@ -71,7 +72,7 @@ impl DirectoryView {
     }
 
     /// Whether this node's records for a path are all durable or, if it has none, any record is.
-    /// Of several builds only the one that is served counts.
+    /// If the path has several versions (different NARs), only the one that is served counts.
     pub(crate) fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let mut dots = self.dots(cache, &hash);
         let has_several_builds = dots.len() > 1 && self.directory().builds(cache, hash).len() > 1;
@@ -96,7 +97,7 @@ impl DirectoryView {
         })
     }
 
-    /// A live record that a keeper has made durable in one of these segments of its log, the latest first.
+    /// Finds a live record that a keeper declared durable in these segments of its log, searching the latest first.
     pub(crate) fn made_durable_in(
         &self,
         keeper: NodeId,
@@ -118,7 +119,7 @@ impl DirectoryView {
             .find(|dot| self.liveness(*dot) == Liveness::Durable && self.path_of(*dot).is_some())
     }
 
-    /// The paths that a keeper has made durable. A full scan.
+    /// The paths that a keeper has made durable. This scans all paths.
     pub(crate) fn paths_made_durable(&self) -> impl Iterator<Item = PathKey> {
         self.caches()
             .into_iter()
@@ -126,13 +127,13 @@ impl DirectoryView {
             .filter(|(cache, hash)| self.was_made_durable(*cache, *hash))
     }
 
-    /// The paths that were made durable, and that the bucket lacks. A full scan.
+    /// The paths that were made durable but are missing from the bucket. This scans all paths.
     pub(crate) fn paths_missing_in_bucket(&self) -> impl Iterator<Item = PathKey> {
         self.paths_made_durable()
             .filter(|(cache, hash)| self.is_missing_in_bucket(*cache, *hash))
     }
 
-    /// Paths of a cache that have a non-durable record, ordered by hash part.
+    /// Lists up to `limit` paths of a cache that have a non-durable record, ordered by hash part.
     pub(crate) fn not_durable(
         &self,
         cache: CacheId,
@@ -142,7 +143,7 @@ impl DirectoryView {
         self.directory().not_durable(cache, after, limit)
     }
 
-    /// Visits all paths that have non-durable records, with those records. A full scan.
+    /// Visits all paths that have non-durable records, with those records. This scans the entire directory.
     pub(crate) fn each_not_durable(&self, mut look: impl FnMut(PathKey, &[Dot])) {
         for (cache, ..) in self.caches() {
             let mut page = self.not_durable(cache, None, PAGE);
@@ -163,7 +164,7 @@ impl DirectoryView {
         dots
     }
 
-    /// Counts the paths from all nodes that have no durable record. A full scan.
+    /// Counts the paths of all nodes that have no durable record. This scans the entire directory.
     pub(crate) fn count_not_durable(&self) -> u64 {
         let mut count = 0;
         self.each_not_durable(|(cache, hash), not_durable| {
@@ -195,7 +196,7 @@ impl DirectoryView {
         others.any(|other| other.manifest == path.manifest)
     }
 
-    /// The liveness of a path record. `Unknown` on error.
+    /// The liveness of a path record, or `Unknown` if its log cannot be read.
     pub(crate) fn liveness(&self, dot: Dot) -> Liveness {
         let life = self.read(|directory, log| directory.liveness(log, dot));
         logged(life.map(Some)).unwrap_or(Liveness::Unknown)

@@ -1,4 +1,4 @@
-//! The cluster's caches, and the keys that were granted for them.
+//! Directory queries about the cluster's caches, and about the keys that members were granted for them.
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{CacheConfig, Right};
@@ -7,7 +7,7 @@ use attic_store::CacheName;
 use crate::cluster::directory::view::DirectoryView;
 
 impl DirectoryView {
-    /// The cluster's caches, each with the name it goes by.
+    /// The cluster's caches, each with its id, current name and configuration.
     pub(crate) fn caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
         let directory = self.directory();
         let caches = directory.caches().into_iter();
@@ -26,7 +26,7 @@ impl DirectoryView {
         directory.cache(cache).is_some_and(|cache| cache.destroyed) || directory.is_ended(cache)
     }
 
-    /// The living caches that a node made.
+    /// The caches that a node has created and that still exist.
     pub(crate) fn made_by(&self, node: NodeId) -> Vec<(CacheId, CacheName)> {
         let directory = self.directory();
         let caches = directory.caches().into_iter();
@@ -34,12 +34,12 @@ impl DirectoryView {
         made.map(|view| (view.id, view.name)).collect()
     }
 
-    /// How many private caches there are that this node has no key of, or not yet.
+    /// Counts the private caches whose read key this node does not have, or not yet.
     pub(crate) fn unopened_caches(&self) -> u64 {
         self.directory().unopened_caches().len() as u64
     }
 
-    /// Whether a node was given a right to a cache, of this epoch or a later one.
+    /// Whether a node was granted a right to a cache, for this key epoch or a later one.
     pub(crate) fn has_grant(&self, cache: CacheId, node: NodeId, right: Right, epoch: u32) -> bool {
         let directory = self.directory();
         let mut grants = directory.grants(cache, node, right).into_iter();

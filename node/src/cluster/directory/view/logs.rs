@@ -1,4 +1,4 @@
-//! How complete this node's copies of the logs are, and what they hold.
+//! Directory queries about this node's copies of the members' logs: how complete they are, and what they contain.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +34,8 @@ impl DirectoryView {
         self.replica().has_all_of_a_peer()
     }
 
-    /// Whether this node may lack removals that the cluster has forgotten by now. It then publishes
-    /// nothing but pushes.
+    /// Whether this node may be missing removals that the cluster has forgotten by now. It then announces only new
+    /// pushes, so that it cannot bring removed paths back.
     pub(crate) fn is_out_of_touch(&self) -> bool {
         let replica = self.replica();
         !replica.has_all_of_a_peer()
@@ -49,18 +49,18 @@ impl DirectoryView {
         !self.replica().is_starting()
     }
 
-    /// How far apart this node and a connected peer are; `None` until they have compared.
+    /// How far the logs of this node and a connected peer differ, or `None` until they have compared them.
     pub(crate) fn lag(&self, peer: NodeId) -> Option<Lag> {
         self.replica().lag(peer)
     }
 
-    /// Whether the local copy of a log ends before `seq`. False for excluded and forgotten nodes.
+    /// Whether the local copy of a log ends before `seq`. This is false for excluded and forgotten nodes.
     pub(crate) fn lacks(&self, node: NodeId, seq: u64) -> bool {
         let end = self.directory().seq(node);
         end < seq && !self.is_excluded(node) && !self.is_forgotten(node)
     }
 
-    /// Number of the last segment of this node's log.
+    /// The number of the last segment of this node's log.
     pub(crate) fn log_end(&self) -> u64 {
         self.directory().seq(self.me)
     }
@@ -70,7 +70,7 @@ impl DirectoryView {
         self.replica().is_too_long(node)
     }
 
-    /// Log segments after the positions in `journaled`, up to about `len_max` bytes.
+    /// Reads the segments after the positions in `journaled`, up to about `len_max` bytes.
     pub(crate) fn segments_beyond(
         &self,
         journaled: &BTreeMap<NodeId, u64>,
@@ -109,7 +109,7 @@ impl DirectoryView {
         beyond
     }
 
-    /// Sizes of the state, segments and bytes of the logs.
+    /// Returns the directory's statistics, the number of segments in all logs, and their size in bytes.
     pub(crate) fn sizes(&self) -> (attic_p2p::directory::Stats, u64, u64) {
         self.read(|directory, log| {
             (
@@ -121,7 +121,7 @@ impl DirectoryView {
     }
 }
 
-/// Log segments that are not journaled yet.
+/// Log segments that are not yet in the *journal*, the copy of the logs that keepers write to the bucket.
 pub(crate) struct NewSegments {
     pub(crate) segments: Vec<Vec<u8>>,
     /// The position of each log after these segments.

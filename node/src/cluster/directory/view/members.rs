@@ -1,4 +1,4 @@
-//! Present and former members, and what they say of themselves.
+//! Directory queries about current and former members, and about the status that each has announced.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
@@ -24,7 +24,7 @@ impl DirectoryView {
             .collect()
     }
 
-    /// Like `members`, with the jobs that seem killed: one whose clock is wrong needs its keys too.
+    /// Like `members`, but includes CI jobs that appear to have been killed. A job with a wrong clock still needs keys.
     pub(crate) fn key_recipients(&self) -> Vec<Certificate> {
         let directory = self.directory();
         directory
@@ -48,7 +48,7 @@ impl DirectoryView {
             .all(|member| member.node == self.me)
     }
 
-    /// Whether a member runs a version that reads neither notes nor tombstones.
+    /// Whether a member runs an older release that reads neither notes nor tombstones.
     pub(crate) fn has_older_member(&self) -> bool {
         let directory = self.directory();
         let mut members = directory.current_members().map(|member| member.node);
@@ -81,7 +81,7 @@ impl DirectoryView {
         self.directory().has_forked(node)
     }
 
-    /// Whether a node was a CI job whose log is dropped.
+    /// Whether a node was a CI job whose log has been dropped.
     pub(crate) fn is_forgotten(&self, node: NodeId) -> bool {
         self.directory().is_forgotten(node)
     }
@@ -96,12 +96,12 @@ impl DirectoryView {
         directory.is_revoked(node) || directory.has_forked(node)
     }
 
-    /// Whether a member's program has an ability.
+    /// Whether a member has announced that it supports a feature.
     pub(crate) fn has_ability(&self, node: NodeId, ability: Abilities) -> bool {
         self.directory().has_ability(node, ability)
     }
 
-    /// Which copies a member takes.
+    /// A member's `copies` setting, which says whose paths it stores copies of.
     pub(crate) fn copy_policy(&self, node: NodeId) -> CopyPolicy {
         let presence = self.directory().presence(node);
         presence.map(|presence| presence.policy).unwrap_or_default()

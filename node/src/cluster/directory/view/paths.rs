@@ -1,4 +1,6 @@
-//! The records of paths, and who holds them.
+//! Directory queries about path records, and about the *holders*: the members that have a path's NAR.
+//!
+//! A [`Dot`] identifies a record by its position in its author's log. A *version* is a path with one particular NAR.
 
 use attic_p2p::directory::{Involvement, Standing};
 use attic_p2p::ids::{CacheId, Dot, NodeId};
@@ -18,7 +20,7 @@ impl DirectoryView {
         logged(found).map(|(_, record)| record)
     }
 
-    /// Like `path`, for one build of it.
+    /// Like `path`, but for one particular version.
     pub(crate) fn build(
         &self,
         cache: CacheId,
@@ -29,7 +31,7 @@ impl DirectoryView {
         logged(found).map(|(_, record)| record)
     }
 
-    /// A record for each build of a path, beginning with the one on which the members settle.
+    /// One record for each version of a path, starting with the winning version that all members converge on.
     pub(crate) fn builds(&self, cache: CacheId, hash: &StorePathHash) -> Vec<PathRecord> {
         let Some(winner) = self.path(cache, hash) else {
             return Vec::new();
@@ -42,7 +44,7 @@ impl DirectoryView {
         std::iter::once(winner).chain(others).collect()
     }
 
-    /// A live record of a path, by a writer of the cache, whose signature is not checked.
+    /// A live record of a path by a writer of the cache. Its signature is not checked.
     pub(crate) fn unverified_path(
         &self,
         cache: CacheId,
@@ -58,7 +60,7 @@ impl DirectoryView {
         self.path_of(dot)
     }
 
-    /// A path of the cluster's cache with this NAR.
+    /// Looks up a path of the cache by its NAR hash.
     pub(crate) fn nar(&self, cache: CacheId, nar: &NarHash) -> Option<PathRecord> {
         let found = self.read(|directory, log| directory.nar(log, cache, nar));
         logged(found).map(|(_, record)| record)
@@ -77,15 +79,17 @@ impl DirectoryView {
         self.directory().dots(cache, *hash)
     }
 
-    /// The records that announce exactly this object for the path found by [`DirectoryView::nar`].
+    /// The records that announce exactly this object for the path found by [`DirectoryView::path_with_nar`].
     pub(crate) fn dots_of(&self, cache: CacheId, object: &Object) -> Vec<Dot> {
         let Some(path) = self.nar(cache, &object.nar) else {
             return Vec::new();
         };
         let mut dots = self.dots(cache, path.info.path.hash());
-        let has_it =
-            |path: PathRecord| (path.info.nar_hash, path.manifest) == (object.nar, object.manifest);
-        dots.retain(|dot| self.path_of(*dot).is_some_and(has_it));
+        dots.retain(|dot| {
+            self.path_of(*dot).is_some_and(|path| {
+                path.info.nar_hash == object.nar && path.manifest == object.manifest
+            })
+        });
         dots
     }
 
@@ -111,19 +115,19 @@ impl DirectoryView {
         self.directory().announced_at(self.me, cache, *hash)
     }
 
-    /// See [`Directory::standing`](attic_p2p::directory::Directory::standing). In doubt the path is unverified, and so stays.
+    /// Compares a stored path with the records and removals. An unreadable log yields `Unverified`, so the path stays.
     pub(crate) fn standing(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> Standing {
         let standing = self.read(|directory, log| directory.standing(log, key, nar, pushed_at));
         logged(standing.map(Some)).unwrap_or(Standing::Unverified)
     }
 
-    /// See [`Directory::pushers`](attic_p2p::directory::Directory::pushers).
+    /// The members that first pushed one version of a path.
     pub(crate) fn pushers(&self, key: PathKey, nar: &NarHash) -> Pushers {
         let pushers = self.read(|directory, log| directory.pushers(log, key, nar));
         logged(pushers.map(Some)).unwrap_or_default()
     }
 
-    /// See [`Directory::involvement`](attic_p2p::directory::Directory::involvement).
+    /// What a member had to do with pushing a path, and the latest time at which it may have pushed it.
     pub(crate) fn involvement(
         &self,
         key: PathKey,
@@ -132,13 +136,13 @@ impl DirectoryView {
         self.read(|directory, log| directory.involvement(log, key, member))
     }
 
-    /// See [`Directory::last_push`](attic_p2p::directory::Directory::last_push).
+    /// The time of the latest push among a path's records, including removed ones.
     pub(crate) fn last_push(&self, cache: CacheId, hash: &StorePathHash) -> UnixTime {
         let last = self.read(|directory, log| directory.last_push(log, cache, *hash));
         logged(last.map(Some)).unwrap_or(UnixTime(0))
     }
 
-    /// See [`Directory::push_time`](attic_p2p::directory::Directory::push_time).
+    /// The timestamp for a push made at `now`. It is later than every known removal of the path.
     pub(crate) fn push_time(
         &self,
         cache: CacheId,
@@ -148,7 +152,7 @@ impl DirectoryView {
         self.directory().push_time(cache, *hash, now)
     }
 
-    /// See [`Directory::accepts_answer`](attic_p2p::directory::Directory::accepts_answer).
+    /// Whether a record from a peer's reply may be served before the directory has it.
     pub(crate) fn accepts_answer(&self, record: &PathRecord) -> bool {
         self.directory().accepts_answer(record)
     }
@@ -160,12 +164,13 @@ impl DirectoryView {
         holders
     }
 
-    /// Looks at every path that a cache has.
     pub(crate) fn each_path(&self, cache: CacheId, mut look: impl FnMut(&PathRecord)) {
         let records = self
             .hashes(cache)
             .filter_map(|hash| self.path(cache, &hash));
-        records.for_each(|record| look(&record));
+        for record in records {
+            look(&record);
+        }
     }
 
     /// Scans the paths of a cache, paged to keep the directory lock short.
@@ -174,7 +179,7 @@ impl DirectoryView {
         std::iter::successors(page(None), move |before| page(Some(*before.last()?))).flatten()
     }
 
-    /// A full scan.
+    /// Counts the paths of a cache by scanning all of them.
     pub(crate) fn count_paths(&self, cache: CacheId) -> u64 {
         self.hashes(cache).count() as u64
     }

@@ -1,4 +1,5 @@
-//! The tombstones, uses and pins of paths.
+//! Directory queries about the lifetime of paths: their pins, their last use, and the *tombstones* that record their
+//! removal.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +14,12 @@ use crate::cluster::directory::view::{DirectoryView, PathKey, logged};
 use crate::sys::log::chain;
 
 impl DirectoryView {
-    /// Why a path is not in a cache any more; `None` if it is, or never was.
+    /// Why a path was removed from a cache, or `None` if it is still there or never was.
     pub(crate) fn removal_reason(&self, cache: CacheId, hash: &StorePathHash) -> Option<DelReason> {
         self.directory().removal_reason(cache, *hash)
     }
 
-    /// See [`Directory::missing_tombstone`](attic_p2p::directory::Directory::missing_tombstone).
+    /// The tombstone to write for a path that an older release has removed without leaving one.
     pub(crate) fn missing_tombstone(
         &self,
         cache: CacheId,
@@ -27,7 +28,7 @@ impl DirectoryView {
         logged(self.read(|directory, log| directory.missing_tombstone(log, cache, *hash)))
     }
 
-    /// See [`Directory::to_remove`](attic_p2p::directory::Directory::to_remove).
+    /// The records that a removal at `now` must name, and the timestamp for its tombstone.
     pub(crate) fn to_remove(
         &self,
         key: PathKey,
@@ -36,7 +37,7 @@ impl DirectoryView {
         self.read(|directory, log| directory.to_remove(log, key, now))
     }
 
-    /// Renewals of a path that outlived their originals; see [`Directory::stale_renewals`](attic_p2p::directory::Directory::stale_renewals).
+    /// A path's live records that only repeat a removed push, or are under quarantine.
     pub(crate) fn stale_renewals(&self, cache: CacheId, hash: &StorePathHash) -> Vec<StaleRenewal> {
         let found = self.read(|directory, log| directory.stale_renewals(log, cache, *hash));
         found.unwrap_or_else(|error| {
@@ -45,7 +46,7 @@ impl DirectoryView {
         })
     }
 
-    /// See [`Directory::retain_unreferenced`](attic_p2p::directory::Directory::retain_unreferenced).
+    /// Drops from `paths` those that are referenced by an announced path outside `ignored`.
     pub(crate) fn retain_unreferenced(
         &self,
         cache: CacheId,
@@ -68,7 +69,9 @@ impl DirectoryView {
                 return Ok(());
             };
             after = Some(last.hash);
-            page.into_iter().for_each(&mut look);
+            for path_use in page {
+                look(path_use);
+            }
         }
     }
 
@@ -101,5 +104,5 @@ impl DirectoryView {
     }
 }
 
-/// Paths read per acquisition of the directory lock.
+/// The number of paths that are read each time the directory is locked.
 const USES_PAGE: usize = 256;

@@ -1,4 +1,4 @@
-//! The rights of members and tokens.
+//! Directory queries about access rights: which member may read, write or sign for a cache, and who revoked a token.
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::certificate::Certificate;
@@ -14,7 +14,7 @@ impl DirectoryView {
         self.may(node, cache, Scopes::may_know)
     }
 
-    /// Like `may_read` for each node, under one lock.
+    /// Keeps only the nodes that may read the cache. It locks the directory once for all of them.
     pub(crate) fn retain_readers(&self, nodes: &mut Vec<NodeId>, cache: CacheId) {
         let directory = self.directory();
         let config = directory.cache(cache);
@@ -24,7 +24,6 @@ impl DirectoryView {
         });
     }
 
-    /// How many members may read a cache of the cluster.
     pub(crate) fn readers(&self, cache: CacheId) -> u64 {
         let may_read = |member: &&Certificate| self.may_read(member.node, cache);
         self.members().iter().filter(may_read).count() as u64
@@ -70,7 +69,7 @@ impl DirectoryView {
         self.directory().is_keyless_in_logs(node)
     }
 
-    /// Whether a member has been given rights that it has not taken up yet.
+    /// Whether a member has been granted rights that its current certificate does not include yet.
     pub(crate) fn has_pending_rights(&self, node: NodeId) -> bool {
         let directory = self.directory();
         let Some(rights) = directory.rights(node) else {
@@ -86,11 +85,16 @@ impl DirectoryView {
         self.directory().token_revokers(mark.as_bytes())
     }
 
-    fn may(&self, node: NodeId, cache: CacheId, may: fn(&Scopes, &CacheName) -> bool) -> bool {
+    fn may(
+        &self,
+        node: NodeId,
+        cache: CacheId,
+        is_allowed: fn(&Scopes, &CacheName) -> bool,
+    ) -> bool {
         let directory = self.directory();
         let (Some(scopes), Some(config)) = (directory.scopes(node), directory.cache(cache)) else {
             return false;
         };
-        may(scopes, &config.genesis.name)
+        is_allowed(scopes, &config.genesis.name)
     }
 }

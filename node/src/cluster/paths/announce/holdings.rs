@@ -1,4 +1,5 @@
-//! Announces which NARs this node holds. That tells members where to download, and promises nothing.
+//! Announces which NARs this node stores. This tells members where they can download a NAR, but unlike a promise it
+//! does not oblige this node to keep it.
 
 use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError};
@@ -8,16 +9,16 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::local::rows::each_row;
 
 impl PathAnnouncer {
-    /// Announces to the cache's readers that this node holds a NAR.
+    /// Announces to the cache's readers that this node has a NAR.
     pub(crate) fn hold(&self, cache: &SharedCache, nar: &NarHash) {
         self.writer
             .append_for(cache, vec![Record::Hold(vec![NarTag::of(nar)])])
             .detach();
     }
 
-    /// Announces changes in the NARs that this node holds.
+    /// Compares the store with this node's earlier announcements, and announces the NARs that were added or lost.
     ///
-    /// **Errors**: store errors; earlier changes remain.
+    /// **Errors**: the store cannot be read. Records that were already appended remain.
     pub(crate) fn announce_holdings(&self) -> Result<(), StoreError> {
         let shared = self.local.caches.shared().into_iter();
         let (public, private): (Vec<_>, Vec<_>) = shared.partition(|cache| cache.settings.public);
@@ -38,13 +39,13 @@ impl PathAnnouncer {
         Ok(())
     }
 
-    /// The records that make the `announced` holdings, which ascend, match the NARs of `caches`.
+    /// The records that make the announced NARs match those in `caches`. `announced` must return a sorted list.
     fn corrections<'a>(
         &self,
         caches: impl IntoIterator<Item = &'a SharedCache>,
         announced: impl Fn() -> Vec<NarTag>,
     ) -> Result<Vec<Record>, StoreError> {
-        // Read before the scan, which may miss a NAR that arrives meanwhile.
+        // This is read before the scan, so that a NAR that arrives during the scan is not taken for lost.
         let mut gone = announced();
         let mut held = Vec::new();
         for cache in caches {
@@ -71,5 +72,5 @@ impl PathAnnouncer {
     }
 }
 
-/// NARs named in one record.
+/// The most NARs that one record names.
 const TAGS_MAX: usize = 512;

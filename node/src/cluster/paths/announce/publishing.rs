@@ -1,4 +1,4 @@
-//! Implements [`Announce`], by which a cache that takes a push asks the cluster and tells it of the path.
+//! Implements [`ClusterLink`], the trait through which a local cache queries the cluster and announces pushed paths.
 
 use std::io;
 
@@ -34,8 +34,10 @@ impl Announce for PathAnnouncer {
         if self.view.is_forgotten(self.view.me) {
             return Some(FORGOTTEN);
         }
-        let forked = self.view.has_forked(self.view.me).then_some(FORKED);
-        forked.or_else(|| self.members.own_revocation().map(|_| REVOKED))
+        if self.view.has_forked(self.view.me) {
+            return Some(FORKED);
+        }
+        self.members.own_revocation().map(|_| REVOKED)
     }
 
     fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool {
@@ -93,7 +95,7 @@ impl Announce for PathAnnouncer {
             return false;
         };
         let directory = self.view.directory();
-        // A job starts without waiting for its keys, so some may come before the others.
+        // A CI job starts without waiting for its keys, so it may have only some of them yet.
         let has_all_grants =
             directory.is_known_to_admin(self.view.me) && !directory.is_temporary(self.view.me);
         !has_all_grants && directory.may_cover_unopened(&certificate.scopes)

@@ -1,4 +1,6 @@
-//! Removes paths: from the cluster on request, and from this node once the cluster has lost them.
+//! Removes paths from the cluster when a user requests it, and deletes this node's copies of removed paths.
+//!
+//! A removal consists of a *tombstone*, which names the path and the time, and a `Del` of the path's records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,8 +22,8 @@ use crate::local::removals::{QuarantinedBuilds, Quarantines};
 type Builds = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
 
 impl PathAnnouncer {
-    /// Removes paths from the cluster, and returns when the log has the removal. `rows` are those that
-    /// this node has stored of them.
+    /// Removes paths from the cluster, and returns once the log has the removal. `rows` are this node's stored entries
+    /// for those paths.
     pub(crate) fn remove(
         &self,
         cache: &SharedCache,
@@ -35,7 +37,7 @@ impl PathAnnouncer {
         if self.writer.is_stuck() {
             return Err(Unlogged::NotYet.into());
         }
-        // Announcements that are still pending must not be sent later, and those under way would
+        // Pending announcements must not be sent later. Those in flight must reach the log first, because they would
         // survive a removal that does not name them.
         self.clear(cache.id, hashes);
         self.writer.barrier().wait()?;
@@ -66,8 +68,8 @@ impl PathAnnouncer {
         Ok(commit.wait()?)
     }
 
-    /// Tells the cluster of the quarantines from before a cache was shared. Leaves out the paths that
-    /// were pushed again since, which a tombstone would end.
+    /// Announces the quarantines that were set before a cache was shared. It skips paths that were pushed again since,
+    /// because a tombstone would remove them.
     pub(crate) fn announce_quarantines(&self, cache: &SharedCache) -> Result<Commit, ShareError> {
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
         let quarantines = self.local.removals.quarantines(&cache.name);
@@ -84,7 +86,7 @@ impl PathAnnouncer {
         Ok(self.write_tombstones(cache, DelReason::Quarantine, by_time, &builds))
     }
 
-    /// Saves the cluster's quarantines on this node, which is about to leave it.
+    /// Saves the cluster's quarantines locally, so that they still apply after this node has left the cluster.
     pub(crate) fn save_quarantines(&self) -> io::Result<()> {
         for cache in self.local.caches.shared() {
             let directory = self.view.directory();
@@ -147,7 +149,7 @@ impl PathAnnouncer {
         commit
     }
 
-    /// Completes all removals that the directory knows of.
+    /// Runs [`Self::complete_legacy_removal`] for every removal that the directory lists for review.
     pub(crate) fn review_removals(&self) {
         for cache in self.local.caches.shared() {
             let paths = self.view.directory().removals_to_review(cache.id);
@@ -157,8 +159,8 @@ impl PathAnnouncer {
         }
     }
 
-    /// Completes a removal for older versions: removes the records that they have brought back or
-    /// would serve, and leaves the tombstone that they do not write.
+    /// Completes a removal in a cluster with older releases. It deletes the records that those have brought back or
+    /// would still serve, and writes the tombstone that they omit.
     pub(crate) fn follow_removal(&self, id: CacheId, hash: &StorePathHash) {
         let stale = self.view.stale_renewals(id, hash);
         let tombstones = self.view.missing_tombstone(id, hash);
@@ -181,8 +183,7 @@ impl PathAnnouncer {
         }
     }
 
-    /// Deletes a stored path if it still has this `standing`, and no push of it is under way. Returns
-    /// whether it is gone.
+    /// Deletes a stored path, unless its `status` has changed or it is being pushed. Returns whether the path is gone.
     pub(crate) fn delete_row(
         &self,
         cache: &SharedCache,
@@ -190,12 +191,12 @@ impl PathAnnouncer {
         standing: &Standing,
     ) -> Result<bool, StoreError> {
         let hash = row.info.path.hash();
-        // Signing again reads the row and writes it back under this lock.
+        // Re-signing reads the row and writes it back under this lock, so it cannot restore the deleted row.
         let locks = cache.lifecycle.paths.lock(&[*hash]);
         let Some(stored) = self.local.store.listed_path(&cache.name, hash)? else {
             return Ok(true);
         };
-        // Held until the row is deleted: a push writes the outbox first and then looks up the row.
+        // The outbox stays locked until the row is deleted, because a push writes the outbox and then looks up the row.
         let outbox = self.outbox.lock();
         if outbox.read().contains(cache.id, hash)
             || stored.info.nar_hash != row.info.nar_hash
@@ -218,6 +219,6 @@ impl PathAnnouncer {
 }
 
 const DOTS_MAX: usize = 64;
-/// So many paths with so many builds each fit a record.
+/// This many paths, with `VERSIONS_MAX` versions each, still fit into one record.
 const TOMBSTONES_MAX: usize = 128;
 const BUILDS_MAX: usize = 12;

@@ -1,6 +1,6 @@
 //! Announces all paths of a cache that is new to the cluster, a page at a time.
 //!
-//! The outbox holds the cursor, so a restart resumes the work. The caller announces the first page,
+//! The outbox stores the cursor, so a restart resumes the work. The caller announces the first page,
 //! and [`jobs::announce`](crate::jobs::member::announce) the rest.
 
 use attic_p2p::ids::CacheId;
@@ -11,10 +11,10 @@ use crate::caches::SharedCache;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::share_error::ShareError;
 
-/// Announces the pins of a cache, which go with its first page.
+/// A callback that announces the pins of a cache. It is called with the first page.
 pub(crate) type AnnouncePins<'a> = &'a dyn Fn(&SharedCache) -> Result<(), ShareError>;
 
-/// The right to announce pages and to reset cursors.
+/// A guard with exclusive access to the page cursors. `cluster/caches/configs/sharing.rs` announces pages through it.
 pub(crate) struct Pages<'a> {
     announcer: &'a PathAnnouncer,
     _paging: MutexGuard<'a, ()>,
@@ -28,8 +28,9 @@ impl Pages<'_> {
         Ok(())
     }
 
-    /// Announces a page of each cache whose earlier pages are in the log. Returns whether any are
-    /// left.
+    /// Announces the next page of each cache, unless a page's worth of its paths is still in the outbox. Returns
+    /// whether
+    /// any pages remain.
     pub(crate) fn announce_next(
         &self,
         announce_pins: AnnouncePins<'_>,
@@ -59,7 +60,7 @@ impl Pages<'_> {
         let announcer = self.announcer;
         let rows = announcer.local.store.paths(&cache.name, after, PAGE_LEN)?;
         let page: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
-        // An earlier version also noted all paths when a key ended, on members that only read too.
+        // An older release also marked all paths as pending when a key was retired, even on read-only members.
         if announcer.writer.is_accepted(cache.id) {
             announcer.repeat(cache, &page)?;
         }
@@ -83,12 +84,12 @@ impl PathAnnouncer {
         }
     }
 
-    /// Whether the pins of a cache are waiting to be announced. They go with the first page.
+    /// Whether the pins of a cache still have to be announced, which happens with the first page.
     pub(crate) fn are_pins_noted(&self, cache: CacheId) -> bool {
         self.pending.read().caches().get(&cache) == Some(&None)
     }
 
-    /// Estimates the paths that no page has reached yet. Hash parts are evenly distributed.
+    /// Estimates how many paths no page has reached yet, from the fact that hash parts are evenly distributed.
     pub(crate) fn paths_ahead_of_pages(&self) -> u64 {
         let caches = self.pending.read().caches().clone();
         caches
@@ -97,7 +98,6 @@ impl PathAnnouncer {
             .sum()
     }
 
-    /// The same for one cache.
     pub(crate) fn paths_ahead_of_pages_in(&self, id: CacheId) -> u64 {
         let after = self.pending.read().caches().get(&id).copied();
         let (Some(after), Some(cache)) = (after, self.local.caches.find_shared(&id)) else {
@@ -113,5 +113,5 @@ impl PathAnnouncer {
     }
 }
 
-/// Short in tests, so that they take several.
+/// Pages are short in tests, so that the tests need several.
 const PAGE_LEN: usize = if cfg!(test) { 16 } else { 1024 };

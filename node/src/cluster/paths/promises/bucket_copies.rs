@@ -1,8 +1,8 @@
-//! Finds out whether the bucket still has durable paths, before this node gives up its copies.
+//! Checks that the S3 bucket really still has paths, before this node gives up its own copies of them.
 //!
-//! A node with a bucket looks there itself, when the store is about to evict the paths. One without
-//! asks a keeper during a handover. It counts on no keeper being there later, so until then it
-//! keeps a durable path like any other.
+//! A node with access to the bucket checks it directly when the store is about to evict the paths. Any other node
+//! queries a *keeper* (a member that writes the bucket) during a handover. It cannot rely on a keeper being online
+//! later, so until then it keeps a path that is in the bucket like any other path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
@@ -23,12 +23,14 @@ use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::FindInBucket;
 use crate::sys::task::blocking;
 
+/// Runs these checks for eviction, handover and leaving, and caches the results. Only a recent result can clear a path
+/// for eviction. A record that calls the path durable is never enough.
 pub(crate) struct BucketCopies {
     context: ClusterContext,
     runtime: Handle,
-    /// Whether each path was found, and when. Entries count for [`VALID_FOR`].
+    /// Whether each path was found, and when. An entry is valid for [`RESULT_TTL`].
     outcomes: Mutex<BTreeMap<PathKey, (bool, Instant)>>,
-    /// When this node's bucket has last failed to answer.
+    /// The last time that a request to this node's bucket failed or timed out.
     failed_at: Mutex<Option<Instant>>,
 }
 
@@ -42,7 +44,7 @@ impl BucketCopies {
         }
     }
 
-    /// Whether the bucket's copy lets this node evict a path. `Unconfirmed` calls for `confirm`. Blocks on the disk.
+    /// Whether the bucket's copy lets this node evict a path. After `Unconfirmed`, call `confirm`. This call blocks.
     pub(crate) fn clearance(&self, path: PathKey) -> Clearance {
         let clearance = match self.outcome(&path) {
             Some(true) => Clearance::Granted,
@@ -56,13 +58,13 @@ impl BucketCopies {
         }
     }
 
-    /// Whether this node has a bucket that does not answer.
+    /// Whether this node has a bucket, but cannot reach it.
     pub(crate) fn is_bucket_away(&self) -> bool {
         self.context.view.bucket.get().is_some() && !self.reaches_bucket()
     }
 
-    /// The paths among `hashes` that the bucket has, as this node or a keeper has just seen. It asks for no
-    /// more after [`CONFIRM_FOR`].
+    /// Returns the paths among `hashes` that this node or a keeper has just found in the bucket. It starts no further
+    /// request after [`CONFIRM_TIME_MAX`], so the result may be incomplete.
     pub(crate) async fn confirm(
         &self,
         cache: CacheId,
@@ -101,17 +103,17 @@ impl BucketCopies {
         paths.into_iter().map(|(_, hash)| hash).collect()
     }
 
-    /// Like `confirm`, on a thread of the store.
+    /// Like `confirm`, but blocks. The store calls this from one of its own threads.
     pub(crate) fn confirm_blocking(self: &Arc<Self>, cache: CacheId, hashes: Vec<StorePathHash>) {
         let (done, is_done) = mpsc::channel();
         let copies = Arc::clone(self);
         self.runtime
             .spawn(async move { done.send(copies.confirm(cache, hashes).await) });
-        // Without an answer the paths stay unconfirmed.
+        // If the task ends without a result, the paths stay unconfirmed.
         let _ = is_done.recv();
     }
 
-    /// Answers a member with the paths whose build the bucket has. `None` if this node cannot tell.
+    /// Tells a member which of these versions the bucket has. Returns `None` if this node cannot or may not tell.
     pub(crate) async fn answer(
         &self,
         from: NodeId,
@@ -124,13 +126,16 @@ impl BucketCopies {
             if !context.am_keeper() || !view.may_read(from, cache) {
                 return None;
             }
-            let is_durable = |build: &Build| {
+            let mut durable = Vec::new();
+            for build in builds {
                 let served = view.path(cache, &build.hash);
-                served.is_some_and(|record| Build::of(&record.info) == *build)
+                if served.is_some_and(|record| Build::of(&record.info) == build)
                     && view.may_be_durable(cache, build.hash)
-            };
-            let durable = builds.into_iter().filter(is_durable);
-            Some(durable.map(|build| (cache, build.hash)).collect::<Vec<_>>())
+                {
+                    durable.push((cache, build.hash));
+                }
+            }
+            Some(durable)
         });
         let found = self
             .look_here(&durable.await?, &mut BTreeSet::new())
@@ -187,8 +192,8 @@ impl BucketCopies {
     }
 }
 
-/// The paths whose served build is whole in this node's bucket. `seen` collects the packs that were found there, so
-/// that no pack is asked for twice.
+/// Returns the paths whose served version is complete in this node's bucket. `found_packs` collects the packs that
+/// were found, so that no pack is requested twice.
 pub(crate) async fn find_in_bucket(
     context: &ClusterContext,
     paths: Vec<PathKey>,
@@ -226,9 +231,9 @@ fn wanted_nars(
     (ids, nars)
 }
 
-/// Long enough to plan the eviction again.
+/// This is long enough for the store to plan the eviction again.
 const VALID_FOR: Duration = Duration::from_secs(30);
-/// A push may be waiting for the room.
+/// This is short, because a push may be waiting for the space.
 const CONFIRM_FOR: Duration = Duration::from_secs(5);
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 const FAILED_PAUSE: Duration = Duration::from_secs(10);

@@ -1,7 +1,7 @@
-//! The copies on members whose version writes no promises into its log.
+//! Remembers which paths *legacy* members keep. Such a member runs an older release that does not record in its log
+//! which paths it promises to keep.
 //!
-//! Such a member is asked instead, and its answer counts for a while. After a restart it is asked
-//! again.
+//! This node queries it instead, and trusts the reply for a while. Replies are not persisted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,18 +13,19 @@ use parking_lot::Mutex;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::clock::unix_now;
 
+/// The last reply of each legacy member, by path. `jobs/copies/requester.rs` fills it, and `CopyCounter` reads it.
 #[derive(Default)]
 pub(crate) struct OlderCopies(Mutex<BTreeMap<PathKey, Vec<OlderCopy>>>);
 
 struct OlderCopy {
     node: NodeId,
     is_confirmed: bool,
-    /// When it was confirmed, or asked for.
+    /// The Unix time at which the copy was confirmed or requested.
     at: u64,
 }
 
 impl OlderCopies {
-    /// The members that have confirmed a copy. The answer of a connected one counts only for
+    /// The members that have confirmed a copy. The reply of a connected member counts only for
     /// `age_max`, since it may hand the path over without telling this node.
     pub(super) fn confirmed(
         &self,
@@ -37,25 +38,28 @@ impl OlderCopies {
             return Vec::new();
         };
         let now = unix_now();
-        let counts = |copy: &&OlderCopy| {
-            let lasts = if connected.contains(&copy.node) {
+        let mut nodes = Vec::new();
+        for copy in copies {
+            let ttl = if connected.contains(&copy.node) {
                 age_max
             } else {
                 LAPSE_AFTER
             };
-            copy.is_confirmed && now.abs_diff(copy.at) < lasts.as_secs()
-        };
-        copies.iter().filter(counts).map(|copy| copy.node).collect()
+            if copy.is_confirmed && now.abs_diff(copy.at) < ttl.as_secs() {
+                nodes.push(copy.node);
+            }
+        }
+        nodes
     }
 
     pub(crate) fn confirm(&self, key: PathKey, node: NodeId) {
         self.set(key, node, true);
     }
 
-    /// Notes that a member does not keep a path. Returns how long ago it was asked to fetch it.
+    /// Records that a member does not keep a path. Returns how long ago it was told to fetch it, if within a day.
     ///
-    /// A full member fetches all that it is asked for, and evicts it again. So it is asked for each
-    /// path only once a day.
+    /// A full member fetches every path that is requested, and then evicts it again. So each path is requested from it
+    /// only once a day.
     pub(crate) fn deny(&self, key: PathKey, node: NodeId) -> Option<Duration> {
         let mut all = self.0.lock();
         let copies = all.get_mut(&key)?;
@@ -65,7 +69,7 @@ impl OlderCopies {
         (ago < ASK_AGAIN_AFTER).then_some(ago)
     }
 
-    /// Notes that a member has begun to fetch a path.
+    /// Records that a member has started to fetch a path.
     pub(crate) fn asked(&self, key: PathKey, node: NodeId) {
         self.set(key, node, false);
     }
@@ -81,14 +85,14 @@ impl OlderCopies {
         });
     }
 
-    /// Drops all answers for a path. A removal ends a member's promise, even if the path comes back later.
+    /// Drops all replies for a path. A removal ends a member's promise, even if the path comes back later.
     pub(crate) fn forget(&self, key: PathKey) {
         self.0.lock().remove(&key);
     }
 }
 
-/// A repair asks again before the answer ends. Otherwise fetched copies would look like last
-/// ones for a moment, and a full node would hand other paths over each time.
+/// A repair queries the member again before its reply expires. Otherwise this node's fetched copies would briefly look
+/// like last copies, and a full node would hand other paths over each time.
 pub(super) const RECONFIRM_AFTER: Duration = Duration::from_secs(5 * 60);
 pub(super) const CONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(24 * 60 * 60);

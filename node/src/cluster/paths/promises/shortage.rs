@@ -1,4 +1,4 @@
-//! How many paths lack their copies, and why, for `status`.
+//! Stores the latest counts of paths that have too few copies, and the reasons, so that `status` need not scan.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +10,7 @@ use crate::api::cluster::CopiesLack;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::clock::unix_now;
 
+/// The results of the last scans in `jobs/copies`. They are only reported, and never decide a copy or a deletion.
 #[derive(Default)]
 pub(crate) struct Shortage {
     lacking: Mutex<Lacking>,
@@ -17,16 +18,16 @@ pub(crate) struct Shortage {
     sole: Mutex<BTreeMap<CacheId, SolePushes>>,
 }
 
-/// The paths pushed to this node that were not with the team at the last count. `status` has to look
-/// only at these and at later ones.
+/// The paths pushed to this node that were not safe without it at the last count. `status` has to check only these
+/// and later pushes. A *server* is a member that keeps every path.
 #[derive(Clone, Default)]
 pub(crate) struct SolePushes {
     pub(crate) named: Vec<StorePathHash>,
-    /// About how many others were only here.
+    /// An estimate of how many further paths were only on this node.
     pub(crate) unnamed: u64,
-    /// About how many others were on other members, but on no server.
+    /// An estimate of how many further paths were on other members, but on no server.
     pub(crate) unnamed_not_on_server: u64,
-    /// The servers that the count has gone by.
+    /// The servers at the time of the count.
     pub(crate) servers: Vec<NodeId>,
     /// The end of this node's log before the count.
     pub(crate) log_end: u64,
@@ -36,7 +37,7 @@ pub(crate) struct SolePushes {
 #[derive(Clone, Default)]
 pub(crate) struct Lost {
     pub(crate) named: Vec<PathKey>,
-    /// The number of the others.
+    /// The number of further lost paths.
     pub(crate) unnamed: u64,
 }
 
@@ -44,23 +45,23 @@ pub(crate) struct Lost {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Lacking {
     pub(crate) paths: u64,
-    /// When their number last fell, or left zero.
+    /// The Unix time at which their number last fell, or rose from zero.
     pub(crate) since: u64,
     /// The paths that this node has not promised although it has `copies = "all"`.
     pub(crate) missed: u64,
     pub(crate) stuck: Stuck,
 }
 
-/// The shortages that the last repair could not mend.
+/// The paths for which the last repair could not get enough copies.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Stuck {
     /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
     pub(crate) single: u64,
-    /// Whether there are such paths, and a member with `copies = "all"` keeps each.
+    /// Whether there are such paths, and all of them are on a member with `copies = "all"`.
     pub(crate) is_single_on_server: bool,
     /// Why paths are left without their copies.
     pub(crate) because: Option<CopiesLack>,
-    /// The missed paths that this node has no room for, and that no upstream has.
+    /// The paths that this node should keep but has no capacity for, and that no upstream has.
     pub(crate) without_room: u64,
 }
 
@@ -91,7 +92,7 @@ impl Shortage {
         *self.lost.lock() = lost;
     }
 
-    /// Before the first count with these servers `log_end` is 0, so `status` looks at every push in the log.
+    /// If no count has used these servers yet, `log_end` is 0, so that `status` checks every push in the log.
     pub(crate) fn sole(&self, cache: CacheId, servers: &[NodeId]) -> SolePushes {
         match self.sole.lock().get(&cache) {
             Some(sole) if sole.servers == servers => sole.clone(),

@@ -1,4 +1,6 @@
-//! Measures the room for promises, and makes room for pushes. *Protected* bytes may not be evicted.
+//! Tracks how much of the size cap is free for promises to keep paths, and frees space for incoming pushes.
+//!
+//! *Protected* bytes may not be evicted. The handover job frees them in *rounds*, by moving promises to other members.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +11,12 @@ use tokio::sync::Notify;
 
 use crate::sys::worker::CpuShare;
 
-/// Its methods block, unless async.
+/// Accounts for this node's storage. The promise responder reserves space here, pushes wait here for space, and the
+/// handover job reports its rounds. Each successful `reserve` needs one `end_reservation`. Non-async methods block.
 pub(crate) struct Space {
     store: Store,
     state: Mutex<SpaceState>,
-    /// Wakes the job that hands paths over.
+    /// This wakes the job that hands paths over.
     needed: Notify,
     round_ended: Condvar,
 }
@@ -21,11 +24,11 @@ pub(crate) struct Space {
 #[derive(Default)]
 struct SpaceState {
     protected: Option<Protected>,
-    /// Bytes of the copies that are being fetched.
+    /// The size of the copies that are being fetched.
     reserved: u64,
-    /// Bytes of a push that is about to arrive, and until when they are kept free.
+    /// The size of a push that is about to arrive, and until when that space is kept free.
     incoming: Option<(u64, Instant)>,
-    /// Rounds of handing over that have ended.
+    /// The number of handover rounds that have ended.
     rounds: u64,
     last_round: Round,
 }
@@ -34,9 +37,9 @@ struct SpaceState {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Round {
     pub(crate) freed_bytes: u64,
-    /// Bytes that other members are still fetching.
+    /// The size of the paths that other members are still fetching.
     pub(crate) moving_bytes: u64,
-    /// Whether it has fallen short because the members with room only read.
+    /// Whether the round freed too little because only read-only members have capacity.
     pub(crate) lacks_writer: bool,
 }
 
@@ -50,7 +53,7 @@ impl Space {
         }
     }
 
-    /// Takes room for a promise of `len` bytes. Returns false if there is none.
+    /// Reserves `len` bytes for a promise. Returns false if they do not fit.
     pub(crate) fn reserve(&self, len: u64, need: Need) -> Result<bool, StoreError> {
         let mut room = self.room(len)?;
         let mut state = self.state.lock();
@@ -83,23 +86,22 @@ impl Space {
         Ok(self.room(incoming)?.excess(incoming))
     }
 
-    /// Whether a push has lately asked for room.
+    /// Whether a push has recently requested space.
     pub(crate) fn is_push_waiting(&self) -> bool {
         self.state.lock().incoming() > 0
     }
 
-    /// Has promises handed over if a push of `len` bytes may not fit beside them, and waits a few
-    /// seconds for that.
+    /// Triggers handovers if a push of `len` bytes may not fit beside the protected bytes, and waits a few seconds.
     pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
         let Some(cap) = self.store.usage().size_cap else {
             return Ok(());
         };
-        // Not even compression makes such a push fit.
+        // Such a push would not fit even after compression.
         if len / 4 > cap {
             return Ok(());
         }
         let deadline = Instant::now() + WAIT_MAX;
-        // The protected bytes before a round that left no copy moving. If they stay the same, waiting is useless.
+        // If a round leaves no copy in transfer and the protected bytes are unchanged, further waiting is useless.
         let mut stalled_at = None;
         loop {
             let protected = self.room(len)?.protected;
@@ -138,17 +140,17 @@ impl Space {
         self.round_ended.notify_all();
     }
 
-    /// Whether paths cannot be handed over because the members with room only read.
+    /// Whether paths cannot be handed over because only read-only members have capacity.
     pub(crate) fn lacks_writer(&self) -> bool {
         self.state.lock().last_round.lacks_writer
     }
 
-    /// Has the protected bytes counted again.
+    /// Discards the cached count of protected bytes, so that the next measurement scans the store.
     pub(crate) fn forget_protected(&self) {
         self.state.lock().protected = None;
     }
 
-    /// Measures the room. All used bytes count as protected if `len` more fit even then, which saves the scan.
+    /// Measures the capacity. If `len` more bytes fit even when all used bytes count as protected, it skips the scan.
     fn room(&self, len: u64) -> Result<Room, StoreError> {
         let usage = self.store.usage();
         let used = usage.pack_bytes + usage.derived_bytes;
@@ -185,11 +187,11 @@ impl Space {
     }
 }
 
-/// The bytes that may not be evicted. Counting them takes a scan.
+/// A cached count of the bytes that may not be evicted. Counting them requires a scan of the store.
 #[derive(Clone, Copy)]
 struct Protected {
     bytes: u64,
-    /// The size of the packs at the time.
+    /// The size of the pack files at the time of the count.
     pack_bytes: u64,
     counted_at: Instant,
     took: Duration,
@@ -212,10 +214,10 @@ impl SpaceState {
     }
 }
 
-/// The kind of room that a promise needs.
+/// What a promise needs space for, which decides the limits that apply.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// The path is here, and can no longer be evicted.
+    /// The path is already stored, but the promise will prevent its eviction.
     Stored,
     /// The path has to be fetched too.
     Fetched,

@@ -1,4 +1,4 @@
-//! Pins of the cluster's caches.
+//! Sets and withdraws the pins of the cluster's caches. A *pin* names a path and protects its closure from deletion.
 //!
 //! The logs are authoritative. Each node copies a cache's pins into its store, which honours them
 //! during eviction and removal even while the cluster is down. A pin is set once it is on disk in this
@@ -6,7 +6,7 @@
 //!
 //! Another node may expire a pinned path before it receives the pin. A node with both the pin and
 //! the path then announces the path again ([`retention`](crate::jobs::gc::retention)). So for a path that is
-//! not local, the pin must reach its connected holders, or the keepers if only the bucket has it.
+//! not local, the pin must reach the connected members that have it or, if only the bucket does, the bucket's keepers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,8 +25,8 @@ use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Commit;
 
 impl Retention {
-    /// Sets a pin cluster-wide and withdraws its surplus generations and that of the path `dropped`.
-    /// After an error of the store the pin is still set.
+    /// Sets a pin cluster-wide. It withdraws the generations beyond `pin.keep`, and the one for the path `dropped`.
+    /// If the store then fails, the pin is still set.
     pub(crate) fn pin(
         &self,
         cache: &SharedCache,
@@ -54,11 +54,11 @@ impl Retention {
     }
 
     /// Withdraws all generations of a pin cluster-wide and returns their number.
-    /// After an error of the store the pin is still withdrawn.
+    /// If the store then fails, the pin is still withdrawn.
     pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<usize, ShareError> {
         let _alone = self.lifetimes.lock();
         let mut pins = self.view.pins_named(id, name);
-        // The newest goes last, so that no member takes an older one for the release meanwhile.
+        // The newest generation goes last, so that no member briefly takes an older one for the current release.
         pins.sort_by_key(|(_, pin)| pin.created_at);
         let dots: Vec<Dot> = pins.iter().map(|(dot, _)| *dot).collect();
         self.withdraw(&dots).wait()?;
@@ -89,7 +89,7 @@ impl Retention {
         Ok(())
     }
 
-    /// A cache's pins, or those of one name, according to the logs. `None` while the logs may lack its local pins.
+    /// A cache's pins in the logs, optionally only those with `name`. `None` while local pins may be missing there.
     pub(crate) fn logged_pins(
         &self,
         local: &Cache,
@@ -126,8 +126,10 @@ impl Retention {
         let known = self.view.pins(cache.id);
         let mut unannounced = self.local.store.pins(&cache.name)?;
         unannounced.retain(|pin| {
-            let is_same = |other: &Pin| (&other.name, &other.path) == (&pin.name, &pin.path);
-            !known.iter().any(|(_, other)| is_same(other))
+            let is_known = known
+                .iter()
+                .any(|(_, other)| other.name == pin.name && other.path == pin.path);
+            !is_known
                 && !self
                     .view
                     .directory()
@@ -148,7 +150,7 @@ impl Retention {
 }
 
 /// The peers that must receive a pin of `root` before it is effective: holders of the closure's
-/// non-local paths, and keepers for paths that only the bucket has. Blocks, also for dials.
+/// non-local paths, and keepers for paths that only the bucket has. This call blocks, also while it dials them.
 pub(crate) fn members_needing_pin(
     context: &ClusterContext,
     cache: &SharedCache,
@@ -166,7 +168,7 @@ pub(crate) fn members_needing_pin(
         let info = match context.local.store.path(&cache.name, &hash)? {
             Some(row) => row.info,
             None => {
-                // A cache need not have all that its paths refer to.
+                // A cache need not contain every path that its paths refer to.
                 let Some(record) = context.view.path(cache.id, &hash) else {
                     continue;
                 };
@@ -226,5 +228,4 @@ fn to_store(cache: &CacheName, pin: Pin) -> record::Pin {
     }
 }
 
-/// Pins named in one record.
 const PINS_AT_ONCE: usize = 64;

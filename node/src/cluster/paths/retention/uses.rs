@@ -1,4 +1,5 @@
-//! Announces reads of paths as *touches*, and expires the paths that nobody has used for their period.
+//! Announces reads of paths in `Touch` records, and expires the paths that no member has used within the cache's
+//! retention period.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
@@ -26,7 +27,7 @@ impl Retention {
         before: u64,
         dry_run: bool,
     ) -> Result<Unused, ExpireError> {
-        // Blocks local pinning. A node that pins concurrently re-announces the removed paths.
+        // The lock blocks local pinning. Another node that pins concurrently re-announces the removed paths.
         let _alone = self.lifetimes.lock();
         let mut uses = Uses::default();
         self.view.each_use(cache.id, |path| {
@@ -72,7 +73,7 @@ impl Retention {
 
     /// For shared caches that are due, publishes local reads that extend a path's known lifetime.
     ///
-    /// **Errors**: store or log errors; earlier records stay published.
+    /// **Errors**: the store or a log fails. Records that were already appended stay published.
     pub(crate) fn announce_touches(
         &self,
         is_due: impl Fn(&Cache, Duration) -> bool,
@@ -96,8 +97,8 @@ impl Retention {
         self.announce_unstored_uses()
     }
 
-    /// Announces the uses of paths that are not stored, and waits for the log: an expiry on this node
-    /// knows of them from nowhere else.
+    /// Announces the uses of paths that are not stored. It waits for the log, because the log is the only source from
+    /// which an expiry on this node learns of them.
     pub(crate) fn announce_unstored_uses(&self) -> Result<(), ExpireError> {
         let noted = self.unstored.lock().clone();
         let mut commit = Commit::default();
@@ -108,7 +109,7 @@ impl Retention {
                 commit.add(self.announce_uses(&cache, period, uses)?);
             }
         }
-        // A full log takes no reads, and needs the expiry that follows.
+        // This only warns: a full log accepts no `Touch` records, and needs the expiry that follows to shrink.
         if let Err(error) = commit.wait() {
             tracing::warn!(%error, "reads cannot be announced");
         }
@@ -153,7 +154,7 @@ impl Retention {
         Ok(commit)
     }
 
-    /// Records that a client has read a path that is not stored. Never blocks.
+    /// Records that a client has read a path that is not stored. This never blocks.
     pub(crate) fn note_read(&self, cache: &Cache, hash: StorePathHash) {
         if let Some(id) = cache.settings.shared_as
             && period(&self.local, cache).is_some()
@@ -207,7 +208,7 @@ impl Retention {
         if needed == Needed::ByPins && self.local.store.pins(&cache.name)?.is_empty() {
             return Ok(false);
         }
-        // A path newer than the snapshot counts as used but not pinned.
+        // A path that is newer than the cached set counts as used, but not as pinned.
         let is_needed = |paths: &HashSet<_>| paths.contains(hash) == (needed == Needed::ByPins);
         let mut snapshots = self.unused.lock();
         snapshots.retain(|_, (at, _)| at.elapsed() < UNUSED_FRESH);
@@ -215,7 +216,7 @@ impl Retention {
             return Ok(is_needed(paths));
         }
         let before = match (needed, period(&self.local, cache)) {
-            // No margin for unpublished uses: re-announcing publishes the use.
+            // Unpublished uses need no margin here, because re-announcing the path publishes its use.
             (Needed::ByUse, Some(period)) => unix_now().saturating_sub(period.as_secs()),
             (Needed::ByUse, None) => 0,
             (Needed::ByPins, _) => u64::MAX,
@@ -244,7 +245,7 @@ impl Retention {
     }
 }
 
-/// Minimum gap between published uses of a path: an hour to a day, to limit log growth, but at most
+/// The minimum gap between published uses of a path. It is between an hour and a day, to limit log growth, but at most
 /// half the period.
 pub(crate) fn announce_after(period: Duration) -> Duration {
     (period / 8).clamp(HOUR, 24 * HOUR).min(period / 2)
@@ -263,9 +264,7 @@ pub(crate) enum ExpireError {
 
 pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
 const UNUSED_FRESH: Duration = Duration::from_secs(5);
-/// Paths checked per published removal.
 const EXPIRED_AT_ONCE: usize = 64;
-/// Paths named in one record.
 const TOUCHED_AT_ONCE: usize = 512;
-/// Most unpublished uses held in memory, of paths that are not stored.
+/// At most this many unpublished uses of paths that are not stored are kept in memory.
 const UNSTORED_MAX: usize = 1 << 18;
