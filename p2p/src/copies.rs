@@ -1,19 +1,17 @@
-//! Decides who keeps a path, and who may let go of it. The node and the simulator both run this.
+//! Decides which members keep a path, and when one may drop its copy. The node and the simulator both run this code.
 //!
 //! Start with [`plan()`], which says what happens to a path.
 //!
-//! A copy counts only while a member promises it in its log. Announcements of held NARs are hints
-//! for downloads, and for whom to ask first.
+//! A copy counts only while a member *promises* it, by a record in its log. Announcements of stored NARs are only
+//! hints, which say where to download and which members to try first.
 //!
-//! - Every member that stores a path repairs its [`Shortfall`]: it asks the members in the order of
-//!   their rank until enough have promised ([`Search`]). All ask the same ones, so nothing is
-//!   copied twice.
-//! - A member promises only what it has checked and has [`Room`] for, and says so before bytes move
-//!   ([`Request::step`]).
-//! - It withdraws a promise only after another member has confirmed its own
-//!   ([`handover`](crate::handover)).
-//! - It deletes a promised path only for a reason that is on record.
-//! - The promises of a member that has given no sign of life for [`LAPSE_AFTER`] do not count.
+//! - Every member that stores a path repairs its [`CopyShortfall`]. It requests copies from the members in rank order
+//!   until enough have promised ([`PromiseSearch`]). All use the same order, so nothing is copied twice.
+//! - A member promises only what it has verified and has [`StorageCapacity`] for. It refuses before any bytes are
+//!   transferred ([`EvaluatedKeepRequest::next_step`]).
+//! - A member withdraws a promise only after another has confirmed its own ([`handover`](crate::handover)).
+//! - A member deletes a promised path only for a reason that the logs show.
+//! - The promises of a member that has sent no heartbeat for [`LAPSE_AFTER`] do not count.
 
 pub use crate::copies::cache_members::{
     CacheMembers, Copies, LAPSE_AFTER, PRESENCE_EVERY, Viewpoint, Whereabouts,

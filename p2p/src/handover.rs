@@ -1,18 +1,18 @@
-//! Hands the duty to keep a path that is not durable yet from one node to another.
+//! The state machine by which one node hands the duty to keep a path over to another.
 //!
-//! A node that pushed or promised a path must keep it until it is durable or another node promises
-//! to keep it. These rules ensure that some holder always has that duty:
+//! A node that pushed or promised a path must keep it until it is in the bucket or another node *promises*
+//! to keep it. These rules ensure that some node always has that duty:
 //!
-//! - a node marks a path as leaving, *and then* asks another for its promise;
+//! - a node marks a path as leaving, *and then* requests another node's promise;
 //! - it releases the path after the promise arrives, if the mark is still set;
 //! - it never promises a path that it has marked as leaving.
 //!
-//! Two nodes cannot rely on each other: the first to ask is already leaving and refuses. Marks are
+//! Two nodes cannot rely on each other, because the first to send a request is already leaving and refuses. Marks are
 //! lost in a crash, but promises are persisted before they are sent.
 
 use crate::ids::NodeId;
 
-/// A node's promise and hand-over state for one path.
+/// A node's promise and handover state for one path. The node's `PromiseLedger` and the simulator drive it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Handover {
     is_promised: bool,
@@ -54,7 +54,7 @@ impl Handover {
         }
     }
 
-    /// Whether this node must keep the path. `is_own` is whether it pushed the path. `does_keep`
+    /// Whether this node must keep the path. `is_own` is whether it pushed the path. `is_promise_counted`
     /// checks that another node's promise still counts.
     pub fn must_keep(&self, is_own: bool, does_keep: impl FnOnce(NodeId) -> bool) -> bool {
         (is_own || self.is_promised) && !self.successor().is_some_and(does_keep)
@@ -65,8 +65,8 @@ impl Handover {
         self.leaving = None;
     }
 
-    /// Promises to keep the path, or returns false if it is leaving. The node must hold the path
-    /// and not evict it in between.
+    /// Promises to keep the path, or returns false if it is leaving. The node must have the path,
+    /// and must not evict it between that check and this call.
     pub fn promise(&mut self) -> bool {
         if self.is_leaving() {
             return false;
@@ -75,12 +75,12 @@ impl Handover {
         true
     }
 
-    /// Another node is about to be asked for its promise.
+    /// Marks the path as leaving. Call this before requesting another node's promise.
     pub fn request(&mut self) {
         self.leaving = Some(HandoverState::Requested);
     }
 
-    /// Records the response, with the promising node if any. Ignored if the mark was cleared.
+    /// Records the reply, with the promising node if there is one. It is ignored if the mark was cleared.
     pub fn responded(&mut self, successor: Option<NodeId>) {
         if self.leaving == Some(HandoverState::Requested) {
             self.leaving = successor.map(HandoverState::Accepted);

@@ -1,4 +1,5 @@
-//! The members that may keep paths, and whose promises count.
+//! Lists the members that may keep a cache's paths, and counts their *promises*: the log records by which a member
+//! commits to keep a *version*, which is a path with one particular NAR.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,31 +12,33 @@ use crate::ids::{CacheId, NodeId};
 use crate::membership::time::UnixTime;
 use crate::record::{Abilities, BuildTag, CopyPolicy, NarTag, Presence};
 
-/// How often a running member gives a sign of life.
+/// A running member writes a heartbeat into its log this often.
 pub const PRESENCE_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Promises lapse this long after the last sign of life, so after an absence of a week at least.
+/// Promises lapse this long after a member's last heartbeat, which means an absence of at least a week.
 pub const LAPSE_AFTER: Duration = Duration::from_secs(8 * 24 * 60 * 60);
 
-/// What a node knows beside the directory.
+/// The inputs for [`CacheMembers`] that are not in the directory: this node's settings, connections and clock.
 #[derive(Clone, Debug)]
 pub struct Viewpoint {
-    /// The node.
+    /// The id of this node.
     pub me: NodeId,
-    /// The members that it is connected to.
+    /// The members that this node is connected to.
     pub connected: Vec<NodeId>,
-    /// How far they are. Those that are missing count as near.
+    /// How far away those members are. A member without an entry counts as near.
     pub tiers: BTreeMap<NodeId, Tier>,
-    /// How many copies it wants of a path.
+    /// The configured number of copies of each path.
     pub replicas: usize,
-    /// Its setting `copies`: whether it keeps all paths, those that it is asked for, or only its own pushes.
+    /// The setting `copies`: whether this node keeps all paths, those that members request, or only its own pushes.
     pub policy: CopyPolicy,
-    /// Whether it can read the bucket.
+    /// Whether this node can read the bucket.
     pub has_bucket: bool,
-    /// The time by its clock.
+    /// The current time by this node's clock.
     pub now: UnixTime,
 }
 
-/// The members that may keep the paths of one cache, as one node sees them at one time.
+/// A snapshot of the members that may keep the paths of one cache: its current readers, without CI jobs.
+///
+/// The node's planner and copy jobs, and the simulator, make one for each batch of paths. It never updates itself.
 #[derive(Clone, Debug)]
 pub struct CacheMembers {
     pub(super) me: NodeId,
@@ -59,7 +62,7 @@ pub(super) struct Member {
     presence: Option<Presence>,
 }
 
-/// The copies of one build of a path.
+/// The members that have promised one version of a path.
 #[derive(Clone, Debug)]
 pub struct Copies {
     pub(super) hash: StorePathHash,
@@ -68,7 +71,7 @@ pub struct Copies {
     pub promised_by: Vec<NodeId>,
 }
 
-/// How far a path has come, by the promises of members.
+/// How safe a path is without this node, according to the promises of members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whereabouts {
     /// No other member keeps it.
@@ -80,7 +83,7 @@ pub enum Whereabouts {
 }
 
 impl CacheMembers {
-    /// The members of a cache. It is empty if the directory lacks the cache.
+    /// Collects the members of a cache. The result is empty if the directory does not know the cache.
     pub fn new(directory: &Directory, cache: CacheId, viewpoint: Viewpoint) -> CacheMembers {
         let mut cache_members = CacheMembers {
             me: viewpoint.me,
@@ -119,7 +122,7 @@ impl CacheMembers {
             if !directory.is_current(node) || is_temporary || !may_read {
                 continue;
             }
-            // A time far in the future comes from a wrong clock.
+            // `abs_diff` also catches a time far in the future, which comes from a wrong clock.
             let is_silent = presence.is_some_and(|presence| {
                 presence.at.0.abs_diff(viewpoint.now.0) > LAPSE_AFTER.as_secs()
             });
@@ -156,7 +159,7 @@ impl CacheMembers {
             .is_some_and(|member| !member.has_lapsed)
     }
 
-    /// Whether `node` runs a version that writes no promises into its log.
+    /// Whether `node` is a *legacy* member, which runs an older release that writes no promises into its log.
     pub fn is_older(&self, node: NodeId) -> bool {
         node != self.me
             && self
@@ -202,7 +205,7 @@ impl CacheMembers {
                 .is_some_and(|member| member.may_write)
     }
 
-    /// The copies of a build. `older` are the members of older versions that have confirmed one.
+    /// Collects the copies of a version. `legacy` lists the legacy members that have confirmed a copy.
     pub fn copies(
         &self,
         directory: &Directory,
@@ -221,8 +224,7 @@ impl CacheMembers {
         }
     }
 
-    /// Whether another member has promised a build of a path. One of an older version can only
-    /// announce that it has it.
+    /// Whether another member has promised a version of a path. For a legacy member, announcing the NAR is enough.
     pub fn is_kept_by_another(&self, directory: &Directory, hash: StorePathHash) -> bool {
         directory.builds(self.cache, hash).into_iter().any(|nar| {
             let copies = self.copies(directory, &hash, nar, &[]);
@@ -231,13 +233,13 @@ impl CacheMembers {
         })
     }
 
-    /// The members that this node relies on to stay on: those with `copies = "all"`, even if they are
-    /// away. A node that has this setting itself relies on none.
+    /// The members that this node relies on to stay online: those with `copies = "all"`, even if they are offline now.
+    /// A node that has this setting itself relies on none.
     pub fn servers(&self) -> &[NodeId] {
         &self.servers
     }
 
-    /// Whether a member with `copies = "all"`, which may be this node, has promised a build of a path.
+    /// Whether a member with `copies = "all"`, which may be this node, has promised a version of a path.
     pub fn is_kept_by_server(&self, directory: &Directory, hash: StorePathHash) -> bool {
         directory.builds(self.cache, hash).into_iter().any(|nar| {
             let mut promisers = directory.promisers(self.cache, BuildTag::of(&hash, nar));
@@ -245,7 +247,7 @@ impl CacheMembers {
         })
     }
 
-    /// Only for telling people. No decision to copy, hand over or evict goes by it.
+    /// The status to report to users. No decision to copy, hand over or evict depends on it.
     pub fn whereabouts(&self, directory: &Directory, hash: StorePathHash) -> Whereabouts {
         if !self.servers.is_empty() && self.is_kept_by_server(directory, hash) {
             Whereabouts::WithTeam
@@ -258,7 +260,7 @@ impl CacheMembers {
         }
     }
 
-    /// The other members that take a copy of what is pushed to this node, if they are on.
+    /// The other members that accept a copy of the paths pushed to this node, when they are online.
     pub fn takers(&self) -> impl Iterator<Item = NodeId> {
         let asks = self.wanted() > usize::from(self.counts(self.me));
         let others = self.members.keys().copied().filter(|node| *node != self.me);
@@ -269,7 +271,7 @@ impl CacheMembers {
         })
     }
 
-    /// Whether one of the [`takers`](Self::takers) would take a copy now.
+    /// Whether one of the [`copy_recipients`](Self::copy_recipients) would accept a copy now.
     pub fn has_taker_on(&self) -> bool {
         self.takers().any(|node| self.is_on(node))
     }
@@ -279,13 +281,12 @@ impl CacheMembers {
         self.is_connected(node) && !self.is_paused(node)
     }
 
-    /// Whether a build has fewer copies than it should.
+    /// Whether a version has fewer copies than it should.
     pub fn lacks(&self, copies: &Copies) -> bool {
         copies.promised_by.len() < self.wanted()
     }
 
-    /// Whether this node has to keep its copy: it has promised the build, or the build is alive and
-    /// nobody has.
+    /// Whether this node has to keep its copy: it has promised the version, or the version is live and no member has.
     pub fn must_keep(&self, directory: &Directory, copies: &Copies) -> bool {
         copies.promised_by.contains(&self.me)
             || (copies.promised_by.is_empty()
@@ -294,7 +295,7 @@ impl CacheMembers {
                     .contains(&copies.nar))
     }
 
-    /// Whether this node has a build, or can fetch it now.
+    /// Whether this node has a version, or can fetch it now.
     pub fn is_in_reach(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
         let mut holders = directory.holders(nar).into_iter();
         holders.any(|node| self.is_connected(node))
@@ -311,7 +312,7 @@ impl CacheMembers {
         dots.any(|dot| directory.is_durable(dot))
     }
 
-    /// The number of older members that announce a NAR.
+    /// The number of legacy members that have announced a NAR.
     pub fn older_holders(&self, directory: &Directory, nar: NarTag) -> usize {
         let holders = directory.holders(nar).into_iter();
         holders.filter(|node| self.is_older(*node)).count()

@@ -1,22 +1,22 @@
-//! Decides what happens to one path on one node. The node and the simulator both run this.
+//! Decides what happens to one path on one node. This pure function is run by both the node and the simulator.
 //!
-//! Gather a [`PathState`], call [`plan`], and carry out the [`Action`]s. A node does so whenever the
-//! path changes in its store or in the directory, and when a sweep finds it out of order. Planning a
-//! path once more does no harm, so no rule depends on when that happens.
+//! Gather a [`PathState`], call [`plan`], and execute the [`PathAction`]s. A node does so whenever the path changes in
+//! its store or in the directory, and when a *sweep* (a scan of all paths) finds that the two differ. Planning a path
+//! again is harmless, so no rule depends on when that happens.
 //!
-//! A path is *promised* if this node has said in its log that it keeps it. It is *bound* if it is
-//! undamaged, and this node has promised it or written its record. A copy that Nix has merely
-//! fetched is neither. A node has *caught up* once it has compared its logs with a member's since
+//! A *version* is a path with one particular NAR. A path is *promised* if this node has recorded in its log that it
+//! keeps it. It is *bound* if it is undamaged, and this node has promised it or written its record. A copy that Nix has
+//! merely fetched is neither. A node has *caught up* once it has compared its logs with a member's since
 //! its start, and no segments are arriving.
 //!
-//! Four things begin outside the plan, since a client, another member or the whole store decides them:
+//! Four things happen outside the plan, because they depend on a client, another member or the entire store:
 //!
 //! - A push is promised and announced at once. The node of a CI job promises nothing.
-//! - A member that is asked for a copy fetches and promises it, if its policy and room allow that
-//!   ([`Request::step`](crate::copies::Request::step)).
-//! - A node that is short of [`Room`](crate::copies::Room) hands its least recently used promises
-//!   over, and evicts what no promise holds. One that leaves hands all over.
-//! - The sweep withdraws the promises for builds that are gone or damaged. Those then lack a copy.
+//! - A member that gets a request for a copy fetches and promises it, if its policy and capacity allow that
+//!   ([`next_step`](crate::copies::EvaluatedKeepRequest::next_step)).
+//! - A node that is short of [capacity](crate::copies::StorageCapacity) hands its least recently used promises
+//!   over, and evicts the paths that no promise protects. A node that leaves hands all of them over.
+//! - The sweep withdraws the promises for versions that are gone or damaged. Those then need a new copy.
 
 use attic_store::PathInfo;
 
@@ -33,25 +33,25 @@ use crate::record::{Attachment, NarTag};
 pub enum Action {
     /// Store the signatures of the path's record.
     TakeSignatures(Box<PathInfo>),
-    /// Promise the stored build and write its record again, with the time of its push.
+    /// Promise the stored version and write its record again, with the time of its push.
     Announce,
-    /// Promise the stored build.
+    /// Promise the stored version.
     Promise,
-    /// Show in `status` that the cluster lacks the record, and that this node may not write it.
+    /// Show in `status` that the cluster is missing the record, and that this node may not write it.
     Report,
-    /// Fetch and promise this build. It replaces the stored one when it is complete. The path waits
-    /// if there is no room, or if the stored build is not bound and this node has `copies = "own"`.
+    /// Fetch and promise this winning version, which replaces the stored one when it is complete. The path waits
+    /// if there is no capacity, or if the stored version is not bound and this node has `copies = "own"`.
     FetchRival(NarTag),
-    /// Remove this record of a build that nobody has, so that the stored one wins.
+    /// Remove this record of a version that no member has, so that the stored version wins.
     RemoveRival(Dot),
-    /// Delete the path with its attachments and withdraw the promise, if it still has this standing.
+    /// Delete the path with its attachments and withdraw the promise, if the path still has this status.
     Delete(Standing),
-    /// Ask the connected members, this node among them, until this build has its copies.
+    /// Request copies from the connected members, including this node, until this version has enough.
     AskForCopies(NarTag),
-    /// Ask other members to keep this build. Once they have all its copies, and a writer has
-    /// confirmed its promise, withdraw this node's and evict the path, unless it is pinned.
+    /// Request that other members keep this version. Once they have enough copies, and a writer has
+    /// confirmed its promise, withdraw this node's promise and evict the path, unless it is pinned.
     HandOver(NarTag),
-    /// Write records for the stored attachments that have none.
+    /// Write records for the stored attachments (build logs and realisations) that have none.
     AnnounceAttachments,
     /// Fetch these attachments from a member that has them.
     FetchAttachments(Vec<Attachment>),
@@ -63,9 +63,9 @@ pub enum Action {
     Wait,
 }
 
-/// The actions for a path. Without any, it stays as it is.
+/// Returns the actions for a path. An empty list means that nothing has to change.
 pub fn plan(path: &PathState) -> Vec<Action> {
-    // Without the cache's writers, every path would look removed.
+    // Without the cache's configuration its writers are unknown, so every path would look removed.
     if !path.knows_cache {
         let has_data = path.stored.is_some() || path.has_attachments;
         return if has_data { vec![Action::Wait] } else { vec![] };
@@ -83,7 +83,7 @@ pub fn plan(path: &PathState) -> Vec<Action> {
     actions
 }
 
-/// The rules for a stored path that differs from the directory. The first arm that fits decides.
+/// The rules for a stored path that differs from the directory. The first matching arm decides.
 fn follow_directory(path: &PathState, stored: &StoredPath, difference: &Difference) -> Vec<Action> {
     let is_bound = stored.is_whole && (stored.is_promised || path.has_own_record);
     match *difference {
@@ -102,7 +102,7 @@ fn follow_directory(path: &PathState, stored: &StoredPath, difference: &Differen
                 vec![]
             }
         }
-        // The next segment may bring a later push.
+        // The next segment may bring a later push, which would overrule a removal.
         _ if is_bound && path.knowledge == Knowledge::CatchingUp => vec![Action::Wait],
         // Neither a use nor a pin undoes `rm` or `quarantine`.
         Difference::Removed => vec![Action::Delete(Standing::Removed)],
@@ -118,8 +118,8 @@ fn follow_directory(path: &PathState, stored: &StoredPath, difference: &Differen
     }
 }
 
-/// No log mentions the path. Its record was lost, or it has expired and a checkpoint has dropped
-/// the trace. So the retention period decides again.
+/// Plans a path that no log mentions. Either its record was lost, or it has expired and a checkpoint has dropped
+/// all traces of it. So the retention period decides again.
 fn without_record(path: &PathState, is_needed: bool) -> Vec<Action> {
     if path.knowledge != Knowledge::CaughtUp {
         vec![Action::Wait]
@@ -132,8 +132,8 @@ fn without_record(path: &PathState, is_needed: bool) -> Vec<Action> {
     }
 }
 
-/// The members settle on another build of the path, the rival. A bound copy makes way only when
-/// that costs the path no copy. A rival *is kept* if the bucket or any member has it, even one that is offline.
+/// Plans a path for which another version, the *rival*, has won. A bound copy is dropped only if the path loses no copy
+/// by that. A rival *is kept* if the bucket or any member has it, even an offline one.
 fn beside_rival(path: &PathState, replacement: &Replacement, is_bound: bool) -> Action {
     let Replacement {
         dot, record, rival, ..
@@ -161,7 +161,7 @@ fn copies(path: &PathState) -> Vec<Action> {
     let mut actions = Vec::new();
     for shortfall in &path.shortfalls {
         let is_stored = whole.is_some_and(|stored| stored.nar == shortfall.nar);
-        // Other holders leave the first copies to the pusher, who knows which members are near it.
+        // Other holders leave the first copies to the pusher, which knows the members that are near it.
         let is_its_turn =
             path.has_own_record || shortfall.is_missed_here || path.trigger == Trigger::Sweep;
         if is_its_turn && asks_for_copies(shortfall, is_stored) {
@@ -182,16 +182,16 @@ fn copies(path: &PathState) -> Vec<Action> {
     actions
 }
 
-/// Whether this node sees to a build that needs another copy.
+/// Whether this node is responsible for requesting copies of a version that has too few.
 ///
-/// Every member that stores the build does. Another does if it can fetch the build, and either has
-/// `copies = "all"` or knows that only members of an older version have it.
+/// Every member that stores the version is. Another member is if it can fetch the version, and either has
+/// `copies = "all"` or knows that only members of an older release have it.
 pub fn asks_for_copies(shortfall: &Shortfall, is_stored: bool) -> bool {
     is_stored || (shortfall.is_in_reach && (shortfall.is_missed_here || shortfall.is_unattended))
 }
 
-/// Build logs and realisations lie on the members that promise their path. A link to debug
-/// information is a record alone, so every member has it for as long as its path lives.
+/// Build logs and realisations are stored on the members that promise their path. A link to debug information
+/// consists only of its record, so every member has it for as long as its path lives.
 fn attachments(path: &PathState) -> Vec<Action> {
     let mut actions = Vec::new();
     if path.has_attachments && path.is_announced && path.may_write {

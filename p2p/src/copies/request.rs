@@ -1,4 +1,5 @@
-//! What a member does when it is asked to keep a build.
+//! Decides what a member does when it gets a request to keep a *version*, which is a path with one particular NAR.
+//! To accept, the member *promises* the version: it records in its log that it keeps a copy.
 
 use crate::copies::cache_members::{CacheMembers, Copies};
 use crate::copies::search::Answer;
@@ -7,49 +8,49 @@ use crate::ids::NodeId;
 use crate::log::Log;
 use crate::record::{BuildTag, CopyPolicy, Frontier};
 
-/// A request to keep one build, weighed against the directory.
+/// A request to keep one version, evaluated against the directory. `jobs/copies/responder.rs` in the node executes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Whether this node should keep the build, room permitting.
+    /// Whether this node should keep the version, if it has the capacity.
     pub is_due: bool,
-    /// Whether it has promised the build already.
+    /// Whether this node has already promised the version.
     pub is_promised: bool,
-    /// Whether the asker is about to give up its copy.
+    /// Whether the requester is about to give up its copy.
     pub is_handover: bool,
-    /// Whether this node lacks records of the path that a successor must have.
+    /// Whether this node is missing records of the path that it needs in order to take over.
     pub is_behind: bool,
 }
 
-/// What a member has of the build that it is asked to keep.
+/// What a member has of the version that it is requested to keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holding {
-    /// It is busy fetching or checking.
+    /// The member is busy fetching or checking.
     Busy,
-    /// It stores the build, and has just compared it with its hash.
+    /// The member stores the version, and has just verified its hash.
     Checked,
-    /// It stores the build.
+    /// The member stores the version.
     Stored,
-    /// It has the build's record, and stores no build that wins over it.
+    /// The member has the version's record, and stores no version that wins over it.
     Record,
-    /// It cannot fetch the build.
+    /// The member cannot fetch the version.
     Nothing,
 }
 
 /// A member's next step for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Give this answer.
+    /// Send this reply.
     Answer(Answer),
     /// Put the logs and the promise on disk, and confirm.
     Promise,
-    /// Compare the stored build with its hash, and then promise it.
+    /// Verify the hash of the stored version, and then promise it.
     Check,
-    /// Fetch the build, and then promise it.
+    /// Fetch the version, and then promise it.
     Fetch,
 }
 
 impl Request {
-    /// The next step. `take_room` reserves the room for a new promise, if there is any.
+    /// Decides the next step. `reserve_space` reserves the space for a new promise, or returns false if there is none.
     pub fn step(&self, holding: Holding, take_room: impl FnOnce() -> bool) -> Step {
         let step = match holding {
             _ if !self.is_due => return Step::Answer(Answer::Declined),
@@ -71,8 +72,9 @@ impl Request {
 }
 
 impl CacheMembers {
-    /// Weighs the request of `asker`. `handover` says how far a successor must have the logs with the path's records.
-    /// `stored` is this node's build of the path.
+    /// Evaluates the request of `requester`. For a handover, `handover` lists the log positions that this node must
+    /// have
+    /// reached. `stored` is this node's version of the path.
     pub fn request(
         &self,
         directory: &Directory,
@@ -101,8 +103,8 @@ impl CacheMembers {
         }
     }
 
-    /// Whether `asker` may ask for this copy. A writer always may. A reader may only if the build lacks copies on other
-    /// members, or this node keeps all paths.
+    /// Whether `requester` may request this copy. A writer always may. A reader may only if other members have too few
+    /// copies of the version, or this node keeps all paths.
     fn may_ask(&self, directory: &Directory, copies: &Copies, asker: NodeId) -> bool {
         let (Some(scopes), Some(config)) = (directory.scopes(asker), directory.cache(self.cache))
         else {

@@ -1,8 +1,8 @@
-//! How much a member may promise.
+//! Computes how many bytes a member may promise to keep for the cluster, and when it must hand some over to others.
 
 use attic_store::CapShare;
 
-/// The space of a member, in bytes. What it does not promise is for its own pushes and downloads.
+/// A measurement of a member's storage, in bytes. Space that it does not promise is for its own pushes and downloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
     /// The size cap, if there is one.
@@ -13,7 +13,7 @@ pub struct Room {
     pub protected: u64,
     /// The size of the file system.
     pub disk: u64,
-    /// Its free space.
+    /// The free space of the file system.
     pub free: u64,
 }
 
@@ -23,7 +23,7 @@ impl Room {
         self.protected.saturating_add(len) <= CapShare::Promises.of(self.cap)
     }
 
-    /// Whether the whole store stays within that share with a copy that could be evicted again.
+    /// Whether the entire store stays within 60 % of the cap with a new copy that could be evicted again.
     pub fn takes_spare(&self, len: u64) -> bool {
         self.used.saturating_add(len) <= CapShare::Promises.of(self.cap)
     }

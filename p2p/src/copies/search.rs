@@ -1,6 +1,6 @@
-//! Chooses whom to ask, in turn, for a promise to keep a build, until it has its copies. Sends nothing.
+//! Chooses the members from which to request a *promise* to keep a path, until it has enough copies. It does no I/O.
 //!
-//! A *successor* is a member whose confirmed promise lets the asker withdraw its own.
+//! A *successor* is a member whose confirmed promise lets the requester withdraw its own, in a *handover*.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::placement::rank;
 use crate::record::{CopyPolicy, Record};
 
 impl CacheMembers {
-    /// Begins to look for members that keep a build.
+    /// Starts a search for members that will keep one version of a path.
     pub fn search(
         &self,
         directory: &Directory,
@@ -30,15 +30,15 @@ impl CacheMembers {
             candidates.retain(|node| !relied_on.contains(node));
         } else {
             candidates.retain(|node| *node != self.me);
-            // A logged promise may be withdrawn by now, so the members that can be asked must confirm theirs.
+            // A logged promise may have been withdrawn by now, so the reachable members must confirm theirs.
             relied_on.retain(|node| *node != self.me && !candidates.contains(node));
         }
-        // Outside a handover, a member that keeps all sees to its own copy.
+        // Outside a handover, a member that keeps all paths fetches its copy without a request from others.
         let mut always_asked = candidates.clone();
         always_asked.retain(|node| {
             self.policy(*node) == CopyPolicy::All && (goal != Goal::Repair || *node == self.me)
         });
-        // A member that only reads could otherwise make a writer drop the last copy.
+        // A writer trusts only writers. A read-only member could otherwise make it drop the last copy.
         let mut trusted = candidates.clone();
         trusted.retain(|node| !self.may_write || self.both_write(*node));
         let others = self.members.keys().filter(|node| **node != self.me).count();
@@ -57,7 +57,7 @@ impl CacheMembers {
         }
     }
 
-    /// The connected members that may take a build, in the order in which they are asked.
+    /// The connected members that may accept a version, in the order in which they are queried.
     fn order(
         &self,
         directory: &Directory,
@@ -67,7 +67,7 @@ impl CacheMembers {
     ) -> Vec<NodeId> {
         let mut holders = directory.holders(copies.nar);
         if goal == Goal::Repair && directory.is_shared_nar(self.cache, copies.nar) {
-            // Several paths have this NAR. Preferring the holder of another would part this path from its closure.
+            // Several paths have this NAR. Preferring the holder of another would separate this path from its closure.
             holders.retain(|node| *node == self.me || self.is_older(*node));
         }
         let willing = self.members.keys().copied().filter(|node| {
@@ -86,7 +86,7 @@ impl CacheMembers {
                 self.is_paused(*node),
                 !holders.contains(node),
                 prefers_near.then(|| self.tier(*node)),
-                // Older members come last: they log no promises, so others cannot see their copies.
+                // Legacy members come last: they log no promises, so others cannot see their copies.
                 self.is_older(*node),
             )
         });
@@ -105,8 +105,8 @@ impl CacheMembers {
         })
     }
 
-    /// Whether the push is recent and from a neighbour, so that near members are asked first. The pusher's neighbours
-    /// agree on who is near. Later repairs may begin at any site, and need the rank that all share.
+    /// Whether the push is recent and from a neighbour, so that near members are queried first. The pusher's neighbours
+    /// agree on which members are near. Later repairs may begin at any site, and need the ranking that all sites share.
     fn is_new_and_near(&self, push: Push) -> bool {
         self.now.0.abs_diff(push.at.0) < NEW_FOR_SECONDS
             && self.is_connected(push.by)
@@ -114,6 +114,7 @@ impl CacheMembers {
     }
 }
 
+/// The push that decides on which members a version is placed.
 #[derive(Clone, Copy)]
 struct Push {
     by: NodeId,
@@ -121,8 +122,8 @@ struct Push {
 }
 
 impl Push {
-    /// The pusher and the day. Paths with the same key go to the same members, so a closure needs
-    /// few of them.
+    /// The ranking key consists of the pusher and the day. Paths with the same key go to the same members, so a closure
+    /// is spread over few of them.
     fn placement_key(self) -> Vec<u8> {
         let day = self.at.0 / SECONDS_A_DAY;
         [self.by.as_bytes().as_slice(), &day.to_le_bytes()].concat()
@@ -132,40 +133,41 @@ impl Push {
 /// Why a member looks for others that keep a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Goal {
-    /// The path lacks copies.
+    /// The path has too few copies.
     Repair,
-    /// The member needs the room. If nobody else has any, the path goes on with fewer copies, so
-    /// that pushes do too.
+    /// The member needs the space. If too few others have any, the path is left with fewer copies, so that pushes can
+    /// continue.
     Evict,
-    /// The member has room, and does not want the path. It keeps it until the others have all copies.
+    /// The member has space, but does not want the path. It keeps the path until the others have all copies.
     Yield,
     /// The member leaves. Its successor makes the other copies.
     Leave,
 }
 
-/// A member's answer to the request to keep a path.
+/// A member's reply to the request to keep a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// It has the path, and its promise is on disk.
+    /// The member has the path, and its promise is on disk.
     Promised,
-    /// It is fetching or checking the path.
+    /// The member is fetching or checking the path.
     Working,
-    /// It has no room.
+    /// The member has no capacity for the path.
     NoRoom,
-    /// It cannot take the path now for another reason, or did not answer.
+    /// The member cannot accept the path now for another reason, or did not reply.
     Declined,
 }
 
-/// The requests for one path, from the first to the last.
+/// The state of the requests for one path. The node's `jobs/copies/requester.rs` and the simulator drive it: they query
+/// [`next_members`](Self::next_members) and record each reply, until no member is left. No member is queried twice.
 #[derive(Clone, Debug)]
 pub struct Search {
     goal: Goal,
     wanted: usize,
-    /// Promises that count without being confirmed.
+    /// The number of promises that count without being confirmed.
     relied_on: usize,
-    /// The members to ask, in order.
+    /// The members to query, in order.
     candidates: Vec<NodeId>,
-    /// The candidates that are asked even if there are enough copies.
+    /// The candidates that are queried even if there are enough copies.
     always_asked: Vec<NodeId>,
     /// The candidates that may be a successor.
     trusted: Vec<NodeId>,
@@ -173,7 +175,7 @@ pub struct Search {
 }
 
 impl Search {
-    /// The members to ask now. Empty when the search is over.
+    /// The members to query now. The list is empty when the search is over.
     pub fn to_ask(&self) -> Vec<NodeId> {
         let is_unasked = |node: &&NodeId| !self.answers.contains_key(node);
         let is_willing = |node: &NodeId| {
@@ -196,7 +198,7 @@ impl Search {
             .iter()
             .filter(|node| is_willing(node))
             .count();
-        // A member that is away may never come back.
+        // A leaving node does not rely on unconfirmed promises, because an offline member may never come back.
         if self.goal != Goal::Leave {
             found += self.relied_on;
         }
@@ -207,22 +209,22 @@ impl Search {
             .collect()
     }
 
-    /// Notes the answer of a member.
+    /// Records the reply of a member.
     pub fn answered(&mut self, node: NodeId, answer: Answer) {
         self.answers.insert(node, answer);
     }
 
-    /// The answer of a member, if it was asked.
+    /// The reply of a member, if it was queried.
     pub fn answer_of(&self, node: NodeId) -> Option<Answer> {
         self.answers.get(&node).copied()
     }
 
-    /// Whether any member has given this answer.
+    /// Whether any member has given this reply.
     pub fn has(&self, answer: Answer) -> bool {
         self.answers.values().any(|given| *given == answer)
     }
 
-    /// The number of promises that count, those relied on included.
+    /// The number of promises that count, including the unconfirmed ones that the search relies on.
     pub fn promises(&self) -> usize {
         self.relied_on
             + self
@@ -237,7 +239,7 @@ impl Search {
         self.promises() >= self.wanted
     }
 
-    /// A member that has confirmed its promise, and that the asker can rely on.
+    /// A member that has confirmed its promise, and that the requester can rely on.
     pub fn successor(&self) -> Option<NodeId> {
         let has_promised = |node: &&NodeId| self.answers.get(node) == Some(&Answer::Promised);
         let trusted = self.trusted.iter().find(has_promised);
@@ -254,7 +256,7 @@ impl Search {
         trusted.copied()
     }
 
-    /// The [`successor`](Self::successor), if the asker may withdraw its promise now.
+    /// The [`successor`](Self::successor), if the requester may withdraw its promise now.
     pub fn successor_of_handover(&self) -> Option<NodeId> {
         if self.has(Answer::Working) || (self.goal == Goal::Yield && !self.is_complete()) {
             return None;
@@ -269,5 +271,5 @@ impl Search {
 }
 
 const SECONDS_A_DAY: u64 = 24 * 60 * 60;
-/// Time for the first copies of a large push.
+/// A push counts as new for long enough to make the first copies of a large one.
 const NEW_FOR_SECONDS: u64 = 15 * 60;

@@ -1,4 +1,5 @@
-//! Which builds need another copy. A build is a path with one NAR, and only promised copies count.
+//! Decides whether a *version* (a path with one particular NAR) needs another copy. A copy counts only if its member
+//! has promised in its log to keep it.
 
 use attic_store::StorePathHash;
 
@@ -7,23 +8,23 @@ use crate::directory::Directory;
 use crate::log::Log;
 use crate::record::{CopyPolicy, NarTag};
 
-/// Why a build needs another copy.
+/// The reasons why a version needs another copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortfall {
-    /// The NAR of the build.
+    /// The NAR of the version.
     pub nar: NarTag,
-    /// It has fewer copies than it should.
+    /// Whether the version has fewer copies than it should.
     pub lacks_copies: bool,
-    /// This node keeps all paths, and has not promised this one.
+    /// Whether this node keeps all paths, but has not promised this one.
     pub is_missed_here: bool,
-    /// Only older members have it, and they repair nothing but their own pushes.
+    /// Whether only members of an older release have the version. Those repair only their own pushes.
     pub is_unattended: bool,
-    /// This node has it, or can fetch it now.
+    /// Whether this node has the version, or can fetch it now.
     pub is_in_reach: bool,
 }
 
 impl CacheMembers {
-    /// `None` if an announced build needs no further copy.
+    /// Returns `None` if an announced version needs no further copy.
     pub fn shortfall(
         &self,
         directory: &Directory,
@@ -51,8 +52,8 @@ impl CacheMembers {
         })
     }
 
-    /// The build that gets the copies of a path in place of `nar`: the one on which the members
-    /// settle, unless that is out of reach.
+    /// The version of a path that should be copied instead of `nar`: the winning one, unless that cannot be fetched
+    /// now.
     pub fn build_to_copy(
         &self,
         directory: &Directory,

@@ -1,5 +1,7 @@
-//! The facts that [`plan`](crate::copies::plan()) decides by, and the queries that find those of the
-//! directory. A *build* is a path with one NAR, and a *dot* the place of a record in its author's log.
+//! Defines the inputs of [`plan`](crate::copies::plan()), and the queries that read them from the directory.
+//!
+//! A *version* is a path with one particular NAR. A *rival* is a version that wins over the stored one. A [`Dot`] is
+//! the position of a record in its author's log.
 
 use attic_store::pusher::Pusher;
 use attic_store::{PathInfo, StorePathHash};
@@ -12,7 +14,7 @@ use crate::log::{Log, LogError};
 use crate::membership::time::UnixTime;
 use crate::record::{Attachment, BuildTag, CopyPolicy, NarTag, PathOrigin, PathRecord, Record};
 
-/// All that one node knows of one path.
+/// Everything that one node knows about one path. The node's `PathInspector` and the simulator fill it in.
 #[derive(Clone, Debug)]
 pub struct PathState {
     /// Whether the directory has the configuration of its cache.
@@ -25,28 +27,28 @@ pub struct PathState {
     pub trigger: Trigger,
     /// Whether the path has a live record.
     pub is_announced: bool,
-    /// Whether this node has written one.
+    /// Whether this node has written a live record.
     pub has_own_record: bool,
-    /// The build in this node's store.
+    /// The version in this node's store.
     pub stored: Option<StoredPath>,
-    /// The announced builds that need another copy.
+    /// The announced versions that need another copy.
     pub shortfalls: Vec<Shortfall>,
     /// Whether this node stores a build log or a realisation of the path.
     pub has_attachments: bool,
-    /// The announced attachments that it does not store.
+    /// The announced attachments that this node does not store.
     pub missing_attachments: Vec<Attachment>,
 }
 
 /// Why a path is planned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trigger {
-    /// It may differ from its records.
+    /// The path may differ from its records.
     Change,
-    /// It is due in the queue.
+    /// The path is due in the queue.
     Queue,
-    /// A sweep has found too few copies of it.
+    /// A sweep has found too few copies of the path.
     Sweep,
-    /// The build that outranks it has just found no room here.
+    /// This node has just found no capacity for the rival.
     NoRoom,
     /// This node has joined again.
     Rejoin,
@@ -62,10 +64,10 @@ impl Trigger {
     }
 }
 
-/// The build of a path that a node stores.
+/// The version of a path that a node stores.
 #[derive(Clone, Debug)]
 pub struct StoredPath {
-    /// Its NAR.
+    /// The NAR of the version.
     pub nar: NarTag,
     /// Whether the NAR is undamaged, as far as the node knows.
     pub is_whole: bool,
@@ -75,13 +77,13 @@ pub struct StoredPath {
     pub is_unwanted: bool,
     /// Whether other members could keep all its copies, and one that could take over is connected.
     pub has_successors: bool,
-    /// `None` if it agrees with the directory, as nearly all paths do.
+    /// This is `None` if the path agrees with the directory, as nearly all paths do.
     pub difference: Option<Difference>,
 }
 
-/// How a stored path differs from the directory, by its [`Standing`].
+/// How a stored path differs from the directory.
 ///
-/// Some facts are costly to find, so each variant has only those that its rules use.
+/// Some inputs are costly to compute, so each variant has only those that its rules use.
 #[derive(Clone, Debug)]
 pub enum Difference {
     /// Its record has other signatures.
@@ -113,22 +115,22 @@ pub enum Difference {
         /// Whether it has a valid signature of the cache, without which its record would not count.
         is_signed: bool,
     },
-    /// The members settle on another build.
+    /// Another version of the path has won.
     Replaced(Replacement),
 }
 
-/// The facts about a stored build that has lost to a rival.
+/// The state of a stored version that has lost to a rival.
 #[derive(Clone, Debug)]
 pub struct Replacement {
-    /// Where the rival's record is.
+    /// The position of the rival's record.
     pub dot: Dot,
-    /// That record.
+    /// The rival's record.
     pub record: Box<PathRecord>,
     /// The rival's copies.
     pub rival: Rival,
-    /// Whether the stored build has a record beside the rival's.
+    /// Whether the stored version still has a live record too.
     pub is_announced: bool,
-    /// Whether the stored build has a valid signature of the cache.
+    /// Whether the stored version has a valid signature of the cache.
     pub is_signed: bool,
 }
 
@@ -137,7 +139,7 @@ pub struct Replacement {
 pub enum Rejoined {
     /// The node had it when it left.
     StoredBefore,
-    /// It was pushed while the node was no member.
+    /// The path was pushed while the node was not a member.
     PushedWhileAway,
 }
 
@@ -148,34 +150,34 @@ pub enum Knowledge {
     CatchingUp,
     /// The node has not compared its logs with another member's since its start.
     Unconfirmed,
-    /// It has all that a member had, or is the only one.
+    /// The node has everything that another member had, or is the only member.
     CaughtUp,
 }
 
-/// The build on which the members settle, as a holder of another sees it.
+/// How available the winning version of a path is, as seen by a node that stores another version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rival {
     /// Whether the bucket or any member has it, even one that is offline.
     pub is_kept: bool,
     /// Whether it can be fetched now.
     pub is_in_reach: bool,
-    /// Whether it has all its copies on members. Nobody has checked the one in the bucket.
+    /// Whether members have enough copies of it. A copy in the bucket does not count, because it was not checked.
     pub has_copies: bool,
 }
 
-/// How much of a node a sweep, or a look at one path, compares.
+/// How thoroughly a sweep (a scan of all paths), or the plan of one path, compares the node with the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Depth {
-    /// The number of copies, which the directory has in memory.
+    /// Compare only the number of copies, which the directory has in memory.
     Copies,
-    /// The stored builds and attachments.
+    /// Compare the stored versions and attachments.
     Store,
-    /// Their signatures too, for which each record is read from its log.
+    /// Compare their signatures too, for which each record is read from its log.
     Records,
 }
 
 impl CacheMembers {
-    /// The standing of a stored path, or `None` if it agrees with the directory.
+    /// Returns the status of a stored path, or `None` if it agrees with the directory.
     ///
     /// **Errors**: a log cannot be read.
     pub fn compare(
@@ -200,8 +202,8 @@ impl CacheMembers {
 
     /// Whether a sweep has to plan a stored path.
     ///
-    /// Only a sweep of the records finds a fetched copy that no log mentions. Until then, that may
-    /// be a peer's answer whose record is still to come.
+    /// Only a sweep of depth `Records` reports a fetched copy that no log mentions. Until then, the copy may
+    /// come from a peer's reply whose record has not arrived yet.
     pub fn is_out_of_order(
         &self,
         directory: &Directory,
@@ -222,7 +224,7 @@ impl CacheMembers {
     /// Whether this node keeps only its own pushes, and has signed this one for another member.
     ///
     /// A record names only the first two pushers. A later push counts as this node's own if both
-    /// were lasting members that signed for themselves.
+    /// were persistent members that signed for themselves.
     pub fn is_unwanted(&self, directory: &Directory, log: &impl Log, hash: StorePathHash) -> bool {
         if self.policy(self.me) != CopyPolicy::Own {
             return false;
@@ -234,15 +236,15 @@ impl CacheMembers {
             return false;
         };
         let pushers = &record.pushers;
-        let needed_signer = |pusher: &Pusher| {
-            pusher.is_job || dots.iter().all(|dot| *dot.node.as_bytes() != pusher.node)
-        };
         matches!(record.origin, PathOrigin::Push(_))
             && !pushers.contains(self.me.as_bytes())
-            && (pushers.iter().count() == 1 || pushers.iter().any(needed_signer))
+            && (pushers.iter().count() == 1
+                || pushers
+                    .iter()
+                    .any(|pusher| has_needed_signer(pusher, &dots)))
     }
 
-    /// Whether other members could keep all copies of a build, and one that could take over this
+    /// Whether other members could keep all copies of a version, and one that could take over this
     /// node's promise is connected.
     pub fn has_successors(&self, copies: &Copies) -> bool {
         let others = || self.members.keys().copied().filter(|node| *node != self.me);
@@ -253,7 +255,7 @@ impl CacheMembers {
             && others().any(|node| may_take(node) && (!self.may_write || self.both_write(node)))
     }
 
-    /// The state of the build `nar`, which wins over the one that this node stores.
+    /// The availability of the version `nar`, which wins over the one that this node stores.
     pub fn rival(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> Rival {
         let promisers = self.copies(directory, &hash, nar, &[]).promised_by;
         let copies = promisers.iter().filter(|node| **node != self.me).count()
@@ -268,7 +270,7 @@ impl CacheMembers {
         }
     }
 
-    /// Whether the path has no other build, and was never removed on request.
+    /// Whether the path has no other version, and was never removed on request.
     fn is_only_build(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
         directory.builds(self.cache, hash) == [nar]
             && directory
@@ -276,7 +278,7 @@ impl CacheMembers {
                 .is_none()
     }
 
-    /// Whether `info` is just what the path's record says. That is the usual case, and saves checking a signature.
+    /// Whether `info` equals the path's record. That is the usual case, and saves checking a signature.
     fn equals_record(
         &self,
         directory: &Directory,
@@ -298,4 +300,9 @@ impl CacheMembers {
             None => Ok(false),
         }
     }
+}
+
+/// Whether another member must have signed for this pusher: it was a CI job, or wrote none of the records `dots`.
+fn has_needed_signer(pusher: &Pusher, dots: &[Dot]) -> bool {
+    pusher.is_job || dots.iter().all(|dot| *dot.node.as_bytes() != pusher.node)
 }
