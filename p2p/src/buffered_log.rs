@@ -1,7 +1,7 @@
-//! Keeps the segments of other nodes in memory while the disk cannot take them.
+//! Log storage that buffers other nodes' log segments in memory while the disk refuses writes.
 //!
-//! So removals, revocations and private paths take effect on a full disk. Nothing may rely on such
-//! a segment: [`Log::sync`] fails until it is written, and after a restart it is fetched again.
+//! Removals, revocations and private paths thus take effect even on a full disk. Nothing may rely on a buffered
+//! segment: [`SegmentStorage::sync`] fails until it is written, and after a restart it is fetched again.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::ErrorKind;
@@ -14,22 +14,22 @@ use crate::ids::NodeId;
 use crate::log::{Log, LogError, MemoryLog};
 use crate::segment::Segment;
 
-/// The logs on a disk, and the later segments that it has refused.
+/// Wraps the on-disk logs, and buffers the later segments that the disk has refused.
 ///
 /// **Memory**: up to 256 MiB. Beyond that, `append` fails as the disk does.
 #[derive(Clone, Debug)]
 pub struct BufferedLog<L> {
-    /// The logs as a restart finds them.
+    /// The underlying storage. Only its segments survive a restart.
     pub disk: L,
     own: NodeId,
     unwritten: MemoryLog,
-    /// The unwritten segments as they have arrived. One may depend on those before it, in any log.
+    /// The unwritten segments in arrival order. A segment may depend on earlier ones of any log.
     order: VecDeque<(NodeId, u64)>,
     unwritten_bytes: usize,
 }
 
 impl<L: Log> BufferedLog<L> {
-    /// The logs of the node `own`, whose segments are never kept in memory alone.
+    /// Wraps `disk`. The segments of `own_node` are never buffered: they go straight to the disk.
     pub fn new(disk: L, own: NodeId) -> BufferedLog<L> {
         BufferedLog {
             disk,
@@ -47,7 +47,7 @@ impl<L: Log> BufferedLog<L> {
 
     /// Appends the unwritten segments to the disk, without syncing it.
     ///
-    /// **Errors**: the rest stays in memory.
+    /// **Errors**: a write failed. The remaining segments stay in memory.
     pub fn write_back(&mut self) -> Result<(), LogError> {
         self.write_first(self.order.len(), L::append)
     }
@@ -66,8 +66,8 @@ impl<L: Log> BufferedLog<L> {
         Ok(())
     }
 
-    /// Writes the segments that one of this node's own depends on. A removal needs few, so it gets
-    /// them written even if more news waits than the disk has room for.
+    /// Writes the buffered segments that this node's own `segment` depends on. A removal depends on few, so it can be
+    /// written even if the whole buffer does not fit on the disk.
     fn write_needed(&mut self, segment: &Segment) -> Result<(), LogError> {
         if segment.head().kind.begins_checkpoint() {
             return self.write_back();
@@ -175,7 +175,7 @@ impl<L: Log> Log for BufferedLog<L> {
         Ok(())
     }
 
-    /// The checkpoint that replaces them may be among the unwritten segments, or depend on one.
+    /// Does nothing while segments are buffered: the replacing checkpoint may be one of them, or depend on one.
     fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
         if self.has_unwritten() {
             return Ok(());
@@ -222,7 +222,7 @@ impl<L: Log> Log for BufferedLog<L> {
     }
 }
 
-/// The records of about 400,000 paths.
+/// The buffer's limit in bytes, enough for the records of about 400,000 paths.
 const UNWRITTEN_MAX: usize = 256 << 20;
-/// More would leave nothing of the reserve for the removal itself.
+/// The most bytes of dependencies that may use the disk's reserve. More would leave none for the removal itself.
 const FROM_RESERVE_MAX: usize = 256 << 10;

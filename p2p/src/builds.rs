@@ -1,7 +1,7 @@
-//! Lets one member build a derivation while the others wait for the result. Pure.
+//! Lets one member build a derivation while the others wait for the result. Does no I/O.
 //!
-//! [`claims`] is what a node knows of the builds under way, and [`waiter`] decides for one Nix
-//! command. Both are best effort: a duplicate build is harmless, a wait without end is not.
+//! [`claims`] tracks which member is building what, and [`waiter`] decides whether a Nix command builds or waits. Both
+//! are best effort: a duplicate build is harmless, but an endless wait is not.
 
 pub mod claims;
 pub mod waiter;

@@ -1,11 +1,12 @@
-//! Makes paths durable in the cluster's bucket and deletes unreferenced packs.
+//! Makes paths durable in the cluster's S3 bucket, and deletes unreferenced packs. A *keeper* is a member that may
+//! write the bucket. It *condemns* a pack to announce its deletion, and *dooms* it once that is irrevocable.
 //!
-//! Does no I/O. Each state names the next bucket request, and only its response leads to the next
-//! state. This enforces the order that safety depends on:
+//! Does no I/O. Each state names the next bucket request, and only its response leads to the next state. This enforces
+//! the order that safety depends on:
 //!
-//! - a [`Writer`] writes a reference *and then* checks the condemnations and that the packs exist;
-//! - a [`Collector`] condemns packs *and then* looks for references. It deletes unreferenced packs
-//!   *and then* confirms that they are gone before it stops listing them.
+//! - a [`DurabilityWriter`] writes a reference *and then* checks the condemnations and that the packs exist;
+//! - a [`Collector`] condemns packs *and then* looks for references. It deletes unreferenced packs *and then* confirms
+//!   that they are gone before it stops listing them.
 //!
 //! One of the two therefore always sees the other, without clocks, locks or conditional writes, for
 //! any number of keepers and any outcome of their requests. This requires that pack names are never
@@ -13,26 +14,24 @@
 //!
 //! # Rewritten records
 //!
-//! A record needs only one of its references. Its condemned packs are deleted if some reference is
-//! whole: all of its packs exist and no keeper condemns any of them. A collector checks this in the
-//! same order as a writer: it condemns, *then* reads the journals, *then* all condemnations, *then*
-//! checks the packs. If no reference is whole, all references keep their packs.
+//! A record needs only one of its references. Its condemned packs are deleted if some reference is intact: all of its
+//! packs exist and no keeper condemns any of them. A collector checks this in the same order as a writer: it condemns,
+//! *then* reads the journals, *then* all condemnations, *then* checks the packs. If no reference is intact, all
+//! references keep their packs.
 //!
-//! Keepers never delete each other's copies, even in a cycle. Suppose reference A of a live record
-//! loses a pack because of reference B. The keeper condemned that pack, then saw B uncondemned,
-//! then saw that B's packs existed. These packs were not doomed, since a doomed pack stays listed
-//! until it is seen to be gone. So if B also loses a pack, that pack was condemned later than A's.
-//! Its keeper then read the journals, found B (written before A's keeper read the condemnations),
-//! and relied on a third reference. Each condemnation in this chain is later than the previous one,
-//! so the chain has no cycle and must end at a reference that loses nothing. The guarantee for the
-//! reference with which a [`Writer`] declared the record durable thus extends to the record. B
-//! itself need not have been declared durable: its packs existed, and only a later condemnation can
-//! threaten them.
+//! Keepers never delete each other's copies, even in a cycle. Suppose reference A of a live record loses a pack because
+//! of reference B. The keeper condemned that pack, then saw B uncondemned, then saw that B's packs existed. These packs
+//! were not doomed, since a doomed pack stays listed until it is seen to be gone. So if B also loses a pack, that pack
+//! was condemned later than A's. Its keeper then read the journals, found B (written before A's keeper read the
+//! condemnations), and relied on a third reference. Each condemnation in this chain is later than the previous one, so
+//! the chain has no cycle and must end at a reference that loses nothing. The guarantee for the reference with which a
+//! [`DurabilityWriter`] declared the record durable thus extends to the record. B itself need not have been declared
+//! durable: its packs existed, and only a later condemnation can threaten them.
 //!
 //! Journals are read before condemnations so that a keeper that condemns B later is sure to find B.
 //!
-//! [`References`] maps records to packs, and a [`Plan`] selects the packs to delete. Safety does
-//! not depend on the plan being correct or current.
+//! [`ReferenceIndex`] maps records to packs, and a [`CollectionPlan`] selects the packs to delete. Safety does not
+//! depend on the plan being correct or current.
 //!
 //! # Versions
 //!
@@ -75,7 +74,7 @@ mod writer;
 pub enum Collector {
     /// Nothing is condemned.
     Idle(Idle),
-    /// Write a version.
+    /// Write the next version of this keeper's condemnations.
     Write(Write),
     /// Read the journals for references to condemned packs.
     ReadJournals(ReadJournals),
@@ -89,13 +88,13 @@ pub enum Collector {
     Delete(Delete),
 }
 
-/// Nothing is condemned.
+/// The collector is idle: nothing is condemned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Idle {
     version: u64,
 }
 
-/// The next step is writing a version.
+/// The next step is writing a new version of this keeper's condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Write {
     version: u64,
@@ -131,7 +130,7 @@ pub struct CheckReplacements {
     packs: BTreeSet<PackId>,
 }
 
-/// The condemned packs under review, with the dependencies on them that the journals hold.
+/// The condemned packs under review, with the journal records that depend on them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Review {
     step: ReadJournals,
@@ -147,8 +146,8 @@ pub struct Delete {
 }
 
 impl Collector {
-    /// Starts or restarts from this keeper's state in the bucket: its highest version number (0 if
-    /// absent) and the contents of all keys with that number.
+    /// Starts or restarts from this keeper's state in the bucket: its highest version number (0 if absent) and the
+    /// contents of all keys with that number.
     pub fn resume<'a>(
         version: u64,
         newest: impl IntoIterator<Item = &'a Condemnations>,
@@ -307,9 +306,8 @@ impl Review {
 }
 
 impl ListCondemnations {
-    /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a
-    /// listing started after the journals were read. An unrecognised key saves all referenced
-    /// packs.
+    /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a listing started after the
+    /// journals were read. An unrecognised key saves all referenced packs.
     pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Collector {
         match Reading::listed(keys.into_iter().collect()) {
             Ok(reading) => self.review.read(reading),
@@ -331,8 +329,7 @@ impl ReadCondemnations {
         self.review.read(self.reading)
     }
 
-    /// Saves all referenced packs, because the object is damaged or was replaced by a newer
-    /// version.
+    /// Saves all referenced packs, because the object is damaged or was replaced by a newer version.
     pub fn unreadable(self) -> Collector {
         self.review.without_alternatives()
     }
@@ -344,8 +341,7 @@ impl CheckReplacements {
         &self.packs
     }
 
-    /// Continues with the packs that exist. All checks must start after the condemnations were
-    /// read.
+    /// Continues with the packs that exist. All checks must start after the condemnations were read.
     pub fn checked(mut self, there: &BTreeSet<PackId>) -> Collector {
         let gone: BTreeSet<PackId> = self.packs.difference(there).copied().collect();
         self.review.dependencies = self.review.dependencies.without(&gone);

@@ -1,4 +1,4 @@
-//! Control requests: one small message, and one answer.
+//! The libp2p request-response protocol for control messages between members: one small request, and one reply.
 //!
 //! **Shape** on the wire, both ways: a big-endian `u32`, then that many bytes.
 
@@ -23,10 +23,10 @@ pub const REQUEST_LEN_MAX: usize = 64 * 1024;
 /// Longest response, in bytes. Fits any chunk and its metadata.
 pub const RESPONSE_LEN_MAX: usize = (1024 + 64) * 1024;
 
-/// Frees a stream that a peer keeps open. It fits the longest response at the lowest rate.
+/// The timeout for a stream that a peer keeps open. It allows for the longest response at the lowest rate.
 const STREAM_TIME_MAX: Duration = Duration::from_secs(RESPONSE_LEN_MAX as u64 / RATE_MIN);
 
-/// Bytes that are written together with the length, and read at a time.
+/// The bytes that are read at a time, and that are written together with the length prefix.
 const PART_LEN: usize = 16 << 10;
 
 const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/sync/1");
@@ -47,11 +47,11 @@ pub(crate) fn behaviour() -> Behaviour {
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) body: Bytes,
-    /// For a request of this node, the link that counts the response as it arrives.
+    /// For an outgoing request, the peer's link, which records the progress of the response.
     pub(crate) link: Option<Link>,
 }
 
-/// Each stream has a clone of its own.
+/// Reads and writes length-prefixed messages. Each stream has its own clone.
 #[derive(Clone, Default)]
 pub(crate) struct Codec {
     link: Option<Link>,
@@ -108,8 +108,8 @@ async fn read(
     if len as usize > len_max {
         return Err(too_long(io::ErrorKind::InvalidData, len as usize));
     }
-    // A peer's request gets its memory as the bytes arrive. A response was asked for, and growing
-    // would copy it once more.
+    // A peer's request is allocated only as its bytes arrive. A response is allocated at once, since this node
+    // requested it and growing the buffer would cost another copy.
     let mut body = Vec::with_capacity(link.map_or(0, |_| len as usize));
     let begun_at = Instant::now();
     while body.len() < len as usize {

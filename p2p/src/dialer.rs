@@ -1,14 +1,14 @@
-//! Schedules dials. Uses no clock, sockets or randomness.
+//! Decides which peers to dial, and when. Uses no clock, sockets or randomness.
 //!
-//! Addresses come from the configuration, tickets, mDNS and peers (their own and other nodes'). The
-//! dialer dials every known node without a direct connection: immediately, then with backoff, and
-//! immediately again when the network changes or a lost peer returns. Recently connected peers are
-//! retried every few seconds. Time is an argument and jitter is derived from a seed.
+//! Addresses come from the configuration, tickets, mDNS and peers (their own and other nodes'). The dialer dials every
+//! known node without a direct connection: immediately, then with backoff, and immediately again when the network
+//! changes or a lost peer returns. Recently connected peers are retried every few seconds. Time is an argument and
+//! jitter is derived from a seed.
 //!
-//! A former member is forgotten at once. A CI job's node and a stranger are forgotten after a few
-//! failures: if they still run, they dial in.
+//! A former member is forgotten at once. A CI job's node and a *stranger* (a node that is no member) are forgotten
+//! after a few failures: if they still run, they dial in.
 //!
-//! In a [large](MemberList::is_large) cluster, only standing peers and needed members are dialed.
+//! In a [large](MemberList::is_large) cluster, only a few persistent peers and the members in demand are dialed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ mod on_demand;
 mod selection;
 mod standing;
 
-/// Connections that a node of a large cluster opens. Its standing peers may take half of them.
+/// The most connections that a node of a large cluster opens. Its persistent peers may take half of them.
 pub(crate) const OUTBOUND_MAX: usize = 256;
 
 /// Maximum known targets. When full, the least reachable target that is not configured is evicted.
@@ -37,8 +37,8 @@ pub(crate) const TARGETS_MAX: usize = 512;
 /// Maximum addresses per node. When full, the oldest is evicted: a private one first, a name last.
 pub(crate) const ADDRESSES_MAX: usize = 8;
 
-/// Attempts in progress at a time, to public and to private addresses each. Away from the office, its
-/// addresses time out, and would keep a relay waiting.
+/// The most concurrent attempts, counted separately for public and private addresses. Away from the office, its private
+/// addresses time out, and would otherwise delay the dial to a relay.
 const DIALS_MAX: usize = 16;
 
 /// The initial backoff. Doubles with each further failure.
@@ -49,10 +49,10 @@ const BACKOFF_CAPS: [(Duration, Duration); 2] = [
     (Duration::from_secs(3600), BACKOFF_LOST_MAX),
     (Duration::from_secs(24 * 3600), Duration::from_secs(60)),
 ];
-/// Maximum backoff for a peer that was connected within the last hour. It is raised when many peers
-/// are unreachable, to leave room for other dials.
+/// Maximum backoff for a peer that was connected within the last hour. It is raised when many peers are unreachable, to
+/// leave capacity for other dials.
 pub const BACKOFF_LOST_MAX: Duration = Duration::from_secs(6);
-/// The backoff cap is at least this much per lost peer, to leave room for other dials.
+/// The backoff cap is at least this much per lost peer, to leave capacity for other dials.
 const BACKOFF_PER_LOST_PEER: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(5 * 60);
 /// Maximum backoff for a peer that is connected through a relay.
@@ -76,7 +76,7 @@ const TIE_BREAK_DELAY: Duration = Duration::from_millis(500);
 const UNVERIFIED_AT_ONCE: u32 = 32;
 const UNVERIFIED_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How an address became known, the most binding first.
+/// How an address became known, the most authoritative origin first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Origin {
     /// From the configuration. Never evicted or forgotten.
@@ -85,8 +85,7 @@ pub(crate) enum Origin {
     Ticket,
     /// Worked before, or was announced by the peer itself.
     Remembered,
-    /// From mDNS. Both sides discover each other at the same time, and the node may not be a
-    /// member.
+    /// From mDNS. Both sides discover each other at the same time, and the node may not be a member.
     Discovered,
     /// Reported by a peer for another node. Never evicts an address.
     Reported,
@@ -111,18 +110,18 @@ impl Target {
     }
 }
 
-/// An attempt to make.
+/// A dial that the caller must make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
     /// The node or address to dial.
     pub target: Target,
     /// Its addresses, without a trailing `/p2p`. Never empty.
     pub(crate) addresses: Vec<Multiaddr>,
-    /// Whether the user asked for it: in the configuration, or with a ticket that has yet to lead there.
+    /// Whether the user requested this target: in the configuration, or with a ticket that has not connected yet.
     pub(crate) is_requested: bool,
 }
 
-/// Keeps addresses and decides about attempts.
+/// Stores the known addresses of nodes, and schedules dials to them.
 #[derive(Debug)]
 pub struct Dialer {
     me: NodeId,
@@ -138,14 +137,14 @@ pub struct Dialer {
 struct DialEntry {
     /// Oldest first.
     addresses: Vec<Multiaddr>,
-    /// The most binding of its addresses.
+    /// The most authoritative origin among the addresses.
     origin: Origin,
     state: DialState,
     /// Attempts in a row that failed.
     failures: u32,
     /// Whether the last attempt was refused.
     refused: bool,
-    /// When the last connection to a lasting member closed.
+    /// When the last connection closed, unless the node is a CI job.
     lost: Option<Instant>,
     /// Whether an attempt has ended, or the node connected by itself.
     tried: bool,
@@ -178,7 +177,7 @@ impl Dialer {
         &self.list
     }
 
-    /// Replaces the list of members, and forgets those that it no longer has.
+    /// Replaces the list of members, and forgets the members that are no longer in it.
     pub fn set_members(&mut self, list: Arc<MemberList>) {
         if list == self.list {
             return;
@@ -192,8 +191,7 @@ impl Dialer {
         self.list = list;
     }
 
-    /// Forgets the CI jobs and strangers that keep failing. mDNS would not report a neighbour again,
-    /// so that stays.
+    /// Forgets the CI jobs and strangers that keep failing. Neighbours stay, since mDNS would not report them again.
     pub(crate) fn forget_failed(&mut self, is_neighbour: impl Fn(&NodeId) -> bool) {
         self.targets.retain(|target, entry| {
             let (node, failures_max) = match target {
@@ -208,10 +206,9 @@ impl Dialer {
         });
     }
 
-    /// Adds an address. A trailing `/p2p` identifies its node. Of a circuit, the relay is added.
+    /// Adds an address. A trailing `/p2p` identifies its node. For a circuit address, only the relay is added.
     ///
-    /// Ignores this node's own addresses, overlong addresses and undialable addresses (no TCP port,
-    /// unspecified IP).
+    /// Ignores this node's own addresses, overlong addresses and undialable addresses (no TCP port, unspecified IP).
     pub(crate) fn add(&mut self, now: Instant, address: &Multiaddr, origin: Origin) {
         if let Some((node, address)) = split(&first_hop(address)) {
             self.add_bare(now, node, address, origin);
@@ -263,7 +260,7 @@ impl Dialer {
         entry.advance(first);
     }
 
-    /// The address of `node` with a host name that became known last.
+    /// The most recently added address of `node` that has a host name.
     pub(crate) fn named_address(&self, node: NodeId) -> Option<Multiaddr> {
         let entry = self.targets.get(&Target::Node(node))?;
         entry
@@ -303,7 +300,7 @@ impl Dialer {
         }
     }
 
-    /// Ends the backoff for a node that is known to be on. Returns when it is dialed.
+    /// Ends the backoff for a node that is known to be online. Returns when it will be dialed.
     pub(crate) fn hasten(&mut self, now: Instant, node: NodeId) -> Instant {
         let target = Target::Node(node);
         let soon = now + jitter(self.seed, &target, 0, JITTER_MAX);
@@ -316,7 +313,7 @@ impl Dialer {
         entry.next_dial().unwrap_or(now).max(now)
     }
 
-    /// The last direct connection to `node` is gone.
+    /// Records that the last direct connection to `node` has closed.
     pub(crate) fn disconnected(&mut self, now: Instant, node: NodeId) {
         let delay =
             BACKOFF_FIRST.mul_f64(0.5) + jitter(self.seed, &Target::Node(node), 0, JITTER_MAX);
@@ -350,11 +347,11 @@ impl Dialer {
         }
     }
 
-    /// Returns up to `room` due dials and marks them as in flight.
+    /// Returns up to `capacity` due dials and marks them as in flight.
     pub fn due(&mut self, now: Instant, room: usize) -> Vec<Dial> {
         self.select(now);
         let mut dials = Vec::new();
-        // A client waits for these, so they do not queue behind members that are off.
+        // A client is waiting for these members, so their dials do not queue behind those to offline members.
         for (target, entry) in &mut self.targets {
             if dials.len() < room
                 && entry.is_due(now)
@@ -396,7 +393,7 @@ impl Dialer {
             .collect()
     }
 
-    /// When the next dial becomes due, apart from those that are waiting for room.
+    /// When the next dial becomes due. Ignores dials that are already due and only wait for capacity.
     pub(crate) fn next_due_after(&self, now: Instant) -> Option<Instant> {
         self.targets
             .values()
@@ -405,7 +402,7 @@ impl Dialer {
             .min()
     }
 
-    /// Whether every wanted target has connected or finished one dial attempt.
+    /// Whether every target that should be dialed has connected or finished one attempt.
     pub(crate) fn has_tried_all(&self, now: Instant) -> bool {
         self.targets
             .iter()
@@ -455,12 +452,12 @@ impl Dialer {
             None => (BACKOFF_FIRST, BACKOFF_MAX),
         };
         let pause = Backoff { first, max }.pause(entry.failures - 1);
-        // Between half of the pause and one and a half.
+        // The jitter spreads the pause between 0.5 and 1.5 times its value.
         let pause = pause / 2 + jitter(self.seed, target, entry.failures, pause);
         entry.state = DialState::Waiting(now + pause);
     }
 
-    /// Makes room for a new target. Returns `false` if this origin may not evict any.
+    /// Evicts a target if the table is full. Returns `false` if an address of this origin may not evict any.
     fn make_room(&mut self, now: Instant, origin: Origin) -> bool {
         if self.targets.len() < TARGETS_MAX {
             return true;
@@ -475,14 +472,14 @@ impl Dialer {
             .filter(|(_, entry)| {
                 entry.origin > Origin::Ticket && matches!(entry.state, DialState::Waiting(_))
             })
-            // An unverified address only evicts targets that have failed, or that the list has too.
+            // An unverified address only evicts targets that have failed, or that the member list can restore.
             .filter(|(target, entry)| is_verified || entry.failures > 0 || is_unused(target))
             .max_by_key(|(target, entry)| (is_unused(target), entry.refused, entry.failures))
             .map(|(target, _)| target.clone());
         worst.is_some_and(|target| self.targets.remove(&target).is_some())
     }
 
-    /// The next time slot for an unverified address: [`UNVERIFIED_AT_ONCE`] now, then one per
+    /// The next time slot for an unverified address: [`UNVERIFIED_BURST`] now, then one per
     /// [`UNVERIFIED_INTERVAL`]. Any host on the network can announce fake nodes.
     fn next_unverified_slot(&mut self, now: Instant) -> Instant {
         let earliest = now.checked_sub(UNVERIFIED_INTERVAL * UNVERIFIED_AT_ONCE);
@@ -509,7 +506,7 @@ impl Dialer {
 }
 
 impl DialEntry {
-    /// A node without peers tries all that it knows, since its list may be old.
+    /// Whether to dial this target. A node without peers dials all targets, since its member list may be stale.
     fn is_wanted(&self, now: Instant, target: &Target, selection: &Selection) -> bool {
         self.origin == Origin::Configured
             || self.is_relayed

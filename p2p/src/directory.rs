@@ -1,25 +1,24 @@
-//! The cluster's state, folded from the logs of all members.
+//! The cluster's state, *folded* (derived by applying records in order) from the logs of all members.
 //!
-//! Every node writes a log of signed segments and forwards all other logs. The directory derives
-//! from them the caches, their paths and the holders of each NAR. It depends only on the logs, not
+//! Every node writes a log of signed segments and forwards all other logs. The directory derives from them the caches,
+//! their paths and the holders of each NAR. It depends only on the logs, not
 //! on arrival order, time or the folding node ([`Directory::digest`] compares two directories).
 //!
-//! - A record is permanently identified by its [`Dot`]. A removal names the dots of a path's
-//!   records, so a concurrent push survives and a replay cannot restore a removed path.
-//! - A removal on request also leaves a tombstone, which ends every record that only repeats an
-//!   earlier push ([`Directory::removed_since`]).
-//! - Each log is folded in order, without gaps. A segment that names records of another log waits
-//!   for them ([`Refused::Waiting`]). Checkpoints that name each other take effect together.
-//! - Trust is checked at query time, against the certificates and keys valid then. A certificate
-//!   counts only in its own node's log.
-//! - All records of a node that forks its log are ignored. A revocation states
-//!   how much of the revoked node's log counts.
+//! - A record is permanently identified by its [`RecordId`], or *dot*. A removal names the dots of a path's records, so
+//!   a concurrent push survives and a replay cannot restore a removed path.
+//! - A removal on request also leaves a tombstone, which ends every record that only repeats an earlier push
+//!   ([`Directory::removed_since`]).
+//! - Each log is folded in order, without gaps. A segment that names records of another log waits for them
+//!   ([`SegmentRejection::Waiting`]). Checkpoints (compacted logs) that name each other take effect together.
+//! - Trust is checked at query time, against the certificates and keys valid then. A certificate counts only in its own
+//!   node's log.
+//! - All records of a node that forks its log are ignored. A revocation states how much of the node's log counts.
 //! - The log of a CI job is dropped once an administrator has repeated its live records.
-//! - Records of private caches are folded by nodes with the keys ([`crate::private`]). Their state
-//!   is kept separate, so digests and public holders are the same with and without keys.
+//! - Records of private caches are encrypted (*sealed*), and folded by nodes with the keys ([`crate::private`]). Their
+//!   state is kept separate, so digests and public holders are the same with and without keys.
 //!
 //! **Memory**: paths are only indexed, at a measured 70 to 125 bytes for a path with ten holders.
-//! References add 16 bytes, and 4 for each. The records are read back from the [`Log`].
+//! References add 16 bytes, and 4 for each. The records are read back from the [`SegmentStorage`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -92,14 +91,14 @@ pub const SHARDS: usize = 256;
 /// Increase it whenever the same logs fold to different rows.
 pub const FOLD_VERSION: u64 = 7;
 
-/// Indexes of the records of all logs. In them a node is a `u32` and a cache a `u16`.
+/// In-memory indexes of the records of all logs. The rows number nodes as `u32` and caches as `u16`.
 ///
 /// Every row names the log that it came from, so one log can be taken out and folded again. Only
 /// forks, revocations and the lists of ended CI jobs outlast their log.
 ///
-/// Only `fold.rs` and `fold/` change it, with the `fold_…` methods that they call in the file of each
-/// kind of record. Each change ends in `settle`, which reports it. All other methods only read,
-/// but for `refold`, which replaces the whole.
+/// Only `fold.rs` and `fold/` change the directory, through the `fold_…` methods in the file of each kind of record.
+/// Each change ends in `finish_fold`, which reports it. All other methods only read, except `refold`, which replaces
+/// the entire directory.
 pub struct Directory {
     genesis: Genesis,
     cluster: ClusterId,
@@ -112,11 +111,11 @@ pub struct Directory {
     holders: Holders,
     /// Holders of private caches' NARs, from sealed records.
     sealed_holders: BTreeMap<CacheId, Holders>,
-    /// The members that promise each build of a cache.
+    /// For each cache, the members that promise to keep each path version.
     promises: BTreeMap<CacheId, Holders>,
     removals: Table<Removal>,
     tombstones: Table<Tombstone>,
-    /// The builds that each quarantine's tombstone names. Older versions lack these, so the digest leaves them out.
+    /// The path versions that each quarantine's tombstone names. Older programs omit them, so the digest does too.
     quarantined_builds: BTreeMap<Tombstone, Vec<NarTag>>,
     notes: Table<NoteRow>,
     /// The names of retired signing keys, by cache and author. They come from notes, the records that re-sign paths.
@@ -129,7 +128,7 @@ pub struct Directory {
     /// Keyed by token mark and revoking author.
     revoked_tokens: BTreeMap<([u8; 16], u32), UnixTime>,
     members: Versions<NodeId, Signed<Certificate>>,
-    /// The nodes that have not left, which are few beside a month of CI jobs.
+    /// The nodes that have not left. They are few compared with a month of CI jobs.
     staying: BTreeSet<NodeId>,
     rights: Versions<NodeId, Signed<MemberRights>>,
     caches: Versions<CacheId, Signed<CacheConfig>>,
@@ -141,13 +140,13 @@ pub struct Directory {
     forks: Permanent<NodeId, ForkProof>,
     revocations: Permanent<(Subject, [u8; 32]), Signed<Revocation>>,
     forgotten: Forgotten,
-    /// Set when a new revocation or fork may require removing a log.
+    /// Set when a new revocation or fork may require truncating or removing a log.
     has_new_cut: bool,
     /// The authors whose checkpoint may be waiting for other logs.
     pending: BTreeSet<u32>,
-    /// Nodes whose checkpoint took effect since the last `settle`.
+    /// Nodes whose checkpoint took effect since the last `finish_fold`.
     enacted: BTreeSet<NodeId>,
-    /// The changes since the last `settle`.
+    /// The changes since the last `finish_fold`.
     changes: Changes,
     ignored: u64,
     /// Nodes with stored segments that cannot be folded yet, because an earlier segment is damaged
@@ -155,13 +154,13 @@ pub struct Directory {
     unfolded: BTreeSet<NodeId>,
 }
 
-/// Opens records of private caches.
+/// Decrypts records of private caches.
 pub trait Unseal: Send + Sync {
     /// Decrypts a record of `author` to its wire form. `None` without the key.
     fn unseal(&self, author: NodeId, sealed: &SealedRecord) -> Option<Vec<u8>>;
 }
 
-/// Opens nothing.
+/// An unsealer without keys, which decrypts nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoKeys;
 
@@ -190,8 +189,7 @@ pub struct Stats {
     pub caches: usize,
     /// Nodes that have forked their log.
     pub forked: usize,
-    /// Records stored in the log but not folded: unknown, damaged, over a limit, or sealed with a
-    /// key that this node lacks.
+    /// Records that are stored but not folded: unknown, damaged, over a limit, or sealed with a missing key.
     pub ignored: u64,
 }
 
@@ -287,8 +285,8 @@ impl Directory {
 
     /// The number of the next segment of `node` to fetch.
     ///
-    /// This is ahead of the folded log while a checkpoint is arriving without its predecessors or
-    /// waiting for other logs.
+    /// This is ahead of the folded log while a checkpoint is arriving without its predecessors or waiting for other
+    /// logs.
     pub fn next_wanted(&self, node: NodeId) -> u64 {
         self.author(node)
             .map_or(1, |author| author.received().seq + 1)
@@ -416,8 +414,7 @@ struct NarRow {
     hash_prefix: [u8; 4],
 }
 
-/// A removal, by node `by`, of the record at `position` of `author`. Unpins have no reason of their
-/// own.
+/// A removal, by node `by`, of the record at `position` of `author`. Unpins have no reason of their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Removal {
     author: u32,
@@ -426,7 +423,7 @@ struct Removal {
     reason: DelReason,
 }
 
-/// The latest removal, or the latest quarantine, of a path that node `by` has recorded for good.
+/// The latest removal, or the latest quarantine, of a path by node `by`. It outlasts the path's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Tombstone {
     cache: u16,
@@ -437,7 +434,7 @@ struct Tombstone {
     reason: DelReason,
 }
 
-/// Indexes the newest note of `author` for a path.
+/// Indexes the newest note (added signatures) of `author` for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct NoteRow {
     cache: u16,

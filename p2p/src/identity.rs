@@ -1,4 +1,4 @@
-//! The node's key pair and the file it lives in.
+//! The node's ed25519 key pair, and the file that stores it.
 //!
 //! **Shape** of the file: one line of base64, the private key in libp2p's protobuf encoding (what
 //! other libp2p programs call `PrivKey`). **Source**: libp2p specification, `peer-ids`.
@@ -19,12 +19,12 @@ use thiserror::Error;
 use crate::ids::NodeId;
 use crate::signed::Signer;
 
-/// A node's key pair. `Debug` shows the public name only.
+/// A node's key pair. `Debug` shows only the public id.
 #[derive(Clone)]
 pub struct Identity(Keypair);
 
 impl Identity {
-    /// Reads the identity in `file`, or makes one there when the file does not exist.
+    /// Reads the identity in `file`, or creates one there if the file does not exist.
     ///
     /// A new identity is durable before this returns, and an existing file is never replaced: of
     /// two processes that start at once, one creates and both read the same key.
@@ -45,8 +45,7 @@ impl Identity {
 
     /// Durably replaces the identity in `file` with this identity.
     ///
-    /// **Errors**: [`IdentityError::Io`]. The file is unchanged, unless only the directory sync
-    /// failed.
+    /// **Errors**: [`IdentityError::Io`]. The file is unchanged, unless only the directory sync failed.
     pub fn replace(&self, file: &Path) -> Result<(), IdentityError> {
         let replaced = stage(file, &self.0).and_then(AtomicFile::commit).map(drop);
         replaced.map_err(|source| IdentityError::Io("replace", file.into(), source))
@@ -59,7 +58,7 @@ impl Identity {
         Ok(Identity(keypair))
     }
 
-    /// The node's public name.
+    /// The node's libp2p peer id.
     pub fn peer_id(&self) -> PeerId {
         self.0.public().to_peer_id()
     }
@@ -163,14 +162,14 @@ fn create(file: &Path) -> io::Result<()> {
     stage(file, &Keypair::generate_ed25519())?.commit_if_absent()
 }
 
-/// Writes `keypair` as the next version of `file`, to be committed.
+/// Writes `keypair` to a temporary file, which replaces `file` when it is committed.
 fn stage(file: &Path, keypair: &Keypair) -> io::Result<AtomicFile> {
     let mut next = next_version(file)?;
     next.write_all(encode(keypair)?.as_bytes())?;
     Ok(next)
 }
 
-/// The temporary name is unique among running processes, as no lock keeps others out.
+/// Creates a temporary file for `file`. Its name has the process id, since no lock excludes other processes.
 fn next_version(file: &Path) -> io::Result<AtomicFile> {
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(format!(".{}.tmp", process::id()));

@@ -1,4 +1,4 @@
-//! Names of nodes, clusters, caches, manifests and records.
+//! The identifiers of nodes, clusters, caches, manifests, builds and log records.
 
 use attic_store::StorePathHash;
 
@@ -10,7 +10,7 @@ use libp2p_identity::{PeerId, PublicKey, ed25519};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// A node: its ed25519 public key, the one libp2p knows it by.
+/// Identifies a node by its ed25519 public key, which is also its libp2p identity.
 ///
 /// **Shape**: 32 bytes; the text form is libp2p's peer id (`12D3KooW…`). A value may be off the
 /// curve, in which case no signature verifies against it.
@@ -28,7 +28,7 @@ impl NodeId {
         &self.0
     }
 
-    /// The node libp2p calls `peer`; `None` unless its id holds an ed25519 key.
+    /// Converts a libp2p peer id. `None` unless it contains an ed25519 key.
     pub fn from_peer_id(peer: &PeerId) -> Option<NodeId> {
         let bytes = peer.to_bytes();
         let key = bytes.strip_prefix(&PEER_ID_PREFIX)?;
@@ -159,7 +159,7 @@ impl ManifestId {
     }
 }
 
-/// Names one record for ever: the `index`-th of the `seq`-th segment of a node's log.
+/// Permanently identifies a record by its position in its author's log. Also called a *dot*, as in CRDTs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
     /// The log's author.

@@ -1,11 +1,12 @@
-//! Journals and condemnations, which keepers write to the cluster's bucket alongside packs.
+//! The objects that *keepers* (members that may write the S3 bucket) store next to the packs: *journals*, which record
+//! what the bucket contains, and *condemnations*, which list the packs that are about to be deleted.
 //!
-//! All keys are written once, and each below a prefix of its one writer:
+//! Every key is written only once, and journals and condemnations are below a prefix of their writer:
 //!
 //! | key | writer | content |
 //! |---|---|---|
 //! | `pack/<2 hex>/<pack>` | any keeper | chunks and manifests |
-//! | `log/<keeper>/<number>-<random>` | that keeper | [`Entry`]: references, and segments of all logs |
+//! | `log/<keeper>/<number>-<random>` | that keeper | [`JournalEntry`]: references, and segments of all logs |
 //! | `gc/<keeper>/<version>-<random>` | that keeper | [`Condemnations`]; the highest version counts |
 //!
 //! A reference lists the packs that a path record needs. A writer stores it before reading
@@ -13,8 +14,7 @@
 //! A path is durable ([`Record::Durable`]) only after the entry was written, the condemnations were
 //! read, and then every pack was seen to exist. Until then a reference may name a deleted pack.
 //!
-//! Journals carry the logs themselves, so that the cluster's directory can be folded from the bucket
-//! alone ([`Restore`]).
+//! Journals also contain the logs, so the cluster's directory can be rebuilt from the bucket alone ([`LogRestorer`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,13 +97,13 @@ pub fn journal_prefix(keeper: &NodeId) -> String {
     format!("{JOURNALS}{keeper}/")
 }
 
-/// The key of an entry. `random` must differ each time: a number may have been used by an upload whose
-/// answer was lost.
+/// The key of an entry. `random` must differ each time, since an upload whose response was lost may have used the
+/// number.
 pub fn entry_key(keeper: &NodeId, number: u64, random: u32) -> String {
     format!("{}-{random:08x}", before_entry(keeper, number))
 }
 
-/// Sorts before the keys of all entries from `number` on, and after the others.
+/// A key that sorts before those of all entries from `number` on, and after those of earlier entries.
 pub fn before_entry(keeper: &NodeId, number: u64) -> String {
     format!("{JOURNALS}{keeper}/{number:016x}")
 }
@@ -113,8 +113,8 @@ pub fn read_entry_key(key: &str) -> Option<(NodeId, u64)> {
     read_key(key.strip_prefix(JOURNALS)?)
 }
 
-/// The key of a version of a keeper's condemnations. `random` must differ each time: a keeper that starts
-/// again does not know which versions it has tried, and one that arrives late must not replace another.
+/// The key of a version of a keeper's condemnations. `random` must differ each time: a restarted keeper does not know
+/// which versions it has tried, and a late write must not replace another.
 pub fn condemnations_key(keeper: &NodeId, version: u64, random: u32) -> String {
     format!("{CONDEMNATIONS}{keeper}/{version:016x}-{random:08x}")
 }
@@ -138,7 +138,7 @@ fn read_key(rest: &str) -> Option<(NodeId, u64)> {
     Some((keeper.parse().ok()?, u64::from_str_radix(number, 16).ok()?))
 }
 
-/// A keeper's highest version.
+/// The highest version of one keeper's condemnations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Newest<'a> {
     /// The version number.
@@ -191,7 +191,7 @@ impl Signed<Entry> {
     }
 }
 
-/// The result of a [`Restore`].
+/// The result of a [`LogRestorer`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
     /// Logs with at least one restored segment.
@@ -204,7 +204,7 @@ pub struct Restored {
     pub left_out: usize,
 }
 
-/// Collects segments of a cluster from wherever they come, in any order and any number of times.
+/// Rebuilds a cluster's logs from segments that are added in any order, and possibly more than once.
 #[derive(Debug)]
 pub struct Restore {
     cluster: ClusterId,
@@ -237,7 +237,7 @@ impl Restore {
         self.refused += usize::from(*kept.bytes() != bytes);
     }
 
-    /// The latest escrow of each cache, including destroyed caches.
+    /// Decrypts the latest owner key of each cache with the cluster key. Includes destroyed caches.
     pub fn escrowed(&self, key: &ClusterKey) -> Vec<Escrowed> {
         let mut newest: BTreeMap<CacheId, Escrowed> = BTreeMap::new();
         let segments = self.logs.values().flat_map(BTreeMap::values);

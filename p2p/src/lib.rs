@@ -1,8 +1,7 @@
 //! The protocols between nodes: cluster membership, the directory of paths, and NAR transfer.
 //!
-//! The crate has two halves. The *machines* are values: events go in, actions come out, time and
-//! randomness are arguments; a simulator runs the same code as a node. The *network* moves their
-//! messages over libp2p.
+//! The crate has two halves. The *state machines* take events and return actions, with time and randomness as
+//! arguments, so a simulator runs the same code as a node. The *network* moves their messages over libp2p.
 //!
 //! Words to know:
 //!
@@ -12,8 +11,8 @@
 //! - every node writes a signed **log** ([`segment`], [`record`]); the [`directory`] is derived
 //!   from all logs, and a [`replica`] syncs them by gossip and reconciliation ([`reconcile`]);
 //! - a log's **tip** is its last segment, and to **fold** a segment is to apply it to the directory;
-//! - each keeper writes a **journal** ([`journal`]) to the bucket, and a **collector**
-//!   ([`collector`]) deletes unreferenced packs;
+//! - a **keeper** is a member that may write the S3 bucket. It writes a [`journal`] there, and its [`collector`]
+//!   deletes unreferenced packs;
 //! - the records of a **private** cache are encrypted for its readers ([`private`]);
 //! - a **fetch** ([`mod@fetch`]) gets one NAR from several peers at once, a [`provider`] serves its
 //!   requests, in the frames of [`wire`];

@@ -1,12 +1,12 @@
-//! The one record of whether a peer is alive and how fast it is. All connections and requests share it.
+//! Tracks whether each peer is responsive, and how fast it is. All connections and requests to a peer share one link.
 //!
-//! Get a [`Link`] from the network. Wait for an answer with [`Link::wait`]. Ask [`Link::is_silent`] before
-//! you make a client wait, and [`Link::speed`] for the rate. Report what only the caller can see with
-//! [`Link::expect_answer`], [`Link::failed_client`], [`Link::was_late`] and [`Link::measure`].
+//! Get a [`PeerLink`] from the network, and wait for a reply with [`PeerLink::wait`]. Check [`PeerLink::is_silent`]
+//! before making a client wait, and [`PeerLink::speed`] for the rate. Report what only the caller can observe with
+//! [`PeerLink::expect_reply`], [`PeerLink::measure`] and the `record_…` methods.
 //!
-//! Two facts outlive connections, and lie elsewhere: a peer's abilities are in its signed log
-//! ([`Directory::has_ability`](crate::directory::Directory::has_ability)), and its strikes in the
-//! [`PeerTable`](crate::peer_stats::PeerTable).
+//! Two properties of a peer outlive its connections, and are stored elsewhere: its abilities are in its signed log
+//! ([`Directory::has_ability`](crate::directory::Directory::has_ability)), and its strikes for misbehaviour are in the
+//! [`PeerStatsTable`](crate::peer_stats::PeerStatsTable).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -23,7 +23,7 @@ use crate::peer_state::PeerState;
 use crate::progress::{Progress, REQUEST_DEADLINE};
 use crate::request_queue::RequestQueue;
 
-/// The links of a node. One lasts as long as a connection or a caller holds it. Cheap to clone.
+/// The links to all peers. A link lasts as long as a connection or a caller references it. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Links {
     epoch: Instant,
@@ -43,7 +43,7 @@ struct LinkState {
     requests: RequestQueue,
 }
 
-/// An open request. It has failed if this is dropped before [`ExpectedAnswer::arrived`].
+/// A guard for an open request. Dropping it before [`Self::mark_arrived`] counts the request as failed.
 #[derive(Debug)]
 pub struct ExpectedAnswer {
     link: Link,
@@ -83,12 +83,12 @@ impl Links {
         }
     }
 
-    /// The present time, as each [`Progress`] counts it.
+    /// The current time, on the clock that each [`LinkProgress`] uses.
     pub fn now(&self) -> Duration {
         self.epoch.elapsed()
     }
 
-    /// Whether any link [is congested](Progress::is_congested).
+    /// Whether any link [is congested](LinkProgress::is_congested).
     pub fn is_congested(&self) -> bool {
         self.by_node
             .lock()
@@ -97,7 +97,7 @@ impl Links {
             .any(|link| link.peer.lock().progress.is_congested(self.now()))
     }
 
-    /// Like [`Link::wait`], for an answer that any of `nodes` may give.
+    /// Like [`PeerLink::wait`], for a reply that any of `nodes` may send.
     pub async fn wait<T>(
         &self,
         nodes: &[NodeId],
@@ -114,9 +114,9 @@ impl Links {
 }
 
 impl Link {
-    /// Waits for `answer` as long as the link makes progress, on this request or on any other.
+    /// Waits for `reply` as long as the link makes progress, on this request or on any other.
     ///
-    /// **Errors**: [`Stalled`] after a silence of `patience` beyond the line's delay, or below the lowest rate.
+    /// **Errors**: the link was silent for `timeout` beyond its expected delay, or stayed below the lowest rate.
     pub async fn wait<T>(
         &self,
         patience: Duration,
@@ -125,7 +125,7 @@ impl Link {
         unless(self.stalled(patience), answer).await
     }
 
-    /// Notes a request that a living peer answers at once.
+    /// Records a request to which a responsive peer replies at once.
     pub fn expect_answer(&self) -> ExpectedAnswer {
         self.peer().expect_answer(self.links.now());
         ExpectedAnswer {
@@ -134,29 +134,29 @@ impl Link {
         }
     }
 
-    /// Notes that a client has waited for the peer in vain.
+    /// Records that a client has waited for the peer in vain.
     pub fn failed_client(&self) {
         self.peer().failed_client(self.links.now());
     }
 
-    /// Whether the peer owes an answer, and its link has made no progress for `patience`.
+    /// Whether the peer owes a reply, and its link has made no progress for `timeout`.
     pub fn is_silent(&self, patience: Duration) -> bool {
         let since = self.peer().unanswered_since(self.links.now());
         since.is_some_and(|since| self.is_stalled(self.links.epoch + since, patience))
     }
 
-    /// Whether it has been silent for longer than any request waits. A frozen peer stays connected
-    /// for up to a minute.
+    /// Whether the peer has been silent for longer than any request waits. A frozen peer stays connected for up to a
+    /// minute.
     pub fn is_asleep(&self) -> bool {
         self.is_silent(REQUEST_DEADLINE)
     }
 
-    /// Notes that a look-up had no answer after `late_after`.
+    /// Records that a look-up had no reply after `late_after`.
     pub fn was_late(&self, late_after: Duration) {
         self.peer().was_late(self.links.now(), late_after);
     }
 
-    /// Notes that a look-up was answered in time.
+    /// Records that a look-up got its reply in time.
     pub fn was_prompt(&self) {
         self.peer().was_prompt();
     }
@@ -171,7 +171,7 @@ impl Link {
         self.peer().speed.note(answer, std::time::Instant::now());
     }
 
-    /// The speed of the connection that was made at `connected_at`, whose least round trip is given.
+    /// The speed of the connection that was opened at `connected_at`, whose lowest round trip is `round_trip`.
     pub fn speed(&self, connected_at: std::time::Instant, round_trip: Duration) -> LinkSpeed {
         let mut peer = self.peer();
         peer.speed.forget_before(connected_at);
@@ -179,24 +179,24 @@ impl Link {
         peer.speed
     }
 
-    /// Whether a [`Link::wait`] that began at `since` would give up now.
+    /// Whether a [`Self::wait`] that began at `since` would give up now.
     pub fn is_stalled(&self, since: Instant, patience: Duration) -> bool {
         self.stalls_at(since, patience) <= Instant::now()
     }
 
-    /// Whether the link has met its quota after `since`, which short answers alone do not.
+    /// Whether the link has met its byte quota after `since`. Short replies alone do not meet it.
     pub fn has_delivered_since(&self, since: Instant) -> bool {
         self.peer()
             .progress
             .has_delivered_since(since - self.links.epoch)
     }
 
-    /// The time since the last progress, less the line's delay.
+    /// The time since the last progress, minus the link's expected delay.
     pub fn silence(&self) -> Duration {
         self.progress().silence(self.links.now(), Duration::ZERO)
     }
 
-    /// A snapshot. That of a far link takes the node's other links into account.
+    /// A snapshot of the link's progress. For a distant peer, it takes the node's other links into account.
     pub fn progress(&self) -> Progress {
         let progress = self.peer().progress;
         if progress.is_far() {
@@ -258,8 +258,8 @@ impl Link {
         if at > now || patience < REQUEST_DEADLINE {
             return epoch + at;
         }
-        // Another link may have shut this one out of a slow line. A shorter wait takes no notice
-        // of that, since it only leads to another peer.
+        // Another link may have starved this one on a slow line. A wait with a short timeout ignores that, since giving
+        // up only leads to trying another peer.
         epoch
             + self
                 .beside_others(progress)
@@ -268,7 +268,7 @@ impl Link {
 }
 
 impl ExpectedAnswer {
-    /// The peer has answered.
+    /// Records that the peer has replied.
     pub fn arrived(mut self) {
         self.has_arrived = true;
     }

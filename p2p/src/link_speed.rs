@@ -1,8 +1,8 @@
-//! The one estimate of how fast a peer's link is. Pure: time is an argument.
+//! Estimates the speed of the link to a peer. Reads no clock: time is an argument.
 //!
-//! A link is *slow* if deltas save time on it, and *outrun* if a rival takes a quarter of its time.
-//! The chunk scheduler has a [goodput](crate::peer_stats) of its own. That one sizes its requests,
-//! so it includes the round trips, rises faster than it falls, and exists for the bucket too.
+//! A link is *slow* if sending deltas instead of plain compressed frames saves time on it, and *outrun* if another
+//! source is four times as fast. The chunk scheduler has its own [goodput](crate::peer_stats) estimate for sizing
+//! requests, which includes round trips, rises faster than it falls, and exists for the bucket too.
 
 use std::time::{Duration, Instant};
 
@@ -10,13 +10,13 @@ use crate::progress::FAR_ROUND_TRIP;
 
 /// The rate that is assumed until one is measured, in bytes a second: 50 Mbit/s.
 pub(crate) const RATE_UNKNOWN: u64 = 6_250_000;
-/// Sources that share a line differ by less than this factor.
+/// The rates of sources that share one line differ by less than this factor.
 pub const OUTRUN_FACTOR: u32 = 4;
 
-/// A chunk or a piece that a peer has sent.
+/// The size and timing of a chunk or a piece that a peer has sent.
 #[derive(Clone, Copy, Debug)]
 pub struct Answer {
-    /// Its bytes on the line.
+    /// The bytes that were transferred.
     pub len: u64,
     /// Whether it came as a delta.
     pub is_delta: bool,
@@ -24,10 +24,10 @@ pub struct Answer {
     pub asked_at: Instant,
 }
 
-/// Measured by plain frames alone, since a delta may have waited for a processor.
+/// The estimated speed of one link. Only plain frames are measured, since a delta may have waited for the CPU.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkSpeed {
-    /// The least one of the connection.
+    /// The connection's lowest round trip.
     pub(crate) round_trip: Duration,
     plain: Throughput,
     /// The time that deltas have taken since the last plain frame.
@@ -37,7 +37,7 @@ pub struct LinkSpeed {
 
 impl LinkSpeed {
     pub(crate) fn note(&mut self, answer: Answer, now: Instant) {
-        // The round trip is all the time of a short answer, and says nothing about the rate.
+        // The round trip is all the time of a short reply, and says nothing about the rate.
         let due_at = answer.asked_at + self.round_trip.max(FAR_ROUND_TRIP);
         let previous = self.answered_at.replace(now).unwrap_or(due_at);
         let waited = now.saturating_duration_since(previous.max(due_at));
@@ -105,7 +105,7 @@ impl LinkSpeed {
     }
 }
 
-/// Bytes over the time that they were waited for. Older ones weigh less.
+/// The bytes received and the time spent waiting for them. Older samples weigh less.
 #[derive(Clone, Copy, Debug, Default)]
 struct Throughput {
     bytes: u64,
@@ -133,15 +133,15 @@ impl Throughput {
 /// 120 Mbit/s, so that a link of 100 is clearly slow.
 const FAST_RATE: u64 = 15_000_000;
 const SLOW_FOR: Duration = Duration::from_secs(10 * 60);
-/// Deltas run for this many times as long as it takes to measure the link again.
+/// The link is measured again once deltas have taken this many times as long as a measurement would.
 const DELTA_TIME_FACTOR: u32 = 30;
-/// A rate is that of about this many bytes,
+/// The rate is averaged over about this many bytes.
 const MEMORY_LEN: u64 = 1 << 20;
-/// but of this time at least, so that a short pause does not make a fast link slow,
+/// The rate is averaged over at least this time, so that a short pause does not make a fast link look slow.
 const MEMORY_TIME: Duration = Duration::from_millis(200);
-/// and of this time at most.
+/// The rate is averaged over at most this time.
 const MEMORY_TIME_MAX: Duration = Duration::from_secs(4);
-/// At this rate, the requests that a source holds take half a second.
+/// A link with this rate is never outrun: the requests queued at its source take only half a second.
 const AMPLE_RATE: u64 = 2_000_000;
 /// A link that has been outrun is no longer measured, so it is tried again after this time.
 const OUTRUN_FOR: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! Segment storage.
+//! The storage interface for the signed logs of all nodes. A log is a sequence of numbered segments of records.
 //!
 //! The log is the source of truth, from which a [`Directory`] is rebuilt on every start. The
 //! directory also reads record bodies from it instead of keeping them in memory.
@@ -23,14 +23,14 @@ use crate::segment::Segment;
 /// **Atomicity**: after a crash, a segment is either complete or absent, and is present only if all
 /// earlier appends *for the same node* are. A segment that was [staged](Log::stage) must be durable
 /// when `append` returns, or this node could reuse a number and fork its log. All other changes may
-/// be lost until [`Log::sync`], and lost segments are fetched again.
+/// be lost until [`SegmentStorage::sync`], and lost segments are fetched again.
 pub trait Log {
     /// Appends segment `seq` of `node`. `seq` must exceed all stored numbers of that node.
     ///
     /// **Errors**: nothing was stored.
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
 
-    /// Like `append`, and may take the space that a nearly full disk keeps for this node's own log.
+    /// Like `append`, but may use the disk space that is reserved for this node's own log.
     fn append_from_reserve(
         &mut self,
         node: NodeId,
@@ -44,7 +44,7 @@ pub trait Log {
     /// all logs become durable first.
     ///
     /// Storage that must not block writes the segment in the background, hidden from all other
-    /// methods. It returns `Pending` until the segment is durable, and the caller asks again.
+    /// methods. It returns `Pending` until the segment is durable, and the caller polls again.
     fn stage(&mut self, _segment: &Segment, relies_on_others: bool) -> Poll<Result<(), LogError>> {
         Poll::Ready(if relies_on_others {
             self.sync()
@@ -60,12 +60,12 @@ pub trait Log {
 
     /// The `seq`-th segment of `node`, if it is kept.
     ///
-    /// **Errors**: it may be there but cannot be read.
+    /// **Errors**: the segment may exist but cannot be read.
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError>;
 
     /// Replaces the missing or unreadable segment `seq` of `node`, below other stored segments.
     ///
-    /// **Errors**: everything is as it was, or the segments above are lost as well.
+    /// **Errors**: either nothing has changed, or the later segments are lost as well.
     fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
 
     /// Forgets segments of `node` below `seq`. May do so later, in part or never.
@@ -81,7 +81,7 @@ pub trait Log {
     /// **Errors**: some may be left.
     fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError>;
 
-    /// Forgets the whole log of `node`, which gets no segment again. As with [`Log::forget_before`],
+    /// Forgets the entire log of `node`, which never gets another segment. As with [`Self::forget_before`],
     /// it must survive a crash until all other logs are durable as they are now.
     fn forget(&mut self, node: NodeId) -> Result<(), LogError> {
         self.forget_after(node, 0)
@@ -99,7 +99,7 @@ pub trait Log {
     /// Approximate size of the stored segments of `node`, in bytes.
     fn len_bytes(&self, node: NodeId) -> u64;
 
-    /// The end of [`Log::range`], or 0.
+    /// The end of [`Self::range`], or 0.
     fn last_seq(&self, node: NodeId) -> u64 {
         self.range(node).map_or(0, |(_, last)| last)
     }

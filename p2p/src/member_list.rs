@@ -1,4 +1,4 @@
-//! The cluster's members, as input for the dialer.
+//! The list of the cluster's members, with the properties from which the dialer chooses whom to connect to.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub struct MemberList {
 pub struct Member {
     /// Whether it is about to vanish, like a CI job's node.
     pub is_temporary: bool,
-    /// The addresses in its [`Contact`](crate::record::Contact).
+    /// The addresses in its [`MemberContact`](crate::record::MemberContact).
     pub addresses: Vec<Multiaddr>,
     /// Whether it relays between sites.
     pub hub: Option<Hub>,
@@ -39,11 +39,11 @@ pub struct Member {
 /// How many peers a node has. Only tests change these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerLimits {
-    /// Up to so many members all connect to each other.
+    /// Up to this many members all connect to each other.
     pub full_mesh: usize,
-    /// Beyond that, a node stays connected to so many, and a few that have a special use.
+    /// In a larger cluster, a node stays connected to this many peers, plus a few with special roles.
     pub standing: usize,
-    /// How long it keeps any other connection after it has last needed it.
+    /// How long a node keeps any other connection after it has last needed it.
     pub linger: Duration,
 }
 
@@ -63,7 +63,7 @@ impl MemberList {
         self.members.len() > self.limits.full_mesh
     }
 
-    /// The members that are no CI jobs, ascending.
+    /// The members that are not CI jobs, ascending.
     pub(crate) fn lasting(&self) -> impl Iterator<Item = (NodeId, &Member)> {
         self.members
             .iter()

@@ -54,7 +54,7 @@ pub mod starts;
 pub mod ticket;
 pub mod time;
 
-/// The version of every statement of this module. Higher ones are refused, not guessed at.
+/// The format version of every statement in this module. Statements with a higher version are refused.
 pub const VERSION: u8 = 1;
 
 /// A node's role in its cluster. Each role includes the rights of the roles before it.
@@ -62,6 +62,6 @@ pub const VERSION: u8 = 1;
 pub enum Role {
     /// Reads and writes within its scopes. Trusted only for its own records.
     Member,
-    /// Also makes pushes durable and collects garbage. Trusted, but may crash or be partitioned.
+    /// Also writes the bucket and collects its garbage. Trusted, but may crash or be partitioned.
     Keeper,
 }

@@ -1,4 +1,5 @@
-//! The addresses of nodes: a host and a TCP port, perhaps those of a relay, and perhaps a node id.
+//! Functions on libp2p addresses. A node's address is a host and a TCP port, optionally followed by a relay circuit and
+//! a node id.
 
 use std::net::SocketAddr;
 
@@ -114,7 +115,7 @@ pub(crate) fn is_loopback(address: &Multiaddr) -> bool {
     }
 }
 
-/// Whether the host of an address may be reachable from any network. A name is taken to be.
+/// Whether the host of an address may be reachable from any network. A host name counts as public.
 pub fn is_public(address: &Multiaddr) -> bool {
     match address.iter().next() {
         Some(Protocol::Ip4(ip)) => {

@@ -1,4 +1,5 @@
-//! All that a node knows of a connected peer. Pure: times are durations since any fixed moment.
+//! Tracks how responsive one connected peer is: its progress, speed, open requests and late look-ups. Reads no clock:
+//! times are durations since any fixed moment.
 
 use std::time::Duration;
 
@@ -9,17 +10,17 @@ use crate::progress::Progress;
 pub(crate) struct PeerState {
     pub(crate) progress: Progress,
     pub(crate) speed: LinkSpeed,
-    /// The open requests that a living peer answers at once.
+    /// The number of open requests to which a responsive peer replies at once.
     expected: usize,
-    /// Stays set when a request fails, so that a sleeping peer is waited for only once.
+    /// Since when a reply is owed. Stays set when a request fails, so that a sleeping peer is waited for only once.
     unanswered_since: Option<Duration>,
     failed_at: Duration,
-    /// The look-ups that it has answered late or never, one after the other, and the time of the last.
+    /// The number of consecutive look-ups with a late reply or none, and the time of the last.
     late: Option<(u8, Duration)>,
 }
 
 impl PeerState {
-    /// Bytes of any answer have arrived.
+    /// Records that bytes of any reply have arrived.
     pub(crate) fn answered(&mut self, now: Duration, bytes: u64) {
         self.progress.answered(now, bytes);
         if self.expected == 0 {
@@ -32,7 +33,7 @@ impl PeerState {
         self.expected += 1;
     }
 
-    /// Ends one [`PeerState::expect_answer`].
+    /// Ends one [`PeerState::expect_reply`].
     pub(crate) fn stop_expecting(&mut self, now: Duration, is_answered: bool) {
         self.expected -= 1;
         if is_answered {
@@ -42,19 +43,19 @@ impl PeerState {
         }
     }
 
-    /// A client has waited for the peer in vain, so all of its present silence counts.
+    /// Records that a client has waited for the peer in vain. All of the peer's current silence then counts.
     pub(crate) fn failed_client(&mut self, now: Duration) {
         self.unanswered_since = Some(Duration::ZERO);
         self.failed_at = now;
     }
 
-    /// Since when the peer owes an answer.
+    /// Since when the peer owes a reply.
     pub(crate) fn unanswered_since(&self, now: Duration) -> Option<Duration> {
         let is_forgotten = self.expected == 0 && now >= self.failed_at + FAILURE_COUNTS_FOR;
         self.unanswered_since.filter(|_| !is_forgotten)
     }
 
-    /// Look-ups that overlap count once, so that one pause does not make a peer late for good.
+    /// Records a late look-up. Overlapping ones count once, so that a single pause does not mark a peer as always late.
     pub(crate) fn was_late(&mut self, now: Duration, late_after: Duration) {
         let (count, at) = self.late.get_or_insert((1, now));
         if now >= *at + late_after {
@@ -72,7 +73,7 @@ impl PeerState {
     }
 }
 
-/// Longer than a connection to a sleeping peer lasts.
+/// How long a failed request counts. This is longer than a connection to a sleeping peer lasts.
 const FAILURE_COUNTS_FOR: Duration = Duration::from_secs(60);
 const LATE_IN_A_ROW: u8 = 3;
 

@@ -1,7 +1,7 @@
-//! The chunk scheduler's accounts of each source, and the strikes of peers that have lied.
+//! Per-peer statistics with which the download scheduler chooses sources, and the bans of peers that sent bad data.
 //!
-//! One table serves all downloads of a node. It outlives connections, so a ban does too. Whether a
-//! peer is alive comes from its [`Link`](crate::link::Link). Times are durations since any fixed moment.
+//! One table serves all downloads of a node. It outlives connections, so a ban does too. Whether a peer is alive comes
+//! from its [`PeerLink`](crate::link::PeerLink). Times are durations since any fixed moment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub const PEERS_MAX: usize = 1024;
 /// Bounds of a peer's in-flight limit, in bytes.
 const IN_FLIGHT_MIN: u64 = 1 << 20;
 const IN_FLIGHT_MAX: u64 = 32 << 20;
-/// A slow peer is asked for less than [`IN_FLIGHT_MIN`]: what it sends in this time, and a chunk at least.
+/// A slow peer's limit is below [`IN_FLIGHT_MIN`]: what it sends in this time, but at least one chunk.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(8);
 const SLOW_IN_FLIGHT_MIN: u64 = 128 << 10;
 /// Links below this many bytes a second are taken to share one line.
@@ -38,18 +38,18 @@ pub struct PeerTable {
     /// Peers in LRU order, keyed by an increasing counter.
     uses: BTreeMap<u64, NodeId>,
     next_use: u64,
-    /// How many downloads of each urgency wait for room at a peer.
+    /// How many downloads of each urgency wait for capacity at a peer.
     waiting: BTreeMap<(Urgency, NodeId), u32>,
 }
 
-/// Who waits for a download, most urgent first.
+/// The priority of a download, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// A client.
+    /// A client is waiting for the download.
     Client,
-    /// A client will ask for it soon.
+    /// A client will request the NAR soon.
     Ahead,
-    /// Nobody.
+    /// A background copy, which nobody waits for.
     Copy,
 }
 
@@ -62,7 +62,7 @@ pub struct PeerSnapshot {
     pub(crate) in_flight_max: u64,
     /// Preference for the next request; higher is better.
     pub(crate) score: u64,
-    /// Bytes per second while asked; 0 when unknown.
+    /// Bytes per second while requests are in flight; 0 when unknown.
     pub(crate) goodput: u64,
     pub(crate) demoted: bool,
     pub(crate) banned: bool,
@@ -75,7 +75,7 @@ impl PeerSnapshot {
         self.outstanding == 0
     }
 
-    /// When `bytes` would have arrived if they were asked for now. `None` while the peer owes its first bytes.
+    /// How long a request for `bytes` would take from now. `None` while the peer's first request is still open.
     pub(crate) fn time_for(&self, now: Duration, bytes: u64) -> Option<Duration> {
         let micros = match self.goodput {
             0 if self.outstanding > 0 => return None,
@@ -90,7 +90,7 @@ impl PeerSnapshot {
 struct Peer {
     last_use: u64,
     link: Progress,
-    /// When the last delta came. Deltas take far less of the link than was asked for.
+    /// When the last delta arrived. A delta uses far less bandwidth than the requested size suggests.
     delta_at: Option<Duration>,
     goodput: u64,
     rtt: Option<Duration>,
@@ -110,7 +110,7 @@ impl PeerTable {
         PeerTable::default()
     }
 
-    /// `bytes` were asked for.
+    /// Records that `bytes` were requested from the peer.
     pub fn requested(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         if peer.outstanding == 0 {
@@ -120,7 +120,7 @@ impl PeerTable {
         peer.outstanding += bytes;
     }
 
-    /// `bytes` that were asked for arrived.
+    /// Records that requested `bytes` have arrived.
     pub fn arrived(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         peer.outstanding = peer.outstanding.saturating_sub(bytes);
@@ -128,19 +128,19 @@ impl PeerTable {
         peer.sample(now);
     }
 
-    /// `bytes` that were asked for arrived as a delta of `delta_len` bytes.
+    /// Records that requested `bytes` have arrived as a delta of `delta_len` bytes.
     pub fn arrived_as_delta(&mut self, now: Duration, node: NodeId, bytes: u64, delta_len: u64) {
         let peer = self.touch(node);
         peer.outstanding = peer.outstanding.saturating_sub(bytes);
         peer.window_bytes += delta_len;
         peer.delta_at = Some(now);
-        // Short deltas do not fill the link, so they show only what it carries at least.
+        // Short deltas do not fill the link, so they give only a lower bound on its rate.
         let known = peer.goodput;
         peer.sample(now);
         peer.goodput = peer.goodput.max(known);
     }
 
-    /// `bytes` that were asked for will not arrive, or no longer matter.
+    /// Records that requested `bytes` will not arrive, or no longer matter.
     pub fn abandoned(&mut self, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         peer.outstanding = peer.outstanding.saturating_sub(bytes);
@@ -152,12 +152,12 @@ impl PeerTable {
         peer.rtt = Some(peer.rtt.map_or(rtt, |known| known.min(rtt)));
     }
 
-    /// Takes the state of the peer's link. A source without one is judged by its chunks alone.
+    /// Updates the progress of the peer's link. A source without a link is rated by its chunks alone.
     pub fn observe_link(&mut self, node: NodeId, link: Progress) {
         self.touch(node).link = link;
     }
 
-    /// A download begins to wait for room at a peer.
+    /// Records that a download begins to wait for capacity at a peer.
     pub(crate) fn enqueue(&mut self, urgency: Urgency, node: NodeId) {
         *self.waiting.entry((urgency, node)).or_default() += 1;
     }
@@ -169,7 +169,8 @@ impl PeerTable {
         }
     }
 
-    /// Whether a more urgent download waits for the peer. A copy also yields on a line that it may share.
+    /// Whether a more urgent download waits for the peer. A background copy from a slow peer also yields to those that
+    /// wait for other slow peers, since they may share a line.
     pub(crate) fn is_outranked(&self, urgency: Urgency, node: &NodeId) -> bool {
         let is_slow = |node| {
             self.peers

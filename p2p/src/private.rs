@@ -14,11 +14,10 @@
 //! - the patterns in certificates. An invitation that names a cache reveals the name to all
 //!   members; a `*` pattern or a meaningless name avoids this.
 //!
-//! Outsiders see no name, store path or public key, and no hash of a path, NAR, manifest or chunk.
-//! They cannot probe for known content: queries about the cache go only to readers, which answer
-//! "not found" to other nodes. NARs and chunks are served to readers of *any* cache that has the
-//! NAR. Content that is also in a public cache is thus not secret, and knowing a hash grants no
-//! access.
+//! Outsiders see no name, store path or public key, and no hash of a path, NAR, manifest or chunk. They cannot probe
+//! for known content: queries about the cache go only to readers, which reply "not found" to other nodes. NARs and
+//! chunks are served to readers of *any* cache that has the NAR. Content that is also in a public cache is thus not
+//! secret, and knowing a hash grants no access.
 //!
 //! **Readers** can do anything with data they have read. A removed reader keeps that data but
 //! cannot open records sealed with the next key. Only the owner's node makes keys, and it rotates
@@ -27,7 +26,7 @@
 //! member, since no other member talks to it.
 //!
 //! **Keys.** A cache's keys form a one-way chain ([`EpochKey`]): each key yields all older keys but
-//! not the next, so a reader needs only the newest. It arrives in a [`Grant`] sealed to the reader
+//! not the next, so a reader needs only the newest. It arrives in a [`KeyGrant`] sealed to the reader
 //! ([`grant_read`]), along with the cache's genesis record. The cache id is the hash of that
 //! record, which names the key that must sign the grant, so grants cannot be forged.
 //!
@@ -38,7 +37,7 @@
 //! cluster key ([`put_into_escrow`]). The logs and the cluster key then suffice to rebuild a
 //! cluster that lost all its nodes.
 //!
-//! [`Grant`]: crate::record::Grant
+//! [`KeyGrant`]: crate::record::KeyGrant
 
 pub use crate::private::epoch_key::EpochKey;
 pub use crate::private::escrow::{Escrowed, open_escrow, put_into_escrow};

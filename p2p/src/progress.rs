@@ -1,8 +1,8 @@
-//! Whether the link to a peer makes progress. Pure: times are durations since any fixed moment.
+//! Decides whether the link to a peer makes progress. Reads no clock: times are durations since any fixed moment.
 //!
-//! A request has no deadline of its own, since it may wait behind this node's other requests. Its
-//! peer has failed if the link is *silent* for longer than the caller's patience, or *trickles*:
-//! it delivers answers at less than [`RATE_MIN`].
+//! A request has no deadline of its own, since it may wait behind this node's other requests. Its peer has failed if
+//! the link is *silent* for longer than the caller's timeout, or *trickles*: it delivers replies at less than
+//! [`RATE_MIN`]. A *line* is the physical connection, which several links may share.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub const RATE_SPAN: Duration = Duration::from_secs(30);
 /// The bytes of one [`RATE_SPAN`] at [`RATE_MIN`].
 pub const QUOTA: u64 = RATE_MIN * RATE_SPAN.as_secs();
 
-/// What has arrived from one peer, for all requests together.
+/// Records when data has arrived from one peer, for all requests together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     heard_at: Duration,
@@ -29,7 +29,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Bytes of an answer have arrived.
+    /// Records that bytes of a reply have arrived.
     pub fn answered(&mut self, now: Duration, bytes: u64) {
         self.heard_at = now;
         self.bytes_since_quota += bytes;
@@ -42,16 +42,16 @@ impl Progress {
         }
     }
 
-    /// Bytes have arrived that are still encrypted. A slow line takes seconds for one message of
-    /// noise, so packets that are too long for a ping end a silence. They do not count for the rate.
+    /// Records bytes that are still encrypted. A slow line takes seconds for one Noise message, so packets that are too
+    /// long for a ping end a silence. They do not count towards the rate.
     pub fn received(&mut self, now: Duration, bytes: u64) {
         if bytes >= PACKET_LEN_MIN {
             self.heard_at = now;
         }
     }
 
-    /// A transfer has moved on. It has `waited` for the line: a message since its first byte arrived,
-    /// or a write since the socket was full.
+    /// Records that a transfer has advanced. `waited` is how long it has waited for the line: since a message's first
+    /// byte arrived, or since a write found the socket full.
     pub fn moved(&mut self, now: Duration, waited: Duration) {
         if waited >= SLOW_AFTER && !self.is_fast(now) {
             self.heard_at = now;
@@ -70,13 +70,13 @@ impl Progress {
             .is_some_and(|at| now < at + 2 * SLOW_AFTER)
     }
 
-    /// A ping has returned, which is no progress.
+    /// Records the round trip of a ping. A ping does not count as progress.
     pub fn pinged(&mut self, round_trip: Duration) {
         self.round_trip = round_trip;
     }
 
-    /// Takes another link of this node into account. Two far links may share a line, whose queue
-    /// one of them fills. So may two near ones, if it is slow.
+    /// Takes another link of this node into account. Two far links may share a line, whose queue one of them fills. Two
+    /// near links may do so too, if the line is slow.
     pub fn beside(&mut self, other: &Progress) {
         if self.is_far() && other.is_far() {
             self.line_busy_at = self.line_busy_at.max(other.quota_met_at);
@@ -103,7 +103,7 @@ impl Progress {
         }
     }
 
-    /// The unexplained silence for a caller that waits `since` then.
+    /// The silence beyond the expected delay, for a caller that began to wait at `since`.
     pub fn silence(&self, now: Duration, since: Duration) -> Duration {
         now.saturating_sub(since.max(self.heard_at) + self.delay(now))
     }
@@ -112,12 +112,12 @@ impl Progress {
         self.quota_met_at > Some(since)
     }
 
-    /// When the link trickles for a caller that waits `since` then, unless more arrives.
+    /// The time at which the link trickles for a caller that began to wait at `since`, unless more arrives.
     pub fn trickles_at(&self, since: Duration) -> Duration {
         since.max(self.quota_met_at.unwrap_or_default()) + RATE_SPAN
     }
 
-    /// When the link is silent or trickles for a caller that waits `since` then, unless more arrives.
+    /// The time at which the link is silent or trickles for a caller that began at `since`, unless more arrives.
     pub fn stalls_at(&self, now: Duration, since: Duration, patience: Duration) -> Duration {
         let silent_at = since.max(self.heard_at) + self.delay(now) + patience;
         silent_at.min(self.trickles_at(since))
@@ -126,7 +126,7 @@ impl Progress {
 
 /// No round trip within a building takes this long.
 pub const FAR_ROUND_TRIP: Duration = Duration::from_millis(5);
-/// A request, and TCP's time-out after a lost packet.
+/// The round trips of silence to expect: those of a request, and TCP's timeout after a lost packet.
 const ROUND_TRIPS: u32 = 4;
 const DELAY_MAX: Duration = Duration::from_secs(4);
 const SLOW_AFTER: Duration = Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! The framing of records, which a segment can check without knowing their kinds.
+//! The framing of log records: a kind byte and a length-prefixed body. It can be checked without knowing the kind.
 
 use thiserror::Error;
 

@@ -1,18 +1,18 @@
-//! The protocol for finding and fetching missing log segments.
+//! The messages with which two nodes find and fetch each other's missing log segments.
 //!
-//! State is a union of gap-free logs, so the log tips describe it fully. A sync has three steps,
+//! State is a union of gap-free logs, so the logs' *tips* (last segments) describe it fully. A sync has three steps,
 //! each one request and one response of bounded length:
 //!
-//! 1. [`SyncRequest::Hello`] with a hash of all its log ends. Equal: done. Otherwise the answer has one
-//!    hash for each of 64 groups of nodes.
-//! 2. [`SyncRequest::Tips`] for the groups that differ: the ends of the logs in them.
-//! 3. [`SyncRequest::Pull`] of the segments that are missing, as often as needed.
+//! 1. [`SyncRequest::Hello`] sends a hash of all tips. If the peer's hash is equal, the sync is done. Otherwise the
+//!    reply has one hash for each of 64 groups of nodes.
+//! 2. [`SyncRequest::Tips`] requests the tips in the groups that differ.
+//! 3. [`SyncRequest::Pull`] requests the missing segments, as often as needed.
 //!
-//! Nodes with equal tips have equal logs and should have folded equal states. They occasionally
-//! verify this with [`SyncRequest::Shards`]. The replica handles any mismatch.
+//! Nodes with equal tips have equal logs and should have derived equal states. They occasionally verify this with
+//! [`SyncRequest::Shards`]. The replica handles any mismatch.
 //!
-//! Data flows only to the requester, so a node that receives a differing hello starts its own sync.
-//! Tips include the hash of the last segment, which detects forks of equal length.
+//! Data flows only to the requester, so a node that receives a differing hello starts its own sync. Tips include the
+//! hash of the last segment, which detects forks of equal length.
 //!
 //! **Shape**: version, then postcard.
 
@@ -30,7 +30,7 @@ pub const REQUEST_LEN_MAX: usize = 64 * 1024;
 /// Longest response, in bytes.
 pub const RESPONSE_LEN_MAX: usize = 512 * 1024;
 
-/// Number of groups nodes are put in.
+/// The number of groups into which the logs are divided, by their author's id.
 pub const GROUPS: usize = 64;
 
 /// Most ranges of segments in one request.
@@ -41,22 +41,22 @@ pub const RANGES_MAX: usize = 1024;
 pub enum SyncRequest {
     /// Compares summaries.
     Hello {
-        /// The hash of the requester's log tips, see [`Summary`].
+        /// The hash of the requester's log tips, see [`TipSummary`].
         summary: u64,
-        /// Whether the other side may ask back.
+        /// Whether the responder may start a sync in return.
         sync_back: bool,
     },
-    /// The ends of the logs in these groups: bit `n` for group `n`.
+    /// Requests the tips of the logs in these groups: bit `n` for group `n`.
     Tips {
         /// One bit for each group.
         groups: u64,
     },
-    /// These segments, as many as fit.
+    /// Requests these segments, as many as fit into a response.
     Pull {
         /// In order of urgency.
         ranges: Vec<Range>,
     },
-    /// Digests of the state, [`SHARDS_PER_REQUEST`] at a time.
+    /// Requests digests of the state, [`SHARDS_PER_REQUEST`] shards (256ths) at a time.
     Shards {
         /// The hash of all log tips. States are comparable only if it matches.
         summary: u64,
@@ -75,9 +75,9 @@ pub const SHARDS_PER_REQUEST: u8 = 8;
 pub struct Range {
     /// The log's author.
     pub node: NodeId,
-    /// The first segment wanted. If the log's live part starts later, the response starts there.
+    /// The first segment requested. If the log's live part starts later, the response starts there.
     pub from: u64,
-    /// The last segment wanted.
+    /// The last segment requested.
     pub to: u64,
 }
 
@@ -106,16 +106,14 @@ pub enum SyncResponse {
     },
     /// To [`SyncRequest::Tips`].
     Tips {
-        /// Ends of logs.
+        /// The tips of the logs in the requested groups.
         tips: Vec<TipHint>,
-        /// Groups that did not fit any more: to be asked for again.
+        /// The groups that did not fit, and must be requested again.
         left: u64,
     },
-    /// To [`SyncRequest::Pull`]: segments in wire form. Fewer than asked for if they do not fit or are not
-    /// there.
+    /// To [`SyncRequest::Pull`]: segments in wire form. Fewer than requested if they do not fit or are missing.
     Segments(Vec<Bytes>),
-    /// To [`SyncRequest::Shards`]: as many as one request asks for; `None` if the two states cannot be
-    /// compared now.
+    /// To [`SyncRequest::Shards`]: the requested digests, or `None` if the two states cannot be compared now.
     Shards(Option<Vec<u64>>),
 }
 
@@ -141,7 +139,7 @@ impl From<&LogTip> for TipHint {
     }
 }
 
-/// Hashes of all log ends, by group and together.
+/// Hashes of the tips of all logs, by group and in total.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     /// The hash over all groups.
@@ -178,7 +176,7 @@ impl Summary {
     }
 }
 
-/// The ends of the logs in `groups`, as many as a response takes, and the groups left over.
+/// The tips of the logs in `groups`, as many as fit into a response, and the groups that are left over.
 pub(crate) fn tips_in(tips: &[LogTip], groups: u64) -> (Vec<TipHint>, u64) {
     let mut hints = Vec::new();
     let mut left = 0;
@@ -344,7 +342,7 @@ impl From<postcard::Error> for MessageError {
 const VERSION: u8 = 1;
 const JOINING: u8 = 1;
 
-/// 50 bytes each at most, so that they fit a response.
+/// The most tips in a response. Each takes at most 50 bytes.
 const TIPS_MAX: usize = 10_000;
 
 #[cfg(test)]

@@ -53,9 +53,9 @@ pub enum Record {
     Grant(Signed<Grant>),
     /// Publishes a path in a cache, replacing the author's earlier record for that path.
     Path(PathRecord),
-    /// The author holds these NARs completely.
+    /// The author stores these NARs completely.
     Hold(Vec<NarTag>),
-    /// The author holds these NARs no longer.
+    /// The author no longer stores these NARs.
     Release(Vec<NarTag>),
     /// Paths that were read.
     Touch(Touch),
@@ -69,7 +69,7 @@ pub enum Record {
     Sealed(SealedRecord),
     /// Proof that a node forked its log.
     Fork(ForkProof),
-    /// In a checkpoint: logs its author had folded up to these segments when it wrote it.
+    /// In a checkpoint (a compacted log): the positions up to which its author had applied other logs.
     After(Vec<Frontier>),
     /// The author left the cluster and is not a member until it publishes a certificate again.
     Left(Left),
@@ -82,7 +82,7 @@ pub enum Record {
     PathPart(PathPart),
     /// The rights of a member.
     Rights(Signed<MemberRights>),
-    /// Paths that were removed on request. Outlasts the [`Del`] that names their records.
+    /// Paths that were removed on request. Outlasts the [`RemovalRecord`] that names their records.
     Tombstones(Tombstones),
     /// New signatures for paths that are published already.
     Notes(Notes),
@@ -92,7 +92,7 @@ pub enum Record {
     Withdraw(Promises),
     /// Where the author can be dialed.
     Contact(Contact),
-    /// The author is running. Versions without promises write none.
+    /// The author's daily heartbeat. Versions without promises write none.
     Presence(Presence),
     /// A build log or a realisation that goes with a path.
     Attachment(Attachment),
@@ -131,7 +131,7 @@ impl NarTag {
     }
 }
 
-/// Names one build of a path among those of its cache.
+/// Identifies one version of a path (the path with one particular NAR) within its cache.
 ///
 /// Only a writer of the cache can craft a collision, and it may remove the path anyway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -154,12 +154,11 @@ impl BuildTag {
 pub struct Promises {
     /// The cache.
     pub cache: CacheId,
-    /// The paths.
+    /// The path versions.
     pub builds: Vec<BuildTag>,
 }
 
-/// A build log or a realisation of a path. The record vouches for its bytes, so any member may
-/// serve them.
+/// A build log or a realisation of a path. The record has the hash of its bytes, so any member may serve them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// The cache.
@@ -192,8 +191,8 @@ pub struct Tombstones {
     pub at: UnixTime,
     /// The paths.
     pub paths: Vec<StorePathHash>,
-    /// The builds that a quarantine is about, as far as its author knew them. They follow the other
-    /// fields on the wire, where older versions do not look.
+    /// The path versions that a quarantine covers, as far as its author knew them. On the wire they follow the other
+    /// fields, so older programs ignore them.
     #[serde(skip)]
     pub builds: Vec<(StorePathHash, NarTag)>,
 }
@@ -214,7 +213,7 @@ impl Tombstones {
         Some(tombstones)
     }
 
-    /// Keeps the paths for which `keep` holds, with their builds.
+    /// Keeps the paths for which `keep` returns true, with their versions.
     pub(crate) fn retain(&mut self, keep: impl FnMut(&StorePathHash) -> bool) {
         self.paths.retain(keep);
         let kept: BTreeSet<&StorePathHash> = self.paths.iter().collect();
@@ -247,12 +246,12 @@ impl PathTag {
     }
 }
 
-/// A piece of an encoded [`PathRecord`].
+/// A part of an encoded [`PathRecord`] that is too long for one record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathPart {
     /// Its position among the parts of the path, from 0.
     pub index: u8,
-    /// The piece.
+    /// The part's bytes.
     pub bytes: Vec<u8>,
 }
 
@@ -272,7 +271,7 @@ pub struct Left {
     pub at: UnixTime,
 }
 
-/// A path to be kept.
+/// A name for a path, which protects it from expiry and eviction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
     /// The cache.
@@ -306,8 +305,7 @@ pub struct Del {
 /// Why paths were removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DelReason {
-    /// Past the retention period, as far as the author knew. A node that knows of a later use
-    /// republishes the path.
+    /// Past the retention period, as far as the author knew. A node that knows of a later use republishes the path.
     Expired,
     /// Removed on request.
     Removed,
@@ -328,7 +326,7 @@ pub struct SealedRecord {
     pub ciphertext: Vec<u8>,
 }
 
-/// How far a log goes.
+/// A position in one node's log, given as the last segment that is included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Frontier {
     /// The log's author.
@@ -349,8 +347,7 @@ impl Record {
         Ok(RawRecord { kind, body: &body }.encode())
     }
 
-    /// Reads one record that fills `bytes`. An unreadable body is not an error, see
-    /// [`RawRecord::read`].
+    /// Reads one record that fills `bytes`. An unreadable body is not an error, see [`RawRecord::decode`].
     pub fn decode(bytes: &[u8]) -> Result<Record, RecordError> {
         let (raw, rest) = RawRecord::take(bytes)?;
         if !rest.is_empty() {
@@ -444,7 +441,7 @@ fn plain(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("records are plain data")
 }
 
-/// Dots on the wire: each node's id once.
+/// Record ids in wire form, grouped so that a run of one node's records names the node only once.
 type Groups = Vec<(NodeId, Vec<(u64, u16)>)>;
 
 fn group(dots: &[Dot]) -> Groups {

@@ -1,14 +1,15 @@
-//! Decides which relay is asked next for a circuit to which node. Uses no clock or sockets.
+//! Searches for a libp2p relay that can open a circuit to a node which cannot be dialed directly. Uses no clock or
+//! sockets.
 //!
-//! A node reserves with all its peers, so any common peer will do, and the others refuse at once. A
-//! search asks each relay once and is not repeated by itself: a node that is off costs nothing.
+//! A node has a relay reservation with all its peers, so any common peer will do, and the others refuse at once. A
+//! search tries each relay once and does not repeat by itself, so an offline node costs nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::ids::NodeId;
 
-/// By the node that is sought.
+/// The running searches, by the node that each is looking for.
 #[derive(Default)]
 pub(crate) struct RelaySearches(BTreeMap<NodeId, Search>);
 
@@ -16,11 +17,11 @@ struct Search {
     begins_at: Instant,
     asked: BTreeSet<NodeId>,
     waits_for: Option<NodeId>,
-    /// Whether no relay is left to ask. One that connects within [`OPEN_FOR`] is still asked.
+    /// Whether no relay is left to try. A relay that connects within [`OPEN_FOR`] is still tried.
     is_idle: bool,
 }
 
-/// A circuit to ask for.
+/// A circuit to request: to `node`, through `relay`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) node: NodeId,
@@ -28,33 +29,33 @@ pub(crate) struct Route {
 }
 
 impl RelaySearches {
-    /// Has all relays asked from `begins_at` on, unless a search is under way.
+    /// Starts a search that tries all relays from `begins_at` on, unless one is already running.
     pub(crate) fn start(&mut self, node: NodeId, begins_at: Instant) {
         if !self.is_seeking(&node) {
             self.0.insert(node, Search::new(begins_at));
         }
     }
 
-    /// Goes on with the other relays after a circuit has closed at once.
+    /// Continues with the other relays after a circuit has closed immediately.
     pub(crate) fn skip(&mut self, now: Instant, route: Route) {
         let search = self.0.entry(route.node).or_insert_with(|| Search::new(now));
         search.begins_at = now;
         search.asked.insert(route.relay);
     }
 
-    /// Drops a search, which would go on if its node disconnects within [`OPEN_FOR`].
+    /// Drops a search. Otherwise it would resume if its node disconnected within [`OPEN_FOR`].
     pub(crate) fn end(&mut self, node: &NodeId) {
         self.0.remove(node);
     }
 
-    /// The circuit is open, or has failed.
+    /// Records that the requested circuit is open, or has failed.
     pub(crate) fn answered(&mut self, route: Route) {
         if let Some(search) = self.0.get_mut(&route.node) {
             search.waits_for.take_if(|relay| *relay == route.relay);
         }
     }
 
-    /// No search waits for this relay, and each asks it again if it returns.
+    /// Records that a relay has disconnected. No search waits for it, and each tries it again if it returns.
     pub(crate) fn relay_lost(&mut self, relay: NodeId) {
         for search in self.0.values_mut() {
             search.waits_for.take_if(|other| *other == relay);
@@ -62,8 +63,8 @@ impl RelaySearches {
         }
     }
 
-    /// Up to `room` circuits to ask for now. `relays_to` lists the relays that are of use for a node,
-    /// the best first, or `None` if it needs none.
+    /// Returns up to `capacity` circuits to request now. `relays_to` lists the usable relays for a node, the best
+    /// first, or `None` if the node needs no relay.
     pub(crate) fn due<'a>(
         &mut self,
         now: Instant,
@@ -115,7 +116,7 @@ impl RelaySearches {
         self.0.get(node).is_some_and(|search| !search.is_idle)
     }
 
-    /// The number of nodes that are sought.
+    /// The number of searches that are not idle.
     pub(crate) fn sought(&self) -> usize {
         self.0.values().filter(|search| !search.is_idle).count()
     }
@@ -142,7 +143,7 @@ impl Search {
 
 /// libp2p drops requests beyond ten on one connection.
 const PENDING_PER_RELAY_MAX: usize = 6;
-/// After a change of network, a node loses its peers before it has a relay again.
+/// How long an idle search stays open. After a network change, a node loses its peers before it has a relay again.
 const OPEN_FOR: Duration = Duration::from_secs(30);
 
 #[cfg(test)]

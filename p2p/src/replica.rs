@@ -1,23 +1,23 @@
 //! A node's copy of all logs. Writes and publishes its own log and fetches missing segments.
 //!
-//! Uses no clock, randomness or network: [`Replica::handle`] takes an [`Event`] and returns
-//! [`Action`]s. It writes to its [`Log`] directly, because every folded segment must be stored.
-//! To *fold* a segment is to apply its records to the directory. A *refold* rebuilds the directory from all logs.
+//! Uses no clock, randomness or network: [`Replica::handle`] takes a [`ReplicaEvent`] and returns [`ReplicaAction`]s.
+//! It writes to its [`SegmentStorage`] directly, because every folded segment must be stored. To *fold* a segment is to
+//! apply its records to the directory. A *refold* rebuilds the directory from all logs.
 //!
-//! Gossip only speeds things up. The replica compares log tips with a peer and fetches the
-//! difference ([`crate::reconcile`]) on connect, three times a minute with a random peer, when a
-//! segment arrives before its predecessors, and when gossip to a peer was dropped.
+//! Gossip only speeds things up. The replica compares log *tips* (last segments) with a peer and fetches the difference
+//! ([`crate::reconcile`]) on connect, three times a minute with a random peer, when a segment arrives before its
+//! predecessors, and when gossip to a peer was dropped.
 //!
-//! **Own log.** Writing two segments with one number is a fork and gets the node excluded
-//! forever. A node whose disk was rolled back would do this unknowingly, so it first asks a peer
-//! for the tip of its own log and fetches any lost segments; see [`Replica::is_starting`].
+//! **Own log.** Writing two segments with one number is a fork and gets the node excluded forever. A node whose disk
+//! was rolled back would do this unknowingly, so it first queries a peer for the tip of its own log and fetches any
+//! lost segments; see [`Replica::is_starting`].
 //!
-//! **Size limit.** Every node stores every log, so one member could fill all disks. Once a log
-//! exceeds [`Setup::log_len_max`], further segments are refused until its author compacts it.
+//! **Size limit.** Every node stores every log, so one member could fill all disks. Once a log exceeds
+//! [`ReplicaSetup::log_len_max`], further segments are refused until its author compacts it with a *checkpoint*.
 //! Earlier segments still count. This node keeps its own log below the limit.
 //!
-//! **Corruption.** The log is verified periodically, and the folded state is compared with peers.
-//! Both are repaired from signed segments only, see [`Replica::repairs`].
+//! **Corruption.** The log is verified periodically, and the folded state is compared with peers. Both are repaired
+//! from signed segments only, see [`Replica::repair_stats`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,12 +57,11 @@ mod sync;
 mod waiting;
 mod write;
 
-/// Holds the logs, the directory folded from them, and all that is on its way into them.
+/// Owns the logs, the directory folded from them, and the records and segments that wait to be added.
 ///
-/// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in
-/// `Phase::Running`, one at a time. `actions` is empty between events.
-/// A segment goes to `waiting` if earlier ones of its own log are missing (`Refused::Gap`), or if it depends on a part
-/// of another log that is missing (`Refused::Waiting`).
+/// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in `WritePhase::Running`,
+/// one at a time. `actions` is empty between events. A segment goes to `waiting` if earlier ones of its own log are
+/// missing (`SegmentRejection::Gap`), or if it depends on a missing part of another log (`SegmentRejection::Waiting`).
 ///
 /// | file | changes |
 /// |---|---|
@@ -123,9 +122,9 @@ pub struct Setup<L> {
 /// An input to a replica.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Records to publish, whose fate nobody waits for.
+    /// Records to publish, without a receipt.
     Local(Vec<Record>),
-    /// Records to publish, answered by an [`Action::Receipt`] with this id.
+    /// Records to publish, answered by an [`ReplicaAction::Receipt`] with this id.
     Commit {
         /// Chosen by the caller.
         id: u64,
@@ -139,7 +138,7 @@ pub enum Event {
         /// The message.
         bytes: Bytes,
     },
-    /// A peer's request, answered by an [`Action::Respond`] with this id.
+    /// A peer's request, answered by an [`ReplicaAction::Respond`] with this id.
     Request {
         /// The requesting peer.
         from: NodeId,
@@ -148,7 +147,7 @@ pub enum Event {
         /// The message.
         bytes: Bytes,
     },
-    /// A peer answered an [`Action::Request`].
+    /// A peer answered an [`ReplicaAction::Request`].
     Response {
         /// The responding peer.
         from: NodeId,
@@ -157,8 +156,7 @@ pub enum Event {
         /// The message; `None` if the request failed.
         bytes: Option<Bytes>,
     },
-    /// Segments read from the cluster's bucket. Segments that do not fit are not blamed on any
-    /// peer.
+    /// Segments read from the cluster's bucket. Segments that do not fit are not blamed on any peer.
     FromBucket(Vec<Bytes>),
     /// A member is connected.
     PeerUp(NodeId),
@@ -166,7 +164,7 @@ pub enum Event {
     PeerDown(NodeId),
     /// Gossip to this peer was dropped.
     Unsent(NodeId),
-    /// The time of the last [`Action::Wake`] has come, or a pending [`Log::stage`] is over. Any
+    /// The time of the last [`ReplicaAction::Wake`] has come, or a pending [`SegmentStorage::stage`] is over. Any
     /// other time does no harm.
     Tick,
 }
@@ -176,10 +174,10 @@ pub enum Event {
 pub enum Action {
     /// Gossip this message.
     Publish(Bytes),
-    /// Report this verdict on the last [`Event::Gossip`].
+    /// Report this decision about the last [`ReplicaEvent::Gossip`] to gossipsub.
     Report(Verdict),
-    /// Send this request. The replica has no deadline for it: an [`Event::Response`] or an
-    /// [`Event::PeerDown`] must follow.
+    /// Send this request. The replica has no deadline for it: an [`ReplicaEvent::Response`] or an
+    /// [`ReplicaEvent::PeerDown`] must follow.
     Request {
         /// The peer.
         to: NodeId,
@@ -204,10 +202,9 @@ pub enum Action {
         /// A human-readable reason.
         why: String,
     },
-    /// Records of [`Event::Local`] that were refused because they cannot be written or the queue
-    /// is full.
+    /// Records of [`ReplicaEvent::Local`] that were refused because they cannot be written or the queue is full.
     Rejected(Vec<Record>),
-    /// The outcome of an [`Event::Commit`].
+    /// The outcome of an [`ReplicaEvent::Commit`].
     Receipt {
         /// The event's id.
         id: u64,
@@ -216,7 +213,7 @@ pub enum Action {
     },
     /// Log storage failed. Failed writes are retried.
     LogFailed(LogError),
-    /// Send [`Event::Tick`] at this time. Replaces any earlier timer.
+    /// Send [`ReplicaEvent::Tick`] at this time. Replaces any earlier timer.
     Wake(Millis),
 }
 
@@ -307,8 +304,7 @@ impl<L: Log> Replica<L> {
         })
     }
 
-    /// Makes the log writable at once, in a cluster that was just founded: no peer can have segments
-    /// of it.
+    /// Makes the log writable at once, in a cluster that was just founded: no peer can have segments of it.
     pub fn start_first_log(&mut self) {
         self.phase = Phase::Running;
     }
@@ -359,23 +355,23 @@ impl<L: Log> Replica<L> {
         &self.directory
     }
 
-    /// The log, to read bodies of records with.
+    /// The log storage, from which the bodies of records are read.
     pub fn log(&self) -> &L {
         &self.log
     }
 
-    /// The log, to sync it. Its segments must stay as they are.
+    /// The log storage, for syncing it to disk. The caller must not change its segments.
     pub fn log_mut(&mut self) -> &mut L {
         &mut self.log
     }
 
-    /// The log again, for a restart.
+    /// Returns the log storage, to simulate a restart.
     #[cfg(feature = "testing")]
     pub fn into_log(self) -> L {
         self.log
     }
 
-    /// Whether writes are on hold because peers may have later segments of this node's log.
+    /// Whether writes are blocked because peers may have later segments of this node's log.
     ///
     /// Lasts until one peer has responded, or for three seconds without peers. There is no timeout
     /// if the disk is known to have lost part of the log, or while this node is joining.
@@ -383,14 +379,12 @@ impl<L: Log> Replica<L> {
         matches!(self.phase, Phase::Starting { .. })
     }
 
-    /// Whether this node has, at some point since the start, fetched all acceptable segments of a
-    /// peer.
+    /// Whether this node has, at some point since the start, fetched all acceptable segments of a peer.
     pub fn has_caught_up(&self) -> bool {
         self.sync.has_caught_up
     }
 
-    /// Whether writing has stopped because this node's log was forked. The node needs a new
-    /// identity.
+    /// Whether writing has stopped because this node's log was forked or dropped. The node needs a new identity.
     pub fn is_retired(&self) -> bool {
         self.phase == Phase::Retired
     }
@@ -414,8 +408,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Switches to new keys, decrypts previously unreadable records and returns the possible
-    /// changes.
+    /// Switches to new keys, decrypts previously unreadable records and returns the possible changes.
     ///
     /// **Errors**: the log cannot be read; the replica must not be used then.
     pub fn set_keys(&mut self, unseal: Arc<dyn Unseal>) -> Result<Vec<Change>, LogError> {
@@ -490,8 +483,8 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// Restarts the wait of `Phase::Starting` after a segment of `author`. That counts if it is of this node's own log,
-    /// or if that log is *blocked*: its next segment is here, but waits for another log.
+    /// Restarts the timeout of `WritePhase::Starting` after a segment of `author` has arrived, if that is this node, or
+    /// if this node's log is *blocked*: its next segment has arrived, but waits for another log.
     fn prolong_start(&mut self, now: Millis, author: NodeId) {
         if (author == self.me || self.is_blocked(self.me))
             && let Phase::Starting { since, .. } = &mut self.phase
@@ -543,9 +536,9 @@ impl<L: Log> Replica<L> {
         false
     }
 
-    /// Whether this node's log has room for the record. The last eighth is reserved for removals
-    /// and cluster administration. The record's length plays no role, or only some records of a long path that is split
-    /// into several could be accepted.
+    /// Whether this node's log has capacity for the record. The last eighth is reserved for removals and cluster
+    /// administration. The record's length is ignored, since otherwise only some of the records of a long, split path
+    /// might be accepted.
     fn has_room_for(&self, record: &Record) -> bool {
         match record {
             Record::Sealed(sealed) if self.is_nearly_full() => {
@@ -664,8 +657,8 @@ impl<L: Log> Replica<L> {
         outcome
     }
 
-    /// Whether the segment would make its log too long. A checkpoint gets extra room, because it
-    /// arrives before the segments it replaces are deleted.
+    /// Whether the segment would make its log too long. A checkpoint gets twice the limit, because it arrives before
+    /// the segments it replaces are deleted.
     fn exceeds(&self, segment: &Segment) -> bool {
         let max = match segment.head().kind {
             SegmentKind::Append => self.log_len_max,
@@ -743,8 +736,8 @@ const TOO_LONG_PAUSE: Duration = Duration::from_secs(5 * 60);
 /// How long to wait for a first peer.
 const START_ALONE: Duration = Duration::from_secs(3);
 
-/// How long to wait for a first answer, or for more of this node's log, when there are peers.
+/// How long to wait for a first reply, or for more of this node's log, when there are peers.
 const START_AMONG_PEERS: Duration = Duration::from_secs(30);
 
-/// Minimum growth between scans.
+/// The least growth of this node's log, in bytes, between two scans for obsolete records.
 const SCAN_BYTES_MIN: usize = 1 << 20;

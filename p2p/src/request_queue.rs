@@ -1,4 +1,4 @@
-//! Keeps this node's requests within the limits of the peer, which would drop the excess.
+//! Limits the concurrency and rate of this node's requests to one peer, which would drop any excess.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,24 +10,24 @@ use tokio::time::{Instant, sleep_until};
 /// Requests in flight to one peer. Further ones wait for their turn.
 pub const REQUESTS_PER_PEER_MAX: usize = 16;
 
-/// The slots that transfers may take together. Look-ups and logs always have the others.
+/// The slots that transfers may take together. The other slots are reserved for look-ups and log syncs.
 pub const TRANSFERS_PER_PEER_MAX: usize = 12;
 
 /// How a request gets one of the peer's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Slot {
-    /// Takes a free one, or fails at once.
+    /// Takes a free slot, or fails at once.
     IfFree,
-    /// Waits for any.
+    /// Waits for any slot.
     Any,
     /// Waits for one of the [`TRANSFERS_PER_PEER_MAX`].
     Transfer,
-    /// Like `Transfer`, for a peer that may hold the request until it has bytes. These leave some
-    /// slots to other transfers.
+    /// Like `Transfer`, for a long poll, which the peer may keep open until it has data. Polls leave some slots to
+    /// other transfers.
     Poll,
 }
 
-/// The turns of the requests to one peer, in the order of their arrival.
+/// Grants the requests to one peer their turns, in the order of their arrival.
 #[derive(Debug)]
 pub(crate) struct RequestQueue {
     slots: Arc<Semaphore>,
@@ -63,8 +63,8 @@ impl RequestQueue {
         permits
     }
 
-    /// Waits for a turn, which the request keeps while its stream is open. `None` for a request
-    /// that does not wait. Cancel safe.
+    /// Waits for a turn, which the request keeps while its stream is open. `None` if the policy is `IfFree` and no turn
+    /// is free. Cancel safe.
     pub(crate) async fn turn(&self, slot: Slot) -> Option<OwnedSemaphorePermit> {
         if slot == Slot::IfFree {
             return self.free_turn();
@@ -77,7 +77,7 @@ impl RequestQueue {
         turn.ok()
     }
 
-    /// Leaves a part of the burst to the requests that would wait.
+    /// Takes a turn without waiting. Leaves a quarter of the burst allowance to the requests that would wait.
     fn free_turn(&self) -> Option<OwnedSemaphorePermit> {
         if *self.paced_until.lock() > Instant::now() + BURST * 3 / 4 {
             return None;
@@ -95,7 +95,7 @@ impl RequestQueue {
 }
 
 const POLLS_PER_PEER_MAX: usize = 8;
-/// A peer takes 1,024 requests a second, after a burst of 2,048.
+/// The pace of requests. A peer accepts 1,024 requests a second, after a burst of 2,048.
 const INTERVAL: Duration = Duration::from_millis(1);
 const BURST: Duration = INTERVAL.saturating_mul(2_000);
 

@@ -1,12 +1,11 @@
-//! Log segments.
+//! *Segments*: the signed, hash-chained batches of records that make up a node's log. A *checkpoint* is a run of
+//! segments that copies the log's live records, and replaces all earlier segments.
 //!
-//! A segment is a short signed head and a body of records that the head names by hash. The
-//! signature thereby covers everything, while two heads alone, a few hundred bytes, prove that a
-//! node wrote two different logs ([`ForkProof`]).
+//! A segment is a short signed head and a body of records that the head names by hash. The signature thereby covers
+//! everything, while two heads alone, a few hundred bytes, prove that a node wrote two different logs ([`ForkProof`]).
 //!
-//! **Shape**: `length of the signed head (u16, big endian) ‖ signed head ‖ body`. The body is
-//! concatenated records. In a checkpoint, each is prefixed with its original position: `seq
-//! (varint) ‖ index (varint)`.
+//! **Shape**: `length of the signed head (u16, big endian) ‖ signed head ‖ body`. The body is concatenated records. In
+//! a checkpoint, each is prefixed with its original position: `seq (varint) ‖ index (varint)`.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -41,7 +40,7 @@ impl SegmentId {
     }
 
     fn of(head: &Signed<SegmentHead>) -> SegmentId {
-        // Without the signature: one statement signed twice is one segment.
+        // The signature is left out, so that one head signed twice has one id.
         let encoded = head.encode();
         let (_, statement) = encoded.split_at(SIGNATURE_LEN.min(encoded.len()));
         SegmentId(*blake3::hash(statement).as_bytes())
@@ -138,7 +137,7 @@ impl Segment {
         Segment::write(signer, place, SegmentKind::Append, body)
     }
 
-    /// Signs a part of a checkpoint; `body` as [`Segment::restate`] writes it.
+    /// Signs a part of a checkpoint. `body` consists of entries from [`Segment::checkpoint_entry`].
     pub fn checkpoint(
         signer: &impl Signer,
         place: Place,
@@ -324,7 +323,7 @@ impl ForkProof {
 }
 
 impl Entry<'_> {
-    /// The name of the record, in the log of `node`.
+    /// The record's id, given that the segment is in the log of `node`.
     pub fn dot(&self, node: NodeId) -> Dot {
         Dot {
             node,

@@ -1,4 +1,4 @@
-//! The time type passed to the state machines.
+//! The timestamp type that callers pass to the protocol state machines, which read no clock themselves.
 
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
-//! Which member is building what.
+//! Tracks which member is building which derivation. A *claim* says that a member is building one.
 //!
-//! A member that builds sends the readers of its cache a [`Report`] of all its claims, and each
-//! replies with its own. A lost report is thus repaired by the next, and nothing is stored.
+//! A member that builds sends a [`ClaimReport`] with all its claims to the readers of its cache, and each reader
+//! replies with its own report. The next report thus repairs a lost one, and nothing is stored on disk.
 //!
-//! A claim starts as a proposal. It is confirmed once the others have replied without a claim of
-//! their own; of two proposals, the lower node id wins. Nobody waits for the reply of a silent
-//! member, nor of an idle one, which would itself ask before it builds.
+//! A claim starts as a proposal. It is confirmed once the others have replied without a claim of their own; of two
+//! proposals, the lower node id wins. A proposer does not wait for the reply of a silent member, nor for that of an
+//! idle member, which would send a proposal itself before it builds.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,23 +16,23 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{BuildId, CacheId, NodeId};
 use crate::time::Millis;
 
-/// All claims of its sender.
+/// A message that lists all build claims of its sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// Rises with every change, also across restarts, since reports can overtake each other.
     pub version: u64,
     /// The cache whose readers get the results; `None` while the sender is idle.
     pub cache: Option<CacheId>,
-    /// Only the first [`CLAIMS_MAX`] count.
+    /// The sender's claims. The receiver ignores all but the first [`CLAIMS_MAX`].
     pub claims: Vec<Claim>,
 }
 
-/// One build in a [`Report`].
+/// The claim to one build, in a [`ClaimReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// The build.
     pub build: BuildId,
-    /// How far it is.
+    /// The build's progress.
     pub stage: Stage,
     /// How long it has run, in milliseconds. Clocks are never compared.
     pub millis: u64,
@@ -41,15 +41,15 @@ pub struct Claim {
 /// How far a claimed build is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// Its member is asking for objections.
+    /// The member has proposed to build, and is waiting for objections.
     Proposed,
-    /// It runs, or its outputs are being published.
+    /// The build is running, or its outputs are being published.
     Running,
-    /// Its outputs are on offer.
+    /// The build's outputs can be fetched.
     Built,
 }
 
-/// Another member's part in a build.
+/// Another member that is running a build, or has finished it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Builder {
     /// The member.
@@ -66,11 +66,11 @@ pub struct Claims {
     me: NodeId,
     version: u64,
     cache: Option<CacheId>,
-    /// When there last was a claim of this node.
+    /// The last time at which this node had a claim.
     active_at: Millis,
     own: BTreeMap<BuildId, Own>,
     members: BTreeMap<NodeId, Member>,
-    /// Finished builds of others. They outlast their reports, as Nix may ask for one much later.
+    /// The finished builds of other members. They outlast their reports, as Nix may request one much later.
     results: BTreeMap<BuildId, Builder>,
     result_order: VecDeque<BuildId>,
 }
@@ -89,17 +89,17 @@ struct Member {
     cache: Option<CacheId>,
     claims: BTreeMap<BuildId, Claim>,
     heard_at: Option<Millis>,
-    /// The newest of this node's reports that it has replied to.
+    /// The version of this node's newest report that the member has replied to.
     acknowledged: u64,
     sent_at: Millis,
     /// The version of the report that awaits its reply.
     in_flight: Option<u64>,
-    /// Reports in a row without a reply.
+    /// The number of consecutive reports that got no reply.
     failures: u32,
 }
 
 impl Claims {
-    /// No claims yet.
+    /// Creates an empty table for the node `me`.
     pub fn new(me: NodeId, now: Millis) -> Claims {
         Claims {
             me,
@@ -118,7 +118,7 @@ impl Claims {
         self.cache
     }
 
-    /// Returns the version to pass to [`Claims::is_heard`]. Claims for another cache end.
+    /// Proposes a build, and drops any claims for another cache. Returns the version for [`Self::is_acknowledged`].
     pub fn propose(&mut self, build: BuildId, cache: CacheId, now: Millis) -> u64 {
         if self.cache.replace(cache) != Some(cache) {
             self.own.clear();
@@ -138,14 +138,14 @@ impl Claims {
         })
     }
 
-    /// The proposed build runs, and has done so for `time`.
+    /// Marks a proposed build as running. It has already run for `time`.
     pub fn confirm(&mut self, build: BuildId, time: Duration, now: Millis) {
         if self.own.contains_key(&build) {
             self.set(build, Stage::Running, time, now);
         }
     }
 
-    /// The outputs are on offer, after a build that took `time`.
+    /// Marks a build as finished after `time`. A build quicker than [`BUILD_TIME_MIN`] is released instead.
     pub fn finish(&mut self, build: BuildId, time: Duration, now: Millis) {
         if time < BUILD_TIME_MIN {
             self.release(build);
@@ -164,8 +164,8 @@ impl Claims {
         self.version += 1;
     }
 
-    /// The members of `audience` that must be sent the report now. Each needs [`Claims::replied`]
-    /// later. Call this after each change, and every [`OBJECTION_TIME`] until the node is idle.
+    /// Returns the members of `audience` that must be sent the report now. Each needs a [`Self::record_reply`] later.
+    /// Call this after each change, and every [`OBJECTION_TIME`] until the node is idle.
     pub fn due(&mut self, audience: &[NodeId], now: Millis) -> Vec<NodeId> {
         self.own
             .retain(|_, own| own.stage != Stage::Built || now.since(own.at) < LEASE);
@@ -190,7 +190,7 @@ impl Claims {
         due
     }
 
-    /// The report for a reader of [`Claims::cache`]. Other members get the default one.
+    /// The report for a reader of [`Self::cache`]. Other members get the default report.
     pub fn report(&self, now: Millis) -> Report {
         let claim = |(build, own): (&BuildId, &Own)| {
             let time = match own.stage {
@@ -213,7 +213,7 @@ impl Claims {
         }
     }
 
-    /// Ends the request to a member. Its reply, if it gave one, also goes to [`Claims::receive`].
+    /// Ends the request to a member, and passes its reply, if there is one, to [`Self::receive`].
     pub fn replied(&mut self, node: NodeId, reply: Option<Report>, now: Millis) {
         let member = self.members.entry(node).or_default();
         let version = member.in_flight.take().unwrap_or(0);
@@ -226,7 +226,7 @@ impl Claims {
         }
     }
 
-    /// Takes a member's report. The caller has checked that the member may write its cache.
+    /// Stores a member's report. The caller has checked that the member may write the report's cache.
     pub fn receive(&mut self, node: NodeId, mut report: Report, now: Millis) {
         let member = self.members.entry(node).or_default();
         member.failures = 0;
@@ -265,7 +265,7 @@ impl Claims {
         self.results.get(&build).copied()
     }
 
-    /// The members whose claims to a build go before this node's, in the order of their ids.
+    /// The members whose claims to a build take precedence over this node's, in the order of their ids.
     pub fn rivals(&self, build: BuildId, now: Millis) -> impl Iterator<Item = Builder> {
         let has_proposed = self.own.contains_key(&build);
         self.members.iter().filter_map(move |(node, member)| {
@@ -288,7 +288,7 @@ impl Claims {
 }
 
 impl Member {
-    /// `None` once the claim has lapsed.
+    /// Describes this member as the builder of `claim`. `None` once the claim has lapsed.
     fn builder(&self, node: NodeId, claim: &Claim, now: Millis) -> Option<Builder> {
         let age = Some(now.since(self.heard_at?)).filter(|age| *age < LEASE)?;
         Some(Builder {
@@ -302,12 +302,12 @@ impl Member {
         self.heard_at.is_some_and(|at| now.since(at) < time)
     }
 
-    /// Two members never both take the other for idle: whoever asks is active for a [`LEASE`].
+    /// Two members never both consider each other idle, since a member stays active for a [`LEASE`] after proposing.
     fn is_idle(&self, now: Millis) -> bool {
         self.cache.is_none() && self.is_heard_within(2 * RENEWAL, now)
     }
 
-    /// Asleep, far away, or of a version without claims.
+    /// Whether the member does not reply in time: it is asleep, far away, or runs a version without claims.
     fn is_silent(&self, now: Millis) -> bool {
         self.failures > 0 || (self.in_flight.is_some() && now.since(self.sent_at) >= OBJECTION_TIME)
     }
@@ -330,10 +330,10 @@ pub const OBJECTION_TIME: Duration = Duration::from_millis(100);
 pub const LEASE: Duration = Duration::from_secs(10);
 /// A quicker build leaves no result: Nix needs up to a second to notice a fetched one.
 pub const BUILD_TIME_MIN: Duration = Duration::from_millis(500);
-/// Per report, which then has less than 16 KiB. Further builds go unclaimed.
+/// The most claims in a report, which then stays below 16 KiB. Further builds go unclaimed.
 pub const CLAIMS_MAX: usize = 512;
 const RENEWAL: Duration = Duration::from_secs(2);
-/// Between two reports to an idle member. It doubles with each report that gets no reply.
+/// The pause between two reports to an idle member. It doubles with each report that gets no reply.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The oldest result is forgotten first.
+/// The most finished builds that are remembered. The oldest is forgotten first.
 const RESULTS_MAX: usize = 8192;

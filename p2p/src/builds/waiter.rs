@@ -1,7 +1,7 @@
 //! Decides whether a Nix command waits for another member's build.
 //!
-//! A member that lets the command wait in vain is not waited for again. So whatever it claims, it
-//! costs a command the time limit once, and a few seconds per build.
+//! A member that lets the command wait in vain is not waited for again. A member's false claims therefore cost a
+//! command at most its time limit once, plus a few seconds per build.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,15 +13,15 @@ use crate::time::Millis;
 /// What to do about a derivation that Nix is ready to build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advice {
-    /// Nobody will deliver it.
+    /// Build it locally, since no other member will deliver it.
     Build,
-    /// Ask again later.
+    /// Wait for this builder, and request advice again later.
     Wait(Builder),
     /// Fetch the outputs, for at most this long.
     Fetch(Builder, Duration),
 }
 
-/// The waits of one Nix command.
+/// Tracks which remote builds one Nix command is waiting for, and which members have let it down.
 #[derive(Debug)]
 pub struct Waiter {
     limit: Duration,
@@ -30,7 +30,7 @@ pub struct Waiter {
     given_up: BTreeSet<BuildId>,
     /// Members whose claims are ignored.
     unreliable: BTreeSet<NodeId>,
-    /// Members whose results are ignored too.
+    /// Members whose outputs did not arrive. Their finished builds are ignored too.
     undelivering: BTreeSet<NodeId>,
 }
 
@@ -42,7 +42,7 @@ struct Wait {
 }
 
 impl Waiter {
-    /// No wait lasts longer than `limit`, whoever claims the build next.
+    /// Creates a waiter. No wait for a build lasts longer than `limit`, even if its builder changes.
     pub fn new(limit: Duration) -> Waiter {
         Waiter {
             limit,
@@ -53,7 +53,7 @@ impl Waiter {
         }
     }
 
-    /// `uses` tells whether the command's Nix substitutes from a cache.
+    /// Decides what to do about `build`. `uses_cache` tells whether the command's Nix substitutes from a cache.
     pub fn advise(
         &mut self,
         claims: &Claims,
@@ -102,7 +102,7 @@ impl Waiter {
         Advice::Wait(builder)
     }
 
-    /// The outputs that [`Advice::Fetch`] named did not arrive.
+    /// Records that the outputs of a [`BuildDecision::Fetch`] did not arrive.
     pub fn fetch_failed(&mut self, claims: &Claims, build: BuildId) {
         let builder = claims.result(build).map(|builder| builder.node);
         self.given_up.insert(build);
@@ -111,7 +111,7 @@ impl Waiter {
     }
 }
 
-/// A claim that ends sooner without a result has lost a tie, found no slot, or was a quick build.
+/// A claim that ends sooner without a result is excused: it lost a tie, found no build slot, or was a quick build.
 const IN_VAIN: Duration = Duration::from_secs(5);
-/// For a result that comes at the end of a wait.
+/// The least time for a fetch, even if the result comes at the end of the wait.
 const FETCH_TIME_MIN: Duration = Duration::from_secs(10);

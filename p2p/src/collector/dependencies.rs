@@ -1,4 +1,5 @@
-//! Dependencies of records on condemned packs, which hold unless a replacement is found.
+//! Tracks which path records still need packs that a collector has *condemned* (announced for deletion). Such a pack is
+//! *saved* unless each of these records has an *alternative*: another list of packs with the same data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,22 +7,22 @@ use attic_store::PackId;
 
 /// The dependencies that save condemned packs, and their alternatives.
 ///
-/// **Memory**: 4 bytes per pack of each alternative. Settled dependencies take no memory.
+/// **Memory**: 4 bytes per pack of each alternative. Resolved dependencies take no memory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PackDependencies {
     /// Condemned packs needed by records without an alternative.
     pub(super) saved: BTreeSet<PackId>,
     open: Vec<Dependency>,
-    /// The packs that `open` names, by their numbers.
+    /// The packs that `unresolved` names, by their numbers.
     packs: BTreeMap<u32, PackId>,
 }
 
 /// One record's dependency on condemned packs. Packs are identified by number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Dependency {
-    /// The condemned packs that its references name.
+    /// The condemned packs that the record's references name.
     pub(super) needs: Vec<u32>,
-    /// Its references without condemned packs. One whole reference is enough.
+    /// The record's references that use no condemned pack. One intact reference is enough.
     pub(super) alternatives: Vec<Vec<u32>>,
 }
 
@@ -53,7 +54,7 @@ impl PackDependencies {
         self.settle()
     }
 
-    /// Saves the packs of dependencies without an alternative, and drops settled dependencies.
+    /// Saves the packs of dependencies without an alternative, and drops the dependencies whose packs are all saved.
     fn settle(mut self) -> PackDependencies {
         for dependency in &self.open {
             if dependency.alternatives.is_empty() {

@@ -1,4 +1,5 @@
-//! Decides which packs to delete.
+//! Decides which packs in the S3 bucket are garbage or worth rewriting, and whether deleting them looks safe.
+//! A *reference* lists the packs that a path record needs. References come from the journals in the bucket.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -24,7 +25,7 @@ pub struct Plan {
     pub broken: Vec<Dot>,
     /// Reasons to collect nothing.
     pub abort_reasons: Vec<AbortReason>,
-    /// Sums.
+    /// The number and size of all packs, and of those to delete.
     pub totals: Totals,
 }
 
@@ -39,10 +40,10 @@ pub struct PlanInput<'a> {
     pub damaged: &'a [String],
     /// Packs known to be damaged. Records that need them have lost data.
     pub damaged_packs: &'a [PackId],
-    /// Packs condemned by other keepers. They cannot serve as replacements. They are still eligible
-    /// for deletion, since their keeper may never return.
+    /// Packs condemned by other keepers. They cannot serve as replacements. They are still eligible for deletion, since
+    /// their keeper may never return.
     pub condemned: &'a [PackId],
-    /// Packs that the operator exempted from the share limit.
+    /// Packs that the operator exempted from [`SafetyLimits::share_max_percent`].
     pub allowed: &'a [PackId],
     /// The time by the server's clock, and by this machine's.
     pub now: Clocks,
@@ -99,7 +100,7 @@ pub enum PackState {
     Kept(KeepReason),
     /// Delete: every record that needed the pack is dead.
     Dead,
-    /// Delete: every record that needs the pack is dead or has another whole reference.
+    /// Delete: every record that needs the pack is dead or has another intact reference.
     Replaced,
     /// Delete: the pack is old and no journal ever referenced it.
     Unreferenced,
@@ -218,8 +219,8 @@ impl Plan {
         });
         broken.sort_unstable();
 
-        // The second counts only the best whole reference of each record, if there is one. All of
-        // its packs are kept, so two packs never replace each other.
+        // The second pass counts only the best intact reference of each record, if there is one. All of its packs are
+        // kept, so two packs never replace each other.
         unreliable.extend(input.condemned);
         let mut kept = listing.tallies();
         let mut livenesses = livenesses.into_iter();
@@ -310,7 +311,7 @@ struct Listing {
 }
 
 impl Listing {
-    /// A tally per listed pack, with only `is_referenced` set.
+    /// One entry per listed pack, with only `is_referenced` set.
     fn tallies(&self) -> Vec<Tally> {
         let mut tallies = vec![Tally::default(); self.listed.len()];
         for place in self.places.iter().flatten() {
@@ -348,9 +349,9 @@ impl Listing {
         }
     }
 
-    /// Orders references, best first: the fewest bytes in packs worth rewriting, then the newest
-    /// pack, since the last write was meant to replace earlier writes. The order is independent of
-    /// the keeper and of the order in which journals were read.
+    /// Orders references, best first: the fewest bytes in packs worth rewriting, then the newest pack, since the last
+    /// write was meant to replace earlier writes. The order is independent of the keeper and of the order in which
+    /// journals were read.
     fn rank(&self, needs: &[Need], usage: &[Tally]) -> impl Ord + use<> {
         let mut wasteful_len = 0;
         let mut newest = UnixTime(0);

@@ -1,4 +1,5 @@
-//! Reads the current condemnations of all keepers, one object at a time.
+//! Reads the *condemnations* in the bucket, one object at a time. They list the packs that each keeper (a member that
+//! writes the bucket) is about to delete.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -17,9 +18,9 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    /// Begins with all keys below [`CONDEMNATIONS`].
+    /// Starts from all keys below [`CONDEMNATIONS`], and queues each keeper's newest version.
     pub(super) fn listed(keys: Vec<&str>) -> Result<Reading, Unreadable> {
-        // Tools that show directories make objects for them.
+        // Some S3 tools create placeholder objects for directories.
         let is_directory = |key: &str| key.starts_with(CONDEMNATIONS) && key.ends_with('/');
         let is_known = |key: &str| read_condemnations_key(key).is_some() || is_directory(key);
         if let Some(key) = keys.iter().find(|key| !is_known(key)) {
@@ -40,7 +41,7 @@ impl Reading {
         self.unread.is_empty()
     }
 
-    /// The keeper and key of the next object. The reading must not be done.
+    /// The keeper and key of the next object. Panics if the reader is done.
     pub(super) fn next(&self) -> (&NodeId, &str) {
         let (keeper, key) = &self.unread[0];
         (keeper, key)

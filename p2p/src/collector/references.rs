@@ -1,4 +1,4 @@
-//! The packs that each record needs, according to the journals.
+//! An in-memory index of the bucket's journals: which packs each path record needs. A *dot* is a record's id.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::Hash;
@@ -35,7 +35,7 @@ struct Row {
 }
 
 impl Row {
-    /// The dot, with the node replaced by its number.
+    /// The record's id, with the node replaced by its number.
     fn record(&self) -> (u32, u32, u16) {
         (self.node, self.seq, self.index)
     }
@@ -83,8 +83,8 @@ impl References {
         Ok(())
     }
 
-    /// The condemned packs that possibly live records need, and these records' alternative
-    /// references, which use no pack in `sets`.
+    /// Finds the condemned packs that possibly live records need, and these records' alternative references, which use
+    /// no pack in `sets`.
     pub(super) fn dependencies(
         &self,
         sets: &Condemnations,
@@ -118,16 +118,15 @@ impl References {
         PackDependencies::new(open, |number| self.packs.values[number as usize])
     }
 
-    /// The records, dead or live, that need any of `packs`. Once the packs are doomed, their
-    /// durability records must not be trusted: a removed record reappears if its remover loses
-    /// authority.
+    /// The records, dead or live, that need any of `packs`. Once the packs are doomed (certain to be deleted), these
+    /// records must not be trusted as durable: a removed record reappears if its remover loses authority.
     pub fn records_of(&self, packs: &BTreeSet<PackId>) -> BTreeSet<Dot> {
         let numbers = self.numbers(packs);
         let rows = self.rows_needing(&numbers);
         rows.map(|row| self.dot(row)).collect()
     }
 
-    /// Every record with all references to it, each once.
+    /// Calls `visit` once for each record, with all of its references.
     pub(super) fn each_record(&self, mut look: impl FnMut(Dot, &[&[Need]])) {
         let mut order: Vec<u32> = (0..self.rows.len() as u32).collect();
         let key = |row: &u32| self.rows[*row as usize].record();

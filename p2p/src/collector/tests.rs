@@ -1,3 +1,5 @@
+//! Tests the order of bucket requests with which packs are deleted and paths are made durable.
+
 use std::collections::BTreeSet;
 
 use attic_store::PackId;

@@ -1,4 +1,5 @@
-//! The steps to declare paths durable, once their packs are known.
+//! A state machine that makes uploaded paths durable in the bucket. It writes their *references* (the packs that each
+//! needs), and then checks that these packs exist and are not *condemned* (announced for deletion).
 
 use std::collections::BTreeSet;
 
@@ -8,11 +9,10 @@ use crate::collector::reading::{Reading, Unreadable};
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, Reference};
 
-/// The state, between two requests, of a keeper that makes paths durable.
+/// The state of a keeper (a member that writes the bucket) between two requests, while it makes paths durable.
 ///
-/// After a failed request, drop the writer and start over, choosing packs again. Its references
-/// stay in the journal and may name packs that get deleted. That is harmless, since no record was
-/// declared durable through them.
+/// After a failed request, drop the writer and start over, choosing packs again. Its references stay in the journal and
+/// may name packs that get deleted. That is harmless, since no record was declared durable through them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Writer {
     /// Write the references.
@@ -99,8 +99,7 @@ impl Read {
         self.reading.next()
     }
 
-    /// Continues with the object's content. If it is missing, a newer version replaced it: drop the
-    /// writer.
+    /// Continues with the object's content. If it is missing, a newer version replaced it: drop the writer.
     pub fn read(mut self, condemnations: &Condemnations) -> Writer {
         self.reading.read(condemnations, packs(&self.references));
         read(self.references, self.reading)
@@ -129,8 +128,7 @@ impl CheckPacks {
         &self.packs
     }
 
-    /// Continues with the packs that exist. All checks must start after the condemnations were
-    /// read.
+    /// Continues with the packs that exist. All checks must start after the condemnations were read.
     pub fn checked(self, there: &BTreeSet<PackId>) -> Writer {
         let mut unreliable = self.condemned;
         unreliable.extend(self.packs.difference(there));

@@ -1,4 +1,5 @@
-//! The dialer in a cluster that is too large for a full mesh.
+//! The dialer's methods for a cluster that is too large for a full mesh. A node then stays connected to a few
+//! *persistent* peers, and dials other members on demand.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,12 +9,12 @@ use crate::dialer::{DialState, Dialer, OUTBOUND_MAX, Origin, Target};
 use crate::ids::NodeId;
 
 impl Dialer {
-    /// The first connection to `node` has opened, directly or through a relay.
+    /// Records that the first connection to `node` has opened, directly or through a relay.
     pub fn peer_up(&mut self, now: Instant, node: NodeId) {
         self.selection.peer_up(now, node);
     }
 
-    /// The last connection to `node` has closed.
+    /// Records that the last connection to `node` has closed.
     pub fn peer_down(&mut self, now: Instant, node: NodeId) {
         self.selection.peer_down(node);
         self.set_relayed(node, false);
@@ -32,8 +33,8 @@ impl Dialer {
         }
     }
 
-    /// Asks for a connection to one of `nodes`, the first preferred, or keeps the one that exists.
-    /// Returns the members that have become due.
+    /// Requests a connection to any one of `nodes`, preferring the first, or keeps an existing one alive. Returns the
+    /// members that are now due to be dialed.
     pub fn need(&mut self, now: Instant, nodes: &[NodeId]) -> Vec<NodeId> {
         let mut due = self.selection.need(now, nodes);
         due.retain(|node| *node != self.me);
@@ -48,7 +49,7 @@ impl Dialer {
         due
     }
 
-    /// Whether a member that was needed may still connect.
+    /// Whether a connection to `node` was requested so recently that it may still succeed.
     pub(crate) fn is_awaited(&self, now: Instant, node: &NodeId) -> bool {
         *node != self.me && self.selection.is_awaited(now, node)
     }
@@ -58,23 +59,23 @@ impl Dialer {
         self.selection.wants(now, node)
     }
 
-    /// Whether to ask relays for a member that nobody waits for, while `sought` others are asked for.
-    /// A hub cannot carry the standing connections of all.
+    /// Whether to request a relayed circuit to a member that nobody waits for, while `sought` other searches run. A
+    /// relay cannot carry the persistent connections of all members.
     pub(crate) fn is_worth_a_circuit(&self, node: &NodeId, sought: usize) -> bool {
         let has_few_peers = self.selection.peer_count() + sought <= self.list.limits.standing / 4;
         self.selection.is_in_full_mesh(node)
             || (has_few_peers && self.selection.standing.contains(node))
     }
 
-    /// `None` if the cluster fits into a full mesh.
+    /// The members that this node stays connected to. `None` if the cluster fits into a full mesh.
     pub(crate) fn standing(&self) -> Option<Arc<BTreeSet<NodeId>>> {
         self.list
             .is_large()
             .then(|| Arc::clone(&self.selection.standing))
     }
 
-    /// The `dialed` peers to disconnect; to be called every second. Only the end that has
-    /// dialed closes a connection. If the other end wants it, that dials the next one.
+    /// Returns the `dialed` peers to disconnect. Call it every second. Only the side that dialed closes a connection;
+    /// if the other side still needs it, that side dials the next one.
     pub fn surplus(
         &mut self,
         now: Instant,
@@ -101,7 +102,8 @@ impl Dialer {
         }
     }
 
-    /// Only the members that are wanted become targets, so their number is not bounded by these.
+    /// Adds the addresses of `node` from the member list. Members become targets only when they are needed, so the
+    /// limit on targets does not limit the cluster's size.
     fn add_listed(&mut self, now: Instant, node: NodeId) {
         for address in Arc::clone(&self.list).addresses(&node) {
             self.add_bare(now, Some(node), address.clone(), Origin::Remembered);

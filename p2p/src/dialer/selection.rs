@@ -1,5 +1,5 @@
-//! Which members a node of a large cluster wants as peers: the standing ones, and those that it
-//! needs just now.
+//! Selects the peers of a node in a large cluster: the *persistent* ones, which stay connected, and those that are
+//! needed right now. A *hub* is a member that relays for members behind routers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::dialer::standing::Group;
 use crate::ids::NodeId;
 use crate::member_list::MemberList;
 
-/// How often a caller that waits for a member repeats its need. Each time, more ways are tried.
+/// How often a caller that waits for a member repeats its request. Each repetition dials more candidates.
 pub const NEED_STEP: Duration = Duration::from_millis(200);
 /// How long a dial on demand is worth waiting for.
 pub const NEED_PATIENCE: Duration = Duration::from_secs(3);
@@ -17,15 +17,15 @@ pub const NEED_PATIENCE: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct Selection {
     list: Arc<MemberList>,
-    /// Empty if the lasting members fit into a full mesh, and only CI jobs are too many.
+    /// The groups from which persistent peers are chosen. Empty if all members but CI jobs fit into a full mesh.
     groups: Vec<Group>,
-    /// Includes the unreachable members that would be preferred.
+    /// The members to stay connected to. Includes unreachable members that would be preferred.
     pub(super) standing: Arc<BTreeSet<NodeId>>,
-    /// Whether `standing` has to be chosen again.
+    /// Whether `persistent` has to be chosen again.
     pub(super) is_stale: bool,
-    /// The unconnected members that were asked for.
+    /// The unconnected members that were requested on demand.
     needs: BTreeMap<NodeId, Need>,
-    /// When each peer was last wanted.
+    /// The connected peers, each with the time at which it was last needed.
     peers: BTreeMap<NodeId, Instant>,
     /// The members whose last dial has failed.
     unreachable: BTreeSet<NodeId>,
@@ -68,7 +68,7 @@ impl Selection {
         self.is_stale |= self.list.members.contains_key(&node) && self.unreachable.insert(node);
     }
 
-    /// Returns the unconnected standing members, if they were chosen anew.
+    /// Chooses the persistent peers again if they are stale, and then returns the unconnected ones.
     pub(super) fn update(&mut self, has_address: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         if !self.list.is_large() || !std::mem::take(&mut self.is_stale) {
             return Vec::new();
@@ -88,8 +88,8 @@ impl Selection {
             .collect()
     }
 
-    /// The candidates up to the last that is connected or untried. The others among them are dialed
-    /// again, which ends a partition.
+    /// Takes a group's candidates in order, until enough of them are connected or untried. The unreachable ones among
+    /// them are included, so that they are dialed again and a partition can heal.
     fn choose(&self, group: &Group, has_address: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let mut chosen = Vec::new();
         let mut lacking = group.count;
@@ -106,7 +106,7 @@ impl Selection {
         chosen
     }
 
-    /// Whether `node` is connected by any means, as in a small cluster.
+    /// Whether `node` should always be connected, as in a small cluster.
     pub(super) fn is_in_full_mesh(&self, node: &NodeId) -> bool {
         !self.list.is_large() || (self.groups.is_empty() && !self.list.is_temporary(node))
     }
@@ -131,8 +131,8 @@ impl Selection {
         self.peers.len()
     }
 
-    /// Returns the members to dial so that one of `nodes` is connected: two at first, then ever more,
-    /// and the hubs of those that are late.
+    /// Returns the members to dial so that one of `nodes` gets connected: two at first, more with each call, and also
+    /// the hubs of members that have not connected in time.
     pub(super) fn need(&mut self, now: Instant, nodes: &[NodeId]) -> Vec<NodeId> {
         let connected: Vec<NodeId> = nodes
             .iter()
@@ -180,8 +180,8 @@ impl Selection {
         due
     }
 
-    /// The `dialed` peers to disconnect. Beyond a bound, some do not linger: idle ones
-    /// first, and of these the least recently needed.
+    /// Returns the unneeded `dialed` peers to disconnect. Up to [`LINGERING_MAX`] of them stay for a while. Beyond
+    /// that, idle peers are closed first, starting with the least recently needed.
     pub(super) fn surplus(
         &mut self,
         now: Instant,
@@ -208,12 +208,12 @@ impl Selection {
     }
 }
 
-/// Members of one group that are dialed, if most are off.
+/// The most members of one group that are dialed, even if most of them are offline.
 const CANDIDATES_MAX: usize = 128;
 const FIRST_DIALS: usize = 2;
 const STEP_DIALS_MAX: usize = 16;
-/// A member that did not answer keeps nobody waiting again for this long.
+/// After a member has failed to connect on demand, no caller waits for it again for this long.
 const ABSENT_FOR: Duration = Duration::from_secs(30);
-/// A download repeats its need more often than this.
+/// A peer counts as in use for this long after a request. A download repeats its request more often.
 const IN_USE_FOR: Duration = Duration::from_secs(2);
 const LINGERING_MAX: usize = 64;

@@ -1,10 +1,11 @@
-//! The members that a node of a large cluster stays connected to.
+//! Ranks the candidates for the peers that a node of a large cluster stays connected to. A *hub* is a member that
+//! relays for others, and a *keeper* is one that writes the bucket.
 
 use crate::ids::NodeId;
 use crate::member_list::{Member, MemberList};
 use crate::record::Hub;
 
-/// Members of which a node wants the first `count` that it can reach.
+/// Members in order of preference. A node connects to the first `count` of them that it can reach.
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) candidates: Vec<NodeId>,
@@ -12,7 +13,7 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// The groups of `me`. All but the ring have one order, so they overlap where they can.
+    /// All groups of the node `me`. Except for the ring, they share one ranking, so they overlap where they can.
     pub(super) fn all(list: &MemberList, me: NodeId) -> Vec<Group> {
         let standing = list.limits.standing;
         let few = standing.div_ceil(4);
@@ -20,18 +21,18 @@ impl Group {
             Group::ranked(list, me, standing, |_| true),
             Group::ring(list, me),
             Group::ranked(list, me, few, |member| member.can_succeed),
-            // They fetch only from connected members.
+            // Members that keep every path fetch only from connected members.
             Group::ranked(list, me, few, |member| member.keeps_all),
         ];
         groups.extend(Group::hubs(list, me, HUBS));
-        // Connected keepers divide the writing of the bucket.
+        // Keepers share the work of writing the bucket only with connected keepers.
         if list.members.get(&me).is_some_and(|member| member.is_keeper) {
             groups.push(Group::ranked(list, me, standing, |member| member.is_keeper));
         }
         groups
     }
 
-    /// The hubs at which to look for `node`. One of its own may be off.
+    /// The hubs through which `node` may be reachable. Includes one spare, as one of its own may be offline.
     pub(super) fn hubs_of(list: &MemberList, node: NodeId) -> [Group; 2] {
         let mut groups = Group::hubs(list, node, HUBS + 1);
         for group in &mut groups {
@@ -45,7 +46,7 @@ impl Group {
             .map(|hub| Group::ranked(list, of, count, |member| member.hub == Some(hub)))
     }
 
-    /// The next member by id. This ring keeps the members that reach each other in one piece.
+    /// The next member by id. These links form a ring, which keeps all mutually reachable members connected.
     fn ring(list: &MemberList, me: NodeId) -> Group {
         let mut candidates: Vec<NodeId> = list
             .lasting()
@@ -75,13 +76,12 @@ impl Group {
     }
 }
 
-/// The same from both ends, so most choices are mutual. All versions must agree on it, since it
-/// tells where a member's hubs are.
+/// A symmetric pseudo-random distance, so that most choices are mutual. All program versions must agree on it, since it
+/// tells which hubs a member uses.
 fn distance(one: &NodeId, other: &NodeId) -> [u8; 32] {
     let pair = [*one.min(other).as_bytes(), *one.max(other).as_bytes()];
     *blake3::hash(pair.as_flattened()).as_bytes()
 }
 
-/// Of each kind.
 const HUBS: usize = 2;
 const HUBS_TRIED_MAX: usize = 8;

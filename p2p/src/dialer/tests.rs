@@ -1,3 +1,5 @@
+//! Tests when the dialer dials, backs off and forgets addresses.
+
 use libp2p::multiaddr::Protocol;
 
 use super::*;
@@ -294,7 +296,7 @@ fn all_were_tried_once_each_is_connected_or_has_failed() {
     assert!(!dialer.has_tried_all(now));
     dialer.refused(now, &Target::Node(node(3)));
     assert!(dialer.has_tried_all(now));
-    // A network change does not reset `tried`.
+    // A network change does not reset `was_tried`.
     dialer.network_changed(now);
     assert!(dialer.has_tried_all(now));
 }

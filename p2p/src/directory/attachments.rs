@@ -1,4 +1,5 @@
-//! The build logs and realisations that go with paths.
+//! Indexes and looks up *attachments*: the build logs and realisations that belong to a store path. A *dot* is the id
+//! of a log record, and to *fold* a record is to apply it to the directory.
 
 use attic_store::StorePathHash;
 
@@ -32,7 +33,7 @@ impl Directory {
         Ok(attachments)
     }
 
-    /// The attachments with this key, of whichever paths.
+    /// The attachments with this key, across all paths of the cache.
     pub fn attachments_by_key<L: Log>(
         &self,
         log: &L,
@@ -95,7 +96,7 @@ impl Directory {
         Some(())
     }
 
-    /// Whether a checkpoint has to restate the attachment.
+    /// Whether the attachment still counts, so that a checkpoint (a compaction of its log) must keep it.
     pub(super) fn is_live_attachment(
         &self,
         author: u32,

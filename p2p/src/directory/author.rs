@@ -58,7 +58,7 @@ pub(crate) struct CheckpointParts {
     last: Option<Position>,
     /// The newest part.
     tip: Option<LogTip>,
-    /// Whether segments before the first part were never seen here.
+    /// Whether this node never received the segments before the first part.
     jumped: bool,
     /// Dependencies on other logs.
     pub(crate) needs: BTreeMap<NodeId, Need>,
@@ -152,13 +152,13 @@ pub(crate) struct Author {
     pub(crate) derived: Derived,
 }
 
-/// The state derived from an author's records, which a checkpoint resets.
+/// The state derived from an author's records. A checkpoint resets it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Derived {
-    /// Records that are kept in memory.
+    /// Counts the author's records that are kept in memory, such as certificates and pins.
     pub(crate) statements: Quota,
     pub(crate) grants: Quota,
-    /// Paths whose time of last read is kept.
+    /// Counts the paths for which the author's last read time is kept.
     pub(crate) touched: Quota,
     /// Caches named in unsealed records and in no earlier sealed record.
     pub(crate) caches: BTreeSet<u16>,
@@ -166,25 +166,25 @@ pub(crate) struct Derived {
     pub(crate) sealed_caches: BTreeSet<CacheId>,
     /// Whether the key for any sealed record is missing.
     pub(crate) has_unopened: bool,
-    /// Whether one of its removals names a record of a forgotten job.
+    /// Whether one of the author's removals names a record of a CI job whose log was dropped.
     pub(crate) names_dropped_log: bool,
     /// When the node left, unless it has published a certificate since.
     pub(crate) left: Option<UnixTime>,
     /// Boxed, since most authors have none.
     pub(crate) contact: Option<Box<Contact>>,
-    /// Its latest sign of life.
+    /// The author's latest heartbeat.
     pub(crate) presence: Option<Presence>,
     /// How many tokens it revoked.
     pub(crate) revoked_tokens: usize,
     pub(crate) parts: Parts,
-    /// The references in its path records, each record by its cache's number and its position.
+    /// Indexes the references in the author's path records. A record's key is its cache's number and its position.
     pub(crate) referrers: ReferrerIndex<(u16, Position)>,
-    /// Its path records, live or not, and their bytes.
+    /// The number and total size of the author's path records, live or not.
     pub(crate) path_records: u64,
     pub(crate) path_bytes: u64,
 }
 
-/// The cache that a record was sealed for. `None` for an unsealed record.
+/// The private cache that a record was sealed (encrypted) for. `None` for an unsealed record.
 pub(crate) type Seal = Option<CacheId>;
 
 /// Counts open and sealed records separately, since not every node can read the sealed ones.
@@ -199,7 +199,7 @@ impl Quota {
     }
 }
 
-/// The effect of a segment.
+/// What the directory must do after a log has advanced by one segment.
 #[derive(Debug)]
 pub(crate) enum Step {
     /// Fold its records.
@@ -222,8 +222,8 @@ impl Author {
         }
     }
 
-    /// The last received segment. Past the head while a checkpoint is arriving without its
-    /// predecessors or waiting for other logs.
+    /// The last received segment. It is past the head while a checkpoint is arriving without its predecessors or
+    /// waiting for other logs.
     pub(crate) fn received(&self) -> LogTip {
         self.ahead.unwrap_or(self.head)
     }
@@ -233,7 +233,7 @@ impl Author {
         self.ahead.is_some() && self.pending().is_none()
     }
 
-    /// The checkpoint that is complete and not in force.
+    /// The checkpoint that is complete but has not taken effect yet.
     pub(crate) fn pending(&self) -> Option<&CheckpointParts> {
         self.run.as_ref().filter(|run| run.is_complete())
     }
@@ -265,7 +265,7 @@ impl Author {
         }
     }
 
-    /// The segment that holds the record at `position`, if the record still counts.
+    /// The segment that contains the record at `position`, if the record still counts.
     pub(crate) fn segment_of(&self, position: Position) -> Option<u64> {
         let seq = u64::from(position.seq);
         match &self.base {
@@ -344,5 +344,5 @@ pub(crate) fn needs(segment: &Segment) -> BTreeMap<NodeId, Need> {
     needs
 }
 
-/// Most logs at a time. A checkpoint may depend on all of them.
+/// The most logs that the directory tracks. A checkpoint may depend on all of them.
 pub(crate) const NODES_MAX: usize = 1 << 19;

@@ -1,4 +1,4 @@
-//! The parts of the directory that may differ after it has folded (applied) new log segments.
+//! Notifications of what may have changed in the directory after it has folded (applied) new log segments.
 
 use attic_store::StorePathHash;
 
@@ -22,19 +22,19 @@ pub enum Change {
         /// Its hash part.
         hash: StorePathHash,
     },
-    /// The configuration of a cache.
+    /// The configuration of this cache changed.
     Cache(CacheId),
     /// A key of a cache was granted to the named node.
     Grant(NodeId),
-    /// The named node's membership, rights or sign of life.
+    /// The named node's membership, rights or heartbeat changed.
     Member(NodeId),
-    /// The holders of this NAR.
+    /// The set of members that store this NAR changed.
     Holders(NarTag),
-    /// A promise for a path of this cache was withdrawn.
+    /// A member withdrew its promise to keep a path of this cache.
     Withdrawn(CacheId),
-    /// Pins of a cache.
+    /// The pins of this cache changed.
     Pins(CacheId),
-    /// The named node declared records durable.
+    /// The named node declared records durable, that is, stored in the bucket.
     Durable(NodeId),
     /// Too many changes to list. Query everything again.
     Everything,

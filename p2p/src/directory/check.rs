@@ -24,7 +24,7 @@ impl Directory {
             return Err(Refused::Revoked);
         }
         self.check_place(segment, log)?;
-        // Only the first segment that is taken of a log must hold its author's certificate.
+        // Only the first accepted segment of a log must contain its author's certificate.
         if self.next_wanted(head.node) == 1 && !self.introduces(segment) {
             return Err(Refused::NotMember);
         }
@@ -101,7 +101,7 @@ impl Directory {
         self.never_counts(node, seq) || self.forgotten.soon.contains(&node)
     }
 
-    /// For each of `segments` and each waiting checkpoint, the first log of which it lacks a part.
+    /// For each of `segments` and each waiting checkpoint, the first log that it depends on and that is incomplete.
     pub(crate) fn awaited<'a>(&self, segments: impl Iterator<Item = &'a Segment>) -> Vec<NodeId> {
         let first = |needs: &BTreeMap<NodeId, Need>| {
             let lacking = needs
@@ -119,7 +119,7 @@ impl Directory {
             .collect()
     }
 
-    /// Whether the segment is void: its author has forked, was revoked before it, or is a forgotten CI job.
+    /// Whether the segment is void: its author has forked, was revoked before it, or is a CI job with a dropped log.
     pub(super) fn never_counts(&self, node: NodeId, seq: u64) -> bool {
         self.forks.contains(&node) || self.cut(node).is_some_and(|cut| cut < seq)
     }

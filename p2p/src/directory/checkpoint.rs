@@ -10,7 +10,7 @@ use crate::record::{Frontier, Record};
 use crate::segment::{Entry, Segment};
 use crate::signed::Signed;
 
-/// A record to be restated.
+/// A record that still counts, and that the next checkpoint *restates* (copies).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveRecord {
     /// Number of the record's original segment.
@@ -21,19 +21,19 @@ pub struct LiveRecord {
     pub encoded: Vec<u8>,
 }
 
-/// The live part of a log. The records stay in the log, so each takes 8 bytes here.
+/// The records of a log that still count. Their contents stay in the log, so each takes only 8 bytes here.
 #[derive(Clone, Debug)]
 pub struct Live {
     author: NodeId,
     /// The records to restate, in log order.
     records: Vec<Location>,
-    /// The wire form of those that have lost some of their items.
+    /// The new wire form of the records from which obsolete items were removed.
     shortened: BTreeMap<Location, Vec<u8>>,
     /// Bytes of the whole log, including obsolete records.
     pub(crate) log_bytes: usize,
-    /// How far other logs must be folded first. They have dropped the records whose removals are left out here.
+    /// How far other logs must be folded first. Their checkpoints dropped the records whose removals are omitted here.
     pub(super) after: BTreeMap<NodeId, u64>,
-    /// The certificates by which the records count, the newest first.
+    /// The author's certificates, which authorise the records, the newest first.
     pub(super) certificates: Vec<Signed<Certificate>>,
 }
 
@@ -43,7 +43,7 @@ struct Location {
     segment: u32,
     /// The number of its entry in that segment.
     entry: u16,
-    /// Its bytes in a checkpoint.
+    /// The record's length in a checkpoint, in bytes.
     len: u16,
 }
 
@@ -151,5 +151,5 @@ impl Live {
     }
 }
 
-/// Dependencies in one record, of 36 to 42 bytes each.
+/// The most dependencies in one record. Each takes 36 to 42 bytes.
 const AFTER_PER_RECORD: usize = 256;

@@ -1,12 +1,11 @@
-//! Hashes the directory, whole or by *shard* (a 256th of its paths), so that two nodes can compare theirs.
+//! Hashes the directory, entirely or by *shard* (a 256th of its paths), so that two nodes can compare theirs.
 //!
-//! Node and cache numbers, and thus row order, differ between nodes. Each row is therefore hashed
-//! with its full ids, and the hashes are summed. This detects corruption and bugs, but not crafted
+//! Node and cache numbers, and thus row order, differ between nodes. Each row is therefore hashed with its full ids,
+//! and the hashes are summed. This detects corruption and bugs, but not crafted rows.
+//!
+//! Nodes also have different keys. If an author has sealed (encrypted) records for a cache, which every node can see,
+//! all its rows for that cache are left out. Digests thus match regardless of keys and cannot be used to guess sealed
 //! rows.
-//!
-//! Nodes also hold different keys. If an author has sealed records for a cache, which every node
-//! can see, all its rows for that cache are left out. Digests thus match regardless of keys and
-//! cannot be used to guess sealed rows.
 
 use crate::directory::{Directory, PathRow};
 use crate::ids::CacheId;
@@ -133,7 +132,7 @@ impl Directory {
                 add(of("pin", (self.dot(*author, *position), pin)));
             }
         }
-        // Nodes may hold different proofs against the same node.
+        // Nodes may have different proofs against the same node.
         for (node, _) in self.forks.iter() {
             add(of("fork", node));
         }

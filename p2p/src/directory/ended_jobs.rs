@@ -1,8 +1,7 @@
 //! Decides when the log of a CI job may be dropped.
 //!
-//! An administrator, the *heir*, repeats the job's live records in its own log. The job goes only
-//! when the directory shows all of them there. A live record that cannot be repeated with the same
-//! effect keeps the log.
+//! An administrator, the *heir*, repeats the job's live records in its own log. The job's log is dropped only when the
+//! directory shows all of them there. A live record that cannot be repeated with the same effect keeps the log.
 
 use std::time::Duration;
 
@@ -24,11 +23,11 @@ use crate::record::{
 };
 
 impl Directory {
-    /// The jobs that will write no more, and whose logs are complete here, the oldest first.
+    /// The CI jobs that will write no more and whose logs this node has completely, the oldest first.
     ///
-    /// **Errors**: a node whose version would wait for a dropped log for ever.
+    /// **Errors**: returns a member whose older program would wait for ever for a dropped log.
     pub fn ended_jobs(&self, now: UnixTime) -> Result<Vec<NodeId>, NodeId> {
-        // The last segments of a killed job may have reached only a member that is off.
+        // The last segments of a killed job may have reached only a member that is offline.
         let all_heard_at = self
             .members_at(now)
             .filter_map(|member| self.presence(member.node))
@@ -74,8 +73,8 @@ impl Directory {
         older.map(|member| member.node)
     }
 
-    /// Adds to `repeats` the live records of `job` that the log of `heir` lacks. Returns true if it lacks
-    /// none, so that the job's log can go. Reads that whole log.
+    /// Adds to `repeats` the live records of `job` that are missing from the log of `heir`. Returns true if none is
+    /// missing, so that the job's log can be dropped. Reads the job's entire log.
     pub fn collect_repeats<L: Log>(
         &self,
         log: &L,
@@ -119,7 +118,7 @@ impl Directory {
         Ok(has_all)
     }
 
-    /// A record that can stand for all live records of a path, with their latest times.
+    /// Builds one record that can replace all live records of a path, with their latest times.
     ///
     /// `None` if they differ, since a new author could change which one wins. `None` too if a push has
     /// outlived a concurrent removal, which would end the repeat.
@@ -159,7 +158,8 @@ impl Directory {
     }
 }
 
-/// Goes through the log of one job. Each method returns whether a record can go.
+/// Reviews the log of one CI job. Each `may_drop…` method returns whether a record may be dropped, and otherwise adds
+/// it to `repeats` if it can be repeated.
 struct Review<'a, L> {
     directory: &'a Directory,
     log: &'a L,
@@ -193,7 +193,7 @@ impl<L: Log> Review<'_, L> {
             Record::Notes(mut notes) => {
                 !directory.retain_live_notes(self.job, position, &mut notes)
             }
-            // These end with their author, or with their path.
+            // These records become irrelevant together with their author or their path.
             Record::Member(_)
             | Record::Presence(_)
             | Record::Contact(_)
@@ -216,8 +216,8 @@ impl<L: Log> Review<'_, L> {
         })
     }
 
-    /// Whether the job's records count in a cache. The heir must not lend them its own rights. `None`
-    /// if the cache is not known.
+    /// Whether the job's records count in a cache. If they do not, the heir must not repeat them with its own rights.
+    /// `None` if the cache is unknown.
     fn counts_in(&self, cache: CacheId) -> Option<bool> {
         let directory = self.directory;
         let name = &directory.cache(cache)?.genesis.name;
@@ -269,7 +269,7 @@ impl<L: Log> Review<'_, L> {
             self.repeats.paths.insert((path.cache, hash));
             return Ok(false);
         };
-        // The bucket keeps packs for records, not paths. So a durable record goes only once its repeat is durable.
+        // The bucket keeps packs for records, not paths. So a durable record stays until its repeat is durable.
         Ok(directory.is_durable(own) || !directory.is_durable(directory.dot(self.job, position)))
     }
 

@@ -1,9 +1,8 @@
 //! Folding: applies the records of log segments to the directory. A *cut* is where a revocation ends
 //! a log, a *seal* encrypts a record of a private cache, and a *carrier* is a log that has a statement.
 //!
-//! Each log's contribution depends only on that log, and the directory only on the contributions. A
-//! log can thus be removed and refolded at any time, which is how checkpoints, forks and
-//! revocation work.
+//! Each log's contribution depends only on that log, and the directory only on the contributions. A log can thus be
+//! removed and refolded at any time, which is how checkpoints, forks and revocation work.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,15 +26,15 @@ mod forget;
 mod pending;
 
 impl Directory {
-    /// Puts `segment`, whose signature was verified, into `log` and folds it.
+    /// Stores `segment`, whose signature was verified, in `log` and folds it.
     ///
-    /// **Errors**: after [`Refused::Log`] the directory may be stale and must be reloaded.
+    /// **Errors**: after [`SegmentRejection::Log`] the directory may be stale and must be reloaded.
     pub fn take<L: Log>(&mut self, segment: &Segment, log: &mut L) -> Result<Folded, Refused> {
         self.check(segment, log)?;
         self.take_checked(segment, log)
     }
 
-    /// Like `take`, for a segment that has just passed [`Directory::check`].
+    /// Like `add_segment`, for a segment that has just passed [`Directory::check`].
     pub(crate) fn take_checked<L: Log>(
         &mut self,
         segment: &Segment,
@@ -50,8 +49,7 @@ impl Directory {
         Ok(self.settle(log)?)
     }
 
-    /// Adds a locally detected fork proof. It must still be published in a log: see
-    /// [`Directory::uncarried`].
+    /// Adds a locally detected fork proof. It must still be published in a log: see [`Self::uncarried_records`].
     pub fn add_fork_proof(
         &mut self,
         proof: ForkProof,
@@ -155,8 +153,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Folds the stored, unfolded segments of `node` until one is refused, or would replace a
-    /// checkpoint that waits. That one may have been in force before a restart.
+    /// Folds the stored, unfolded segments of `node` until one is refused, or would replace a pending checkpoint. The
+    /// pending checkpoint may have been in force before a restart.
     fn replay(&mut self, node: NodeId, log: &dyn Log) -> Result<(), LogError> {
         self.replay_replacing(node, log, 0)
     }
@@ -255,7 +253,7 @@ impl Directory {
         }
     }
 
-    /// Notes the cache of a sealed record. `None` if `author` has too many caches.
+    /// Records that `author` has a sealed record for its cache. `None` if `author` has too many caches.
     fn note_seal(&mut self, author: u32, opened: &Opened) -> Option<()> {
         let Some(cache) = opened.seal else {
             return Some(());
@@ -268,7 +266,7 @@ impl Directory {
         derived.sealed_caches.contains(&cache).then_some(())
     }
 
-    /// The record inside a seal of `author`, if this node has the key.
+    /// Decrypts a sealed record of `author`, if this node has the key.
     pub(crate) fn unsealed(&self, author: NodeId, sealed: &SealedRecord) -> Option<Record> {
         Record::decode(&self.unseal.unseal(author, sealed)?).ok()
     }
@@ -481,8 +479,7 @@ impl Directory {
         }
     }
 
-    /// Authority is checked at query time. Records about a log that does not count are kept but have
-    /// no effect.
+    /// Authority is checked at query time. Records about a log that does not count are kept but have no effect.
     fn fold_durable(&mut self, by: u32, dots: &[Dot]) {
         for dot in dots {
             if self.is_forgotten(dot.node) {
@@ -553,7 +550,7 @@ impl Directory {
         Some(&mut self.authors.get_mut(&author)?.derived)
     }
 
-    /// Counts an in-memory record against its author's quota. `None` if there is no room.
+    /// Counts an in-memory record against its author's quota. `None` if the quota is used up.
     fn take_room(&mut self, author: u32, seal: Seal) -> Option<()> {
         self.derived(author)?.statements.take(seal, STATEMENTS_MAX)
     }
@@ -711,8 +708,7 @@ fn change_of(path: &PathRecord) -> Change {
     Change::Path { cache, hash }
 }
 
-/// A sealed record must concern its own cache and must not be of a kind that all nodes need to
-/// read.
+/// A sealed record must concern its own cache and must not be of a kind that all nodes need to read.
 fn fits_seal(inside: &Record, cache: CacheId) -> bool {
     match inside {
         Record::Cache(signed) => {
@@ -738,7 +734,7 @@ fn hash(bytes: &[u8]) -> [u8; 32] {
 /// Maximum in-memory records per author: certificates, configurations, pins and proofs.
 /// Every node ignores the same excess records.
 const STATEMENTS_MAX: u32 = 4096;
-/// The same for grants, of which every CI job gets one or two for each cache.
+/// Maximum key grants per author. Every CI job gets one or two for each cache.
 const GRANTS_MAX: u32 = 1 << 20;
 
 /// Most caches one author can name.
@@ -747,5 +743,5 @@ const CACHES_PER_AUTHOR_MAX: usize = 1024;
 /// Most nodes that are excluded for a fork.
 const FORKS_MAX: usize = 1 << 16;
 
-/// Most records that [`Directory::uncarried`] lists at a time.
+/// Most records that [`Directory::uncarried_records`] lists at a time.
 const UNCARRIED_MAX: usize = 256;

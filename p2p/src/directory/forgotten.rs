@@ -1,4 +1,5 @@
-//! The CI jobs whose logs were dropped, and the records that say so.
+//! Remembers the ended CI jobs whose logs were dropped, and the signed lists that name them. A *carrier* is a log that
+//! contains such a list.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,14 +9,14 @@ use crate::ids::NodeId;
 use crate::membership::ended_jobs::EndedJobs;
 use crate::signed::Signed;
 
-/// Only grows, by 100 bytes for each job.
+/// The CI jobs whose logs were dropped. The set only grows, by 100 bytes for each job.
 #[derive(Default)]
 pub(super) struct Forgotten {
-    /// In the order in which they were folded.
+    /// The lists, in the order in which they were applied to the directory.
     lists: Vec<CiJobList>,
     /// Each node with the index of its list.
     nodes: Table<(NodeId, u32)>,
-    /// The nodes of lists that were seen, but are not folded yet.
+    /// The nodes of lists that were seen in a segment, but are not applied yet.
     pub(super) soon: BTreeSet<NodeId>,
     /// The nodes whose logs and rows are still to be dropped.
     pub(super) due: Vec<NodeId>,
@@ -23,7 +24,7 @@ pub(super) struct Forgotten {
 
 pub(super) struct CiJobList {
     signed: Signed<EndedJobs>,
-    /// Its place in the log of each author that has it.
+    /// The list's position in the log of each author that carries it.
     pub(super) carriers: BTreeMap<u32, Position>,
 }
 

@@ -1,4 +1,4 @@
-//! The holders of each NAR.
+//! A compact index from each NAR to its *holders*, the members that store it.
 //!
 //! Holder sets repeat, since the nodes of an office store mostly the same NARs, so sets are
 //! interned. Even a unique set of ten holders costs only about 50 bytes.
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use crate::directory::table::Table;
 use crate::record::NarTag;
 
-/// Holders of NARs, as numbers of nodes.
+/// Maps each NAR to the numbers of the nodes that store it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Holders {
     rows: Table<HolderRow>,
@@ -64,7 +64,7 @@ impl Holders {
         }
     }
 
-    /// Removes `nodes` from all sets and returns the NARs they held.
+    /// Removes `nodes` from all sets and returns the NARs that they stored.
     pub(crate) fn remove_nodes(&mut self, nodes: &BTreeSet<u32>) -> Vec<NarTag> {
         let held = self.held_by_any(|holder| nodes.contains(&holder));
         for tag in &held {
@@ -77,7 +77,7 @@ impl Holders {
         held
     }
 
-    /// The NARs that `node` holds, ascending.
+    /// The NARs that `node` stores, ascending.
     pub(crate) fn held_by(&self, node: u32) -> Vec<NarTag> {
         self.held_by_any(|holder| holder == node)
     }
@@ -165,8 +165,7 @@ impl Sets {
         }
     }
 
-    /// Closes the holes. Runs only when they exceed an eighth of the arena, so the cost is
-    /// amortised.
+    /// Closes the holes. Runs only when they exceed an eighth of the arena, so the cost is amortised.
     fn compact(&mut self) {
         let mut arena = Vec::with_capacity(self.arena.len() - self.holes);
         for set in &mut self.sets {
@@ -179,7 +178,7 @@ impl Sets {
     }
 }
 
-/// Varints, since most holders have low numbers.
+/// Encodes node numbers as varints, since most holders have low numbers.
 fn encode(members: &[u32]) -> Vec<u8> {
     members.iter().fold(Vec::new(), |bytes, member| {
         postcard::to_extend(member, bytes).expect("plain data")
@@ -194,7 +193,7 @@ fn decode(mut bytes: &[u8]) -> impl Iterator<Item = u32> {
     })
 }
 
-/// Reserves room for `more`, growing by a sixteenth instead of doubling.
+/// Reserves capacity for `more` elements, growing by a sixteenth instead of doubling.
 fn grow_gently<T>(vec: &mut Vec<T>, more: usize) {
     if vec.capacity() - vec.len() < more {
         vec.reserve_exact(more.max(vec.len() / 16).max(64));

@@ -1,8 +1,8 @@
-//! Small numbers for the long names of nodes and caches.
+//! Assigns small numbers to the long ids of nodes and caches, so that index rows stay small.
 
 use std::collections::BTreeMap;
 
-/// Numbers names of type `N`. A released number is used again.
+/// A two-way map between names of type `N` and numbers of type `I`. A released number is reused.
 #[derive(Clone, Debug)]
 pub(super) struct Interner<N, I> {
     pub(super) names: Vec<N>,
@@ -51,7 +51,7 @@ impl<N: Copy + Ord, I: Copy + Into<u32> + TryFrom<usize>> Interner<N, I> {
         Some(number)
     }
 
-    /// Nothing may hold the number of `name` any more.
+    /// Frees the number of `name` for reuse. No row may refer to that number any more.
     pub(super) fn release(&mut self, name: &N) {
         self.free.extend(self.numbers.remove(name));
     }

@@ -1,5 +1,5 @@
 //! Finds the records of a node's own log that still have an effect. A checkpoint keeps only these.
-//! To *restate* a record is to copy it into the checkpoint. A *hold* says that its author stores a NAR.
+//! To *restate* a record is to copy it into the checkpoint. A *sealed* record is encrypted, for a private cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +18,13 @@ struct Walk<'a> {
     log: &'a dyn Log,
     author: u32,
     live: Live,
-    /// Publicly held NARs not restated yet.
+    /// The NARs that the author publicly announced as stored, and that are not restated yet.
     held: BTreeSet<NarTag>,
     sealed: BTreeMap<CacheId, TagSet>,
     promised: BTreeMap<CacheId, TagSet>,
 }
 
-/// The holds or promises of one cache. A sealed record is restated unchanged or not at all.
+/// The stored or promised NARs of one cache, during a scan. A sealed record is restated unchanged or not at all.
 #[derive(Default)]
 struct TagSet {
     /// The present members of the set, ascending.
@@ -74,8 +74,8 @@ impl TagSet {
 }
 
 impl Directory {
-    /// The live records of `node`, which should be this node. Omits its certificate, which must
-    /// come first in a checkpoint.
+    /// The live records of `node`, which should be this node. Omits its certificate, which must come first in a
+    /// checkpoint.
     ///
     /// Reads the whole log, a segment at a time.
     ///
@@ -121,7 +121,7 @@ impl Directory {
         Ok(walk.live)
     }
 
-    /// Whether a record that can only be restated as a whole is live.
+    /// Whether a record that cannot be shortened is live.
     fn is_worth_keeping(&self, author: u32, position: Position, record: &Record) -> bool {
         let is_removed = |position, cache| {
             let config = self.cache(cache);
@@ -155,7 +155,7 @@ impl Directory {
             Record::Touch(touch) => !self.live_touches(author, touch).is_empty(),
             Record::Attachment(attachment) => self.is_live_attachment(author, position, attachment),
             Record::Left(_) => self.left_at(self.nodes.name(author)).is_some(),
-            // A checkpoint begins with its certificates, and restates no hold that was released.
+            // A checkpoint begins with its certificates, and omits both a `Have` and its `Release`.
             Record::Member(_) | Record::Release(_) | Record::Withdraw(_) => false,
             Record::Contact(contact) => self.contact(self.nodes.name(author)) == Some(contact),
             Record::Presence(presence) => self.presence(self.nodes.name(author)) == Some(*presence),
@@ -174,8 +174,7 @@ impl Walk<'_> {
         let mut record = raw.read();
         let left = match &mut record {
             Record::After(frontiers) => {
-                // Inherited, since a node that starts from this checkpoint has not seen the
-                // previous checkpoint.
+                // Dependencies are inherited: a node that starts from this checkpoint has not seen the last one.
                 for frontier in frontiers {
                     self.live.require(frontier.node, frontier.seq);
                 }
@@ -263,8 +262,8 @@ impl Walk<'_> {
         Ok(self.directory.open_dot(dot, self.log)?.is_some())
     }
 
-    /// The dots that are still in their authors' logs. The rest were dropped by checkpoints, which
-    /// become dependencies in place of the removal.
+    /// The removed records that are still in their authors' logs. The rest were dropped by checkpoints, which become
+    /// dependencies instead of the removal.
     fn needed_removals(&mut self, dots: &[Dot]) -> Result<Vec<Dot>, LogError> {
         let directory = self.directory;
         let mut needed = Vec::new();

@@ -1,4 +1,4 @@
-//! Notes: records that add signatures to paths which were published earlier.
+//! Indexes and applies *notes*: log records that add signatures to paths which were published earlier.
 
 use attic_store::{Signature, StorePathHash};
 
@@ -11,7 +11,7 @@ use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, Notes, PathRecord, Record};
 
 impl Directory {
-    /// Adds the valid signatures of a path's notes, and takes out those of keys that have ended.
+    /// Adds the valid signatures from a path's notes, and removes the signatures of retired keys.
     pub(super) fn apply_notes<L: Log>(
         &self,
         log: &L,
@@ -98,7 +98,7 @@ impl Directory {
         Some(())
     }
 
-    /// Drops the notes that a checkpoint need not restate. Returns whether anything is left.
+    /// Drops the notes that a checkpoint (a compaction of the log) need not keep. Returns whether anything is left.
     pub(super) fn retain_live_notes(
         &self,
         author: u32,

@@ -1,5 +1,5 @@
-//! Finds the pieces of a path that is too long for one record. Its *parts* come first in the log. Its *head*, a path
-//! record without signatures, follows them.
+//! Indexes the parts of a path record that is too long for one log record. The *parts* come first in the log. The
+//! *head*, a path record without signatures, follows them.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +28,7 @@ impl Parts {
         is_next.then(|| self.pending.push(position))
     }
 
-    /// Assigns the pending parts to a path if it is a head, and drops those of the record it
-    /// supersedes.
+    /// Assigns the pending parts to a path if it is a head, and drops the parts of the record that it supersedes.
     pub(super) fn add_path(
         &mut self,
         position: Position,
@@ -45,13 +44,13 @@ impl Parts {
         }
     }
 
-    /// The heads of a cache's long paths, whose references the index of referrers lacks.
+    /// The heads of a cache's long paths. Their references are missing from the index of referrers.
     pub(super) fn heads(&self, cache: CacheId) -> impl Iterator<Item = Position> {
         let of_cache = self.by_head.iter().filter(move |(_, (of, _))| *of == cache);
         of_cache.map(|(head, _)| *head)
     }
 
-    /// Whether a checkpoint must restate a part. It may be written between a part and its head.
+    /// Whether a checkpoint (log compaction) must keep a part. A checkpoint may come between a part and its head.
     pub(super) fn is_live(
         &self,
         part: Position,

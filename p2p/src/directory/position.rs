@@ -1,4 +1,4 @@
-//! The place of a record in its author's log.
+//! The position of a record in its author's log: a segment number, and an index within that segment.
 
 use crate::ids::Dot;
 
@@ -12,7 +12,7 @@ pub(crate) struct Position {
 }
 
 impl Position {
-    /// `None` if no segment has this number.
+    /// The position in a record id (a *dot*). `None` if its segment number is too large to exist.
     pub(crate) fn of(dot: &Dot) -> Option<Position> {
         let seq = u32::try_from(dot.seq).ok()?;
         let index = dot.index;

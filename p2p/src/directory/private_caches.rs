@@ -1,4 +1,4 @@
-//! What the logs tell of private caches: their paths, and who has their keys.
+//! Directory queries about private caches: their paths, and which members have their keys.
 //! A *grant* gives one member a key, an *epoch* numbers a cache's keys, and *scopes* are a member's rights by name.
 
 use std::collections::BTreeSet;
@@ -20,8 +20,7 @@ impl Directory {
             .filter(|(_, config)| !config.public)
     }
 
-    /// Private caches whose records this node has no key for. Excludes caches ended by the cluster
-    /// key.
+    /// The private caches whose records this node has no key for. Excludes caches ended by the cluster key.
     pub fn unopened_caches(&self) -> BTreeSet<CacheId> {
         let authors = self.authors.values();
         let sealed = authors.flat_map(|author| &author.derived.sealed_caches);
@@ -31,7 +30,7 @@ impl Directory {
             .collect()
     }
 
-    /// Whether the logs still tell that a writer has put the path into the cache, or removed it.
+    /// Whether the logs still show that a writer has pushed the path to the cache, or removed it.
     pub fn has_or_had(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let Some(number) = self.cache_numbers.number(&cache) else {
             return false;
@@ -41,7 +40,7 @@ impl Directory {
             || self.valid_tombstones(cache, hash).next().is_some()
     }
 
-    /// The paths that a cache [has or had](Self::has_or_had), some of them twice. A full scan.
+    /// The paths that a cache [has or had](Self::has_ever_had), some of them twice. Scans all paths.
     pub fn paths_ever(&self, cache: CacheId) -> Vec<StorePathHash> {
         let Some(number) = self.cache_numbers.number(&cache) else {
             return Vec::new();
@@ -63,7 +62,7 @@ impl Directory {
             .is_some_and(|config| self.records_count(self.nodes.name(author), &config.genesis.name))
     }
 
-    /// Whether `scopes` may cover an [unopened](Self::unopened_caches) cache, whose name is sealed.
+    /// Whether `scopes` may cover an [undecrypted](Self::undecrypted_caches) cache, whose name is unknown here.
     pub fn may_cover_unopened(&self, scopes: &Scopes) -> bool {
         if self.unopened_caches().is_empty() {
             return false;
@@ -89,7 +88,7 @@ impl Directory {
             })
     }
 
-    /// Whether `other` may read each private cache that `scopes` allow, unopened ones included.
+    /// Whether `other` may read each private cache that `scopes` allow, undecrypted ones included.
     pub fn reads_private_caches_of(&self, other: NodeId, scopes: &Scopes) -> bool {
         let Some(theirs) = self.scopes(other) else {
             return false;
@@ -109,8 +108,8 @@ impl Directory {
         reads_opened && self.unopened_caches().into_iter().all(has_newest_key)
     }
 
-    /// The highest epoch that an administrator has granted. The signature of a grant cannot be
-    /// checked while its cache is unopened, so this goes by the log that has it.
+    /// The highest epoch that an administrator has granted. The signature of a grant cannot be checked while its cache
+    /// is undecrypted, so this trusts the author of the log that contains the grant.
     fn epoch_from_admin(&self, cache: CacheId, node: NodeId, right: Right) -> Option<u32> {
         let (grant, _) = self
             .grants
@@ -120,7 +119,7 @@ impl Directory {
         Some(grant.value().epoch)
     }
 
-    /// The founder of an older version does not announce that it is an administrator.
+    /// A founder that runs an older version does not announce that it is an administrator.
     fn may_be_admin(&self, node: NodeId) -> bool {
         match self.rights(node) {
             Some(rights) => rights.value().admin,

@@ -1,4 +1,5 @@
-//! Which member promises to keep which path, and when each member last gave a sign of life.
+//! Directory queries about *promises* (a member's commitment to keep a copy of a path) and heartbeats.
+//! A path *version* is a store path with one particular NAR. A *dot* is the id of a log record.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +11,12 @@ use crate::ids::{CacheId, Dot, NodeId};
 use crate::record::{Abilities, BuildTag, Contact, Frontier, NarTag, Presence, Promises};
 
 impl Directory {
-    /// Whether `node` is among the [`promisers`](Self::promisers) of a build.
+    /// Whether `node` is among the [`promisers`](Self::promisers) of a path version.
     pub fn has_promised(&self, node: NodeId, cache: CacheId, build: BuildTag) -> bool {
         self.promisers(cache, build).any(|other| other == node)
     }
 
-    /// The nodes that promise a build, whether or not their promise still counts.
+    /// The nodes that promise to keep a path version, whether or not their promise still counts.
     pub fn promisers(&self, cache: CacheId, build: BuildTag) -> impl Iterator<Item = NodeId> {
         let of_cache = self.promises.get(&cache);
         let numbers = of_cache
@@ -24,7 +25,7 @@ impl Directory {
         numbers.map(|number| self.nodes.name(number))
     }
 
-    /// The builds that `node` promises, ascending. Scans all promises of the cache.
+    /// The path versions that `node` promises to keep, ascending. Scans all promises of the cache.
     pub fn promised_by(&self, node: NodeId, cache: CacheId) -> Vec<BuildTag> {
         let (Some(number), Some(promises)) = (self.nodes.number(&node), self.promises.get(&cache))
         else {
@@ -33,7 +34,7 @@ impl Directory {
         promises.held_by(number).into_iter().map(BuildTag).collect()
     }
 
-    /// The latest sign of life of a member. `None` for one of a version without promises.
+    /// The latest heartbeat of a member. `None` if it runs an older program without promises.
     pub fn presence(&self, node: NodeId) -> Option<Presence> {
         self.author(node)?.derived.presence
     }
@@ -44,7 +45,7 @@ impl Directory {
             .is_some_and(|presence| presence.abilities.contains(ability))
     }
 
-    /// Where a member has last said that it can be dialed.
+    /// The addresses that a member has last published.
     pub fn contact(&self, node: NodeId) -> Option<&Contact> {
         self.author(node)?.derived.contact.as_deref()
     }
@@ -63,7 +64,7 @@ impl Directory {
         nars
     }
 
-    /// The published records of one build of a path.
+    /// The published records of one version of a path.
     pub fn dots_of_build(&self, cache: CacheId, hash: StorePathHash, nar: NarTag) -> Vec<Dot> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
@@ -74,15 +75,15 @@ impl Directory {
             .collect()
     }
 
-    /// How far the logs go that have the live records and the tombstones of these paths. A request
-    /// for a handover carries this, see [`can_take_over`](Self::can_take_over).
+    /// The log positions that cover the live records and tombstones of these paths. A member sends them when it
+    /// requests that another take over its promise: see [`may_take_over`](Self::may_take_over).
     pub fn frontiers(&self, cache: CacheId, hashes: &[StorePathHash]) -> Vec<Frontier> {
         let mut ends = BTreeMap::new();
         for dot in hashes.iter().flat_map(|hash| self.dots(cache, *hash)) {
             let end = ends.entry(dot.node).or_insert(0);
             *end = dot.seq.max(*end);
         }
-        // A successor that lacks a quarantine would give up its build for the quarantined one.
+        // A successor that has not seen a quarantine would replace its version with the quarantined one.
         let tombstones = |hash: &StorePathHash| self.valid_tombstones(cache, *hash);
         for tombstone in hashes.iter().flat_map(tombstones) {
             let node = self.nodes.name(tombstone.by);
@@ -95,8 +96,7 @@ impl Directory {
 
     /// Whether this node knows enough to confirm a handover by a member with these `frontiers`.
     ///
-    /// A node that lacks the latest push would evict the path as unknown, or delete it for an
-    /// earlier removal.
+    /// A node that has not seen the latest push would evict the path as unknown, or delete it for an earlier removal.
     pub fn can_take_over(
         &self,
         (cache, hash): (CacheId, StorePathHash),
@@ -109,8 +109,8 @@ impl Directory {
                 .all(|frontier| self.has_folded(frontier.node, frontier.seq))
     }
 
-    /// Visits about `limit` published records after the path `after`. Returns where to go on, or
-    /// `None` at the end. Signatures are not checked.
+    /// Visits about `limit` published records after the path `after`. Returns the cursor for the next call, or `None`
+    /// at the end. Signatures are not checked.
     pub fn scan(
         &self,
         cache: CacheId,

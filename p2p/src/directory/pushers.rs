@@ -1,7 +1,7 @@
 //! Tells from the live records of a path which members have pushed it.
 //!
-//! A record names the pushers that its author knew, and so they outlast their own logs. Only the
-//! author's signature is checked, so what it says of others is hearsay, with the author as a *witness*.
+//! A record names the pushers that its author knew, so this information outlasts the pushers' own logs. Only the
+//! author's signature is checked, so its claims about other pushers are unverified, with the author as a *witness*.
 
 use attic_store::pusher::{Pusher, Pushers};
 use attic_store::{NarHash, StorePathHash};
@@ -13,7 +13,7 @@ use crate::log::{Log, LogError};
 use crate::record::{PathRecord, Record};
 
 impl Directory {
-    /// The members that first pushed one build of a path.
+    /// The members that first pushed one version (one particular NAR) of a path.
     pub fn pushers<L: Log>(
         &self,
         log: &L,
@@ -29,8 +29,8 @@ impl Directory {
         Ok(pushers)
     }
 
-    /// The member's part in a path, and the latest time at which it may have pushed it. Of several
-    /// builds, that in which it had the greatest part counts.
+    /// How far `member` is responsible for a path, and the latest time at which it may have pushed it. If the path has
+    /// several versions, the greatest involvement counts.
     pub fn involvement<L: Log>(
         &self,
         log: &L,
@@ -49,7 +49,7 @@ impl Directory {
         Ok(greatest)
     }
 
-    /// Writes all pushers of a build into `record`, which is to replace the build's other records.
+    /// Writes all pushers of a path version into `record`, which will replace that version's other records.
     pub(super) fn name_pushers<L: Log>(
         &self,
         log: &L,
@@ -85,7 +85,7 @@ impl Directory {
     }
 }
 
-/// `records` are those of one build, with their authors.
+/// Computes the involvement of `member` from the `records` of one path version, each with its author.
 fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (Involvement, u64) {
     let id = member.as_bytes();
     let mut stated: Vec<Pusher> = Vec::new();

@@ -15,14 +15,14 @@ use crate::record::{CacheConfig, Grant, NarTag, PathRecord, Record, Right};
 use crate::signed::Signed;
 
 impl Directory {
-    /// The name of a cache, living or not, that has dropped `key`.
+    /// The name of the cache, live or destroyed, from which `key` was removed.
     pub fn cache_that_dropped(&self, key: &PublicKey) -> Option<&CacheName> {
         let mut configs = self.caches.subjects().filter_map(|id| self.cache(*id));
         let config = configs.find(|config| config.has_dropped_key(key))?;
         Some(&config.genesis.name)
     }
 
-    /// All living caches, by name: neither destroyed by their owner nor ended by the cluster key.
+    /// All live caches, sorted by name: those neither destroyed by their owner nor ended by the cluster key.
     pub fn caches(&self) -> Vec<CacheView<'_>> {
         let mut views = BTreeMap::new();
         // Ids ascend, so the lowest id gets the name.
@@ -59,7 +59,7 @@ impl Directory {
         self.first_trusted(log, config, rows, |_| true)
     }
 
-    /// Looks up one build of a path, with the same checks as [`Directory::path`].
+    /// Looks up one version (one particular NAR) of a path, with the same checks as [`Directory::path`].
     pub fn build<L: Log>(
         &self,
         log: &L,
@@ -143,8 +143,7 @@ impl Directory {
         of_cache.filter(move |row| Some(row.store_path_hash()) != after)
     }
 
-    /// The members that announced the complete NAR, in no particular order. Excludes members that
-    /// were revoked or left.
+    /// The members that announced the complete NAR, in no particular order. Excludes revoked and departed members.
     pub fn holders(&self, tag: NarTag) -> Vec<NodeId> {
         let all = std::iter::once(&self.holders).chain(self.sealed_holders.values());
         let named: BTreeSet<u32> = all.flat_map(|holders| holders.of(tag)).collect();
@@ -158,8 +157,7 @@ impl Directory {
         number.map_or(Vec::new(), |number| self.holders.held_by(number))
     }
 
-    /// The NARs that `node` announced to the readers of a private cache, ascending. Scans all its
-    /// NARs.
+    /// The NARs that `node` announced to the readers of a private cache, ascending. Scans all the cache's NARs.
     pub fn held_by_under(&self, cache: CacheId, node: NodeId) -> Vec<NarTag> {
         if let Some(holders) = self.sealed_holders.get(&cache)
             && let Some(number) = self.nodes.number(&node)
@@ -329,7 +327,7 @@ impl Directory {
 
     /// The liveness of a path record.
     pub fn liveness<L: Log>(&self, log: &L, dot: Dot) -> Result<Liveness, LogError> {
-        // A record never counts if it lies past the *cut*, where a revocation ends its log.
+        // A record never counts if it lies past the point where a revocation ends its log.
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
             return Ok(Liveness::Dead);
         }
@@ -450,8 +448,7 @@ impl Directory {
         Ok(segment.and_then(|segment| Some(self.open(author, &segment.record(dot)?))))
     }
 
-    /// Completes the path record at `dot` from its parts, if it has any. `None` if a part is
-    /// damaged.
+    /// Completes the path record at `dot` from its parts, if it has any. `None` if a part is damaged.
     fn with_parts(
         &self,
         log: &dyn Log,

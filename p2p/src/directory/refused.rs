@@ -1,4 +1,4 @@
-//! Why the directory does not take a segment.
+//! The reasons why the directory rejects a log segment instead of folding (applying) it.
 
 use thiserror::Error;
 
@@ -27,7 +27,7 @@ pub enum Refused {
     /// The author forked its log earlier.
     #[error("author wrote two logs earlier")]
     ForkedEarlier,
-    /// A revocation excludes the segment, or its author is a forgotten job.
+    /// A revocation excludes the segment, or its author is a CI job whose log was dropped.
     #[error("author was revoked")]
     Revoked,
     /// The author has published no certificate for this cluster.

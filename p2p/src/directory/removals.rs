@@ -1,15 +1,16 @@
-//! Decides whether a path is alive. Only a push creates a path, and a removal is a lasting fact.
+//! Decides whether a path is still in its cache. Only a push creates a path, and a removal must not be undone by a
+//! member that missed it. A *dot* is a record's id, and a path *version* is a path with one particular NAR.
 //!
-//! A removal on request is two records. The [`Del`](crate::record::Del) names the path's records,
-//! so a concurrent push survives it, and a checkpoint drops it with them. The tombstone names the
-//! path and a time, and stays for [`Directory::REMOVALS_LAST`].
+//! A removal on request is two records. The [`RemovalRecord`](crate::record::RemovalRecord) names the path's records,
+//! so a concurrent push survives it, and a checkpoint (log compaction) drops it with them. The tombstone names the path
+//! and a time, and stays for [`Directory::TOMBSTONE_LIFETIME`].
 //!
 //! Every stored path and every record has the time of its push. [`Directory::removed_since`] compares that time with
 //! the tombstone for all but a new push: a *renewal* (a record that is written again), a stored path of a member that
-//! comes back, and a peer's answer. Records of older versions have the origin `Unstated`.
+//! comes back, and a peer's reply. Records of older programs have the origin `Unstated`.
 //!
-//! A quarantine also ends the pushes that it does not name. Only a record whose author had seen it
-//! brings the path back. Any other record *yields* to it.
+//! A quarantine also ends the pushes that it does not name. Only a record whose author had seen the quarantine brings
+//! the path back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -66,8 +67,8 @@ impl Directory {
             .map(|row| (StorePathHash::from_bytes(row.hash), UnixTime(row.at.into())))
     }
 
-    /// The time of the quarantine that a push of this build would lift. The push of another build
-    /// does not lift it for this one, which may be the very contents that were quarantined.
+    /// The time of the quarantine that a push of this path version would lift. The push of another version does not
+    /// lift it for this one, which may be the very contents that were quarantined.
     pub fn quarantine_of_build(
         &self,
         cache: CacheId,
@@ -78,7 +79,7 @@ impl Directory {
         (!self.builds(cache, hash).contains(&nar)).then_some(at)
     }
 
-    /// The builds of a path that were quarantined, as far as that is known, each with the time.
+    /// The versions of a path that are known to have been quarantined, each with the time.
     pub fn quarantined_builds(
         &self,
         cache: CacheId,
@@ -92,8 +93,8 @@ impl Directory {
         builds
     }
 
-    /// The builds that a quarantine of a path is about: the live ones, or else those that were removed
-    /// or have expired. A checkpoint drops its author's earlier quarantine, so those builds count too.
+    /// The versions that a new quarantine of a path must name: the live ones, or else the removed or expired ones. A
+    /// checkpoint drops its author's earlier quarantine, so the versions of earlier quarantines are included too.
     pub fn builds_to_quarantine<L: Log>(
         &self,
         log: &L,
@@ -116,7 +117,7 @@ impl Directory {
         self.quarantined_at(cache, hash).unwrap_or(UnixTime(0))
     }
 
-    /// Compares a stored path, by its NAR and push, with the records and removals.
+    /// Determines the status of a locally stored path, given its NAR and the time of its push.
     pub fn standing<L: Log>(
         &self,
         log: &L,
@@ -137,7 +138,8 @@ impl Directory {
         let last_push = pushed_at.max(self.last_push(log, cache, hash)?);
         let is_removed = self.removed_since(cache, hash, last_push).is_some();
         if let Some((dot, record)) = winner {
-            // If nobody promises the winning build, its holders may have given it up for this one, which must stay.
+            // If nobody promises to keep the winning version, its holders may have dropped it for this one, which must
+            // then stay.
             let rival = BuildTag::of(&hash, NarTag::of(&record.info.nar_hash));
             let is_needless = is_removed || self.promisers(cache, rival).next().is_some();
             if is_needless
@@ -164,7 +166,7 @@ impl Directory {
         })
     }
 
-    /// Whether the path has a quarantine that no record of this build lifts.
+    /// Whether the path has a quarantine that no record of this version lifts.
     fn is_build_quarantined<L: Log>(
         &self,
         log: &L,
@@ -211,7 +213,7 @@ impl Directory {
                 .is_none()
     }
 
-    /// Whether tombstones may have been dropped since `me` last heard of another member.
+    /// Whether tombstones may have expired since `me` last received a segment from another member.
     pub fn may_have_missed_removals(&self, me: NodeId, now: UnixTime) -> bool {
         let others = self
             .members_at(now)
@@ -221,7 +223,7 @@ impl Directory {
         heard_at.is_some_and(|at| Directory::is_too_long_ago(at, now))
     }
 
-    /// Whether a member that was last in touch at `then` may have missed a removal for good.
+    /// Whether a member that was last in contact at `then` may have missed a removal whose tombstone has expired.
     pub fn is_too_long_ago(then: UnixTime, now: UnixTime) -> bool {
         now.since(then) > Directory::REMOVALS_LAST - CLOCK_MARGIN
     }
@@ -257,8 +259,8 @@ impl Directory {
         Ok(pushes.into_iter().collect())
     }
 
-    /// A record that states a live path again, with the signatures of its notes, for members that
-    /// cannot read those. `None` if the path is not alive.
+    /// Builds a record that republishes a live path with the signatures of its notes, for members that cannot read
+    /// notes. `None` if the path is not live.
     pub fn renewal<L: Log>(
         &self,
         log: &L,
@@ -323,8 +325,7 @@ impl Directory {
         if reason == DelReason::Expired {
             return Ok(None);
         }
-        // The remover's clock, and not this node's: a push that is not known here yet may be older
-        // than now.
+        // Uses the remover's clock, not this node's: a push that is not known here yet may be older than now.
         let mut at = None;
         for row in self.rows_of(number, hash) {
             for removal in self.removals_of(row.author, row.position, &config.genesis.name) {
@@ -345,7 +346,7 @@ impl Directory {
         let at = at.max(pushed_at);
         Ok(Some(Tombstones {
             cache,
-            // The time is an estimate. As that of a quarantine, it could end a later push.
+            // The time is only an estimate. In a quarantine, it could wrongly end a later push.
             reason: DelReason::Removed,
             at,
             paths: vec![hash],
@@ -353,8 +354,8 @@ impl Directory {
         }))
     }
 
-    /// The paths of a cache that have a removed record, or a live one and a tombstone. Only they can
-    /// have [stale renewals](Self::stale_renewals) or [lack a tombstone](Self::missing_tombstone).
+    /// The paths of a cache that have a removed record, or a live one and a tombstone. Only they can have [stale
+    /// renewals](Self::stale_renewals) or [a missing tombstone](Self::missing_tombstone).
     pub fn removals_to_review(&self, cache: CacheId) -> Vec<StorePathHash> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
@@ -569,7 +570,7 @@ impl Directory {
             if let Some(builds) = builds.remove(hash) {
                 self.quarantined_builds.insert(tombstone, builds);
             }
-            // Also without a record: the path may be stored from a peer's answer.
+            // The change is reported even without a record, since the path may be stored from a peer's reply.
             self.changes.add(Change::Path {
                 cache: tombstones.cache,
                 hash: *hash,
@@ -580,7 +581,7 @@ impl Directory {
 
     /// Drops the tombstones that a checkpoint need not restate. Returns whether any is left.
     pub(super) fn retain_live_tombstones(&self, by: u32, tombstones: &mut Tombstones) -> bool {
-        // Unlike the clock of the log, the time of a presence recovers from a jump into the future.
+        // Unlike the log's clock, the time of a heartbeat recovers from a jump into the future.
         let presence = self.presence(self.nodes.name(by));
         if presence
             .is_some_and(|presence| presence.at.since(tombstones.at) > Directory::REMOVALS_LAST)
@@ -598,8 +599,8 @@ impl Directory {
     }
 }
 
-/// Whether an older version wrote the record although no client had just pushed the path, as it
-/// does for all its paths when it joins again. A checkpoint no longer tells.
+/// Whether an older program wrote the record although no client had just pushed the path, as it does for all its paths
+/// when it joins again. Returns false once a checkpoint has replaced the record's segment.
 fn is_announced_long_after_use<L: Log>(
     log: &L,
     dot: Dot,
@@ -618,5 +619,5 @@ pub(super) fn seconds(time: UnixTime) -> u32 {
 
 /// A push is in the log within this time, unless its node stops in between.
 const ANNOUNCED_WITHIN: Duration = Duration::from_secs(2);
-/// Clocks differ, and a member may be a little behind when it is last in touch.
+/// Allows for clock skew, and for a member that was a little behind at its last contact.
 const CLOCK_MARGIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);

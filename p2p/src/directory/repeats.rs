@@ -1,4 +1,4 @@
-//! What an administrator has to write before the logs of CI jobs can go.
+//! The records that an administrator must copy into its own log before the logs of ended CI jobs can be dropped.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +7,12 @@ use attic_store::StorePathHash;
 use crate::ids::CacheId;
 use crate::record::Record;
 
-/// The live records of jobs that the administrator's log lacks.
+/// The live records of ended CI jobs that are missing from the administrator's log.
 #[derive(Debug, Default)]
 pub struct Repeats {
-    /// The paths. One record stands for all pushes of each.
+    /// The paths to publish again. One record replaces all pushes of a path.
     pub paths: BTreeSet<(CacheId, StorePathHash)>,
-    /// Records for the readers of a cache.
+    /// Other records, each with the cache whose readers must get it.
     pub of_caches: Vec<(CacheId, Record)>,
     /// Removals, for all members.
     pub removals: Vec<Record>,

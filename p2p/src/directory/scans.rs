@@ -1,4 +1,5 @@
-//! Queries about all paths that read next to nothing from the logs.
+//! Directory queries that scan all paths of a cache, such as for referrers. They use the in-memory indexes, and read as
+//! few records as possible from the logs.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +12,8 @@ use crate::log::{Log, LogError};
 use crate::record::Record;
 
 impl Directory {
-    /// The published records that may refer to one of `paths`, in the order of the logs. Some are
-    /// superseded, or do not.
+    /// The ids of the published records that may refer to one of `paths`, in log order. The result can include
+    /// superseded records and false positives.
     pub fn referrer_candidates(&self, cache: CacheId, paths: &BTreeSet<StorePathHash>) -> Vec<Dot> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();

@@ -1,14 +1,15 @@
-//! Signed *statements*, such as certificates and revocations. Any log that has one is a *carrier*, and all are equal.
+//! Collections of signed *statements*, such as certificates and revocations. Any log that contains a statement is one
+//! of its *carriers*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Statements by subject, in versions of rising rank.
+/// Statements by subject. A subject may have several versions, ordered by rank.
 ///
 /// A statement exists as long as any log carries it.
 #[derive(Clone, Debug)]
 pub(crate) struct Versions<K, T>(BTreeMap<(K, Rank), Carried<T>>);
 
-/// Its version, then its hash, so that no two statements are of equal rank.
+/// A statement's version and then its hash, so that no two statements have equal rank.
 pub(crate) type Rank = (u64, [u8; 32]);
 
 /// A statement and the logs that carry it.
@@ -61,7 +62,7 @@ impl<K: Copy + Ord, T> Versions<K, T> {
         self.0.range(ranks).rev().map(|(_, carried)| carried)
     }
 
-    /// Everything, by subject and rising rank.
+    /// All statements, by subject and rising rank.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &Rank, &Carried<T>)> {
         self.0
             .iter()

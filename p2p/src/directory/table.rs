@@ -1,4 +1,4 @@
-//! A sorted set of small values that wastes next to no memory.
+//! A sorted set of small values with very little memory overhead, for the directory's indexes.
 
 /// A sorted set in chunks of bounded length, each grown by a few values at a time.
 ///

@@ -1,4 +1,5 @@
-//! Decides from certificates, rights and revocations whose records count. Runs at query time.
+//! Decides from certificates, rights and revocations whose records count. Runs at query time. A *keeper* is a member
+//! that may write the bucket, and a log *carries* the signed statements that it contains.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -93,7 +94,7 @@ impl Directory {
         )
     }
 
-    /// Whether `node` gets no signing keys. Only new rights lift that, and another ticket does not.
+    /// Whether `node` must get no signing keys. Only new rights lift this restriction; another ticket does not.
     pub fn is_keyless_in_logs(&self, node: NodeId) -> bool {
         match self.rights(node) {
             Some(rights) => rights.value().scopes.is_keyless(),
@@ -104,7 +105,7 @@ impl Directory {
         }
     }
 
-    /// A member's certificate with the rights that are in force.
+    /// A member's certificate, with its current rights applied.
     pub fn in_force(&self, certificate: &Certificate) -> Certificate {
         match self.rights(certificate.node) {
             Some(rights) => rights.value().apply(certificate),
@@ -117,14 +118,14 @@ impl Directory {
         !self.is_revoked(node) && self.left_at(node).is_none()
     }
 
-    /// Whether `node` is that of a CI job.
+    /// Whether `node` is a CI job.
     pub fn is_temporary(&self, node: NodeId) -> bool {
         self.presence(node)
             .is_some_and(|presence| presence.is_temporary)
     }
 
-    /// Like [`left_at`](Self::left_at), but a job that has missed its daily sign of life was killed,
-    /// and counts as gone since the last one.
+    /// Like [`left_at`](Self::left_at), but a CI job that has missed its daily heartbeat was killed, and counts as gone
+    /// since its last heartbeat.
     pub fn gone_since(&self, node: NodeId, now: UnixTime) -> Option<UnixTime> {
         let killed = self
             .presence(node)
@@ -132,7 +133,7 @@ impl Directory {
         self.left_at(node).or(killed.map(|presence| presence.at))
     }
 
-    /// Whether `node` is to write the bucket now.
+    /// Whether `node` is a keeper under its current rights.
     pub fn acts_as_keeper(&self, node: NodeId) -> bool {
         !self.is_revoked(node)
             && self
@@ -210,7 +211,7 @@ impl Directory {
             .max_by_key(|required| required.rank())
     }
 
-    /// Whether a cache is a tenant's. Like its required keys, that may be in an earlier configuration.
+    /// Whether a cache belongs to a tenant. Like its required keys, the mark may be in an earlier configuration.
     pub fn tenant_mark(&self, cache: CacheId) -> Option<TenantMark> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().tenant)
@@ -251,10 +252,9 @@ impl Directory {
 
     /// Whether `path` is signed with a key of its cache.
     ///
-    /// A bad signature is not misbehaviour by the sender or the author. The keys come from the
-    /// newest local configuration: a newer one may be in flight, and a key change invalidates
-    /// earlier signatures. The owner could otherwise get every writer banned by changing keys, even
-    /// under the same key name.
+    /// A bad signature is not misbehaviour by the sender or the author. The keys come from the newest local
+    /// configuration: a newer one may be in flight, and a key change invalidates earlier signatures. The owner could
+    /// otherwise get every writer banned by changing keys, even under the same key name.
     pub(crate) fn is_signed(&self, path: &PathRecord, config: &CacheConfig) -> bool {
         let fingerprint = path.info.fingerprint(&config.store_dir);
         let keys = config.trusted_keys();
@@ -262,7 +262,7 @@ impl Directory {
     }
 }
 
-/// Whether `other` is a concurrent change that `newest` has not taken in.
+/// Whether `other` is a concurrent change that is not merged into `newest` yet.
 pub(super) fn is_unmerged(other: &CacheConfig, newest: &CacheConfig) -> bool {
     let mut merged = newest.clone();
     merged.merge(other);
@@ -270,5 +270,5 @@ pub(super) fn is_unmerged(other: &CacheConfig, newest: &CacheConfig) -> bool {
     is_tie || merged != *newest
 }
 
-/// A day between two signs of life, and a margin for clocks.
+/// The day between two heartbeats, plus a margin for clock skew.
 const JOB_SILENCE_MAX: Duration = Duration::from_secs(26 * 60 * 60);

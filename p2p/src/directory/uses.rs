@@ -15,11 +15,9 @@ use crate::membership::time::UnixTime;
 use crate::record::{PathTag, Record, Touch};
 
 impl Directory {
-    /// Up to `limit` published, unremoved paths after `after`, in order. Signatures are not
-    /// checked.
+    /// The usage of up to `limit` published, unremoved paths after `after`, in order. Signatures are not checked.
     ///
-    /// **Errors**: the log cannot be read or lacks an indexed record, so a path's references are
-    /// unknown.
+    /// **Errors**: the log cannot be read or an indexed record is missing, so a path's references are unknown.
     pub fn uses<L: Log>(
         &self,
         log: &L,
@@ -32,9 +30,9 @@ impl Directory {
         each.collect()
     }
 
-    /// One path, as in [`Directory::uses`]. `None` if it has no live record.
+    /// The usage of one path, as in [`Directory::path_usages`]. `None` if it has no live record.
     ///
-    /// **Errors**: the log cannot be read or lacks an indexed record.
+    /// **Errors**: the log cannot be read, or an indexed record is missing.
     pub fn path_use<L: Log>(
         &self,
         log: &L,
@@ -134,7 +132,7 @@ impl Directory {
     }
 
     /// Keeps the paths of a CI job's touch that the administrator `heir` has to repeat before the job's log is dropped:
-    /// nobody has read them later, and `heir` lacks this touch.
+    /// nobody has read them later, and `heir` has not recorded this touch.
     pub(super) fn retain_last_touches(&self, heir: u32, touch: &mut Touch) {
         let Some((cache, _)) = self.live_cache(touch.cache) else {
             touch.paths.clear();

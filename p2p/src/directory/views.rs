@@ -1,4 +1,4 @@
-//! The results of queries to the directory.
+//! The result types of queries to the directory, the cluster's shared view of caches and paths.
 
 use attic_store::{CacheName, StorePathHash};
 
@@ -6,16 +6,16 @@ use crate::ids::{CacheId, Dot};
 use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, DelReason, PathRecord, Pin};
 
-/// The part of one member in a path, from the least to the most.
+/// How far one member is responsible for having pushed a path, from the least to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Involvement {
-    /// Others have pushed it.
+    /// Only other members have pushed the path.
     None,
     /// The member has pushed it, and another has pushed the same NAR.
     Shared,
     /// No record names a pusher.
     Unknown,
-    /// Only the member's word says that another has pushed it.
+    /// Only the member itself claims that another has pushed the path.
     Hearsay,
     /// The member has pushed a NAR that nobody else has.
     Sole,
@@ -24,15 +24,15 @@ pub enum Involvement {
 /// Whether a path record still counts, and so needs its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
-    /// Live, and declared durable by a keeper.
+    /// Live, and a member has verified that its data is in the bucket.
     Durable,
     /// Live, and not declared durable yet.
     Live,
     /// Removed or replaced so recently that a read may still be in flight.
     Lingering,
-    /// Unknown: its log is not folded that far, or it is sealed and this node has no key.
+    /// Unknown: its log is not applied that far, or it is encrypted and this node has no key.
     Unknown,
-    /// Removed, replaced or invalid, and its author's log is folded past it.
+    /// Removed, replaced or invalid, and its author's log is applied past it.
     Dead,
 }
 
@@ -86,14 +86,14 @@ pub struct StaleRenewal {
     pub reason: DelReason,
 }
 
-/// What the cluster says about a path that a member stores.
+/// The cluster's status of a path that a member stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// The cache has the path, by this record.
+    /// The cache has the path with the stored NAR, published by this record.
     Alive(Box<PathRecord>),
     /// The path has a record whose key or certificate may not have arrived yet.
     Unverified,
-    /// The cache has another build of the path.
+    /// The cache has another version of the path, with a different NAR.
     Replaced(Dot, Box<PathRecord>),
     /// The path was removed on request since its push.
     Removed,

@@ -11,10 +11,10 @@ use thiserror::Error;
 
 use crate::ids::NodeId;
 
-/// A multiaddr, and the node that must answer there.
+/// A multiaddr, and the node that is expected there.
 ///
-/// **Shape**: 1 to [`Address::LEN_MAX`] printable ASCII characters that begin with `/`, without
-/// the `/p2p/…` part: the node stands beside it.
+/// **Shape**: 1 to [`NodeAddress::LEN_MAX`] printable ASCII characters that begin with `/`, without the `/p2p/…` part:
+/// the node id is a separate field.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "RawAddress")]
 pub struct Address {

@@ -1,9 +1,8 @@
-//! The backup file of a cluster.
+//! The text format of a cluster's backup file, which contains the secret cluster key.
 //!
-//! **Shape**: lines. One is the text of the [`ClusterKey`], one is `attic-node-genesis-1:` and the
-//! founding record in base64, and those that begin with `/` are addresses of members. Other text is
-//! ignored, and the key alone is a backup too. Mail programs break and quote long lines, so each part
-//! is found by its beginning and its length.
+//! **Shape**: lines. One is the text of the [`ClusterKey`], one is `attic-node-genesis-1:` and the founding record in
+//! base64, and those that begin with `/` are addresses of members. Other text is ignored, and the key alone is a backup
+//! too. Mail programs break and quote long lines, so each part is found by its beginning and its length.
 
 use std::str::FromStr;
 
@@ -13,12 +12,12 @@ use super::address::Address;
 use super::genesis::{ClusterKey, Genesis, GenesisError, KEY_TEXT_PREFIX};
 use crate::signed::Signer;
 
-/// All that makes a machine an administrator. `Debug` omits the key.
+/// Everything that a machine needs to become an administrator. `Debug` omits the key.
 #[derive(Clone, Debug)]
 pub struct Backup {
     /// The cluster key.
     pub key: ClusterKey,
-    /// Lets a node that is no member find the cluster.
+    /// The cluster's founding record, with which a node that is no member can find the cluster.
     pub genesis: Option<Genesis>,
     /// Where members were reachable.
     pub addresses: Vec<Address>,
@@ -61,15 +60,14 @@ impl FromStr for Backup {
     }
 }
 
-/// The text without spaces, quotation marks and `=`, which raw mail uses as an escape and before a
-/// line break.
+/// Removes spaces, quotation marks and `=`, which raw mail uses as an escape and before a line break.
 fn unwrapped(text: &str) -> String {
     let mut text = text.replace("=3D", "");
     text.retain(|character| character.is_ascii_graphic() && !"=>|\"'`".contains(character));
     text
 }
 
-/// Takes out the shortest base64 after `prefix` that `parse` accepts.
+/// Removes and parses the shortest base64 text after `prefix` that `parse` accepts.
 fn take_base64<T>(
     text: &mut String,
     prefix: &str,
@@ -86,7 +84,7 @@ fn take_base64<T>(
     Some(value)
 }
 
-/// An address begins with a protocol, and ends with the id of a node that is no relay.
+/// Finds the addresses in `text`. Each begins with a protocol, and ends with the id of a node that is no relay.
 fn addresses_in(text: &str) -> Vec<Address> {
     let mut addresses = Vec::new();
     let mut start = None;
@@ -112,7 +110,7 @@ fn addresses_in(text: &str) -> Vec<Address> {
 const HEADER: &str =
     "# Whoever has this file controls the cluster: attic-node cluster restore FILE";
 const GENESIS_PREFIX: &str = "attic-node-genesis-1:";
-/// More than the longest genesis has.
+/// An upper bound on the base64 digits of a founding record.
 const DIGITS_MAX: usize = 256;
 const FIRST_PROTOCOLS: [&str; 6] = ["/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/", "/dnsaddr/"];
 const PEER: &str = "/p2p/";

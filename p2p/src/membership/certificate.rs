@@ -1,12 +1,12 @@
 //! Membership certificates and their chains to the cluster key.
 //!
-//! Either the cluster key signs a certificate, or it signs a delegation to another key that does. A
-//! delegated certificate's role, scopes and expiry must be within the delegation's. There is no
-//! third link, so verifying untrusted input takes at most two signature checks.
+//! Either the cluster key signs a certificate, or it signs a delegation to another key that does. A delegated
+//! certificate's role, scopes and expiry must be within the delegation's. There is no third link, so verifying
+//! untrusted input takes at most two signature checks.
 //!
-//! [`Signed::<Certificate>::verify_chain`] checks that a certificate was ever valid, with the same
-//! result on every node at any time. [`Signed::<Certificate>::check`] also checks expiry.
-//! [`super::revocation::Revocations`] checks revocation.
+//! [`Signed::<Certificate>::verify_chain`] checks that a certificate was ever valid, with the same result on every node
+//! at any time. [`Signed::<Certificate>::check`] also checks expiry. [`super::revocation::RevocationSet`] checks
+//! revocation.
 
 use std::time::Duration;
 
@@ -33,8 +33,7 @@ pub struct Certificate {
     pub cluster: ClusterId,
     /// The member.
     pub node: NodeId,
-    /// The key that secrets for this node are sealed to. Counts only if the node presents it, see
-    /// [`super`].
+    /// The key that secrets for this node are encrypted to. Counts only if the node presents it, see [`super`].
     pub sealing_key: SealingKey,
     /// The node's role.
     pub role: Role,
@@ -46,11 +45,11 @@ pub struct Certificate {
     pub issued_at: UnixTime,
     /// The last second of validity.
     pub not_after: UnixTime,
-    /// The signer.
+    /// The key that signs the certificate.
     pub issuer: Issuer,
 }
 
-/// The signer of a certificate.
+/// The key that signs a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Issuer {
     /// The cluster key.
@@ -121,14 +120,15 @@ impl Certificate {
         }
     }
 
-    /// Whether `other` can be forgotten: it allows nothing more, and is not alone in withholding keys.
+    /// Whether this certificate makes `other` redundant: `other` allows nothing more, and if it withholds signing keys,
+    /// this one does too.
     pub fn covers(&self, other: &Certificate) -> bool {
         other.role <= self.role
             && other.scopes.within(&self.scopes)
             && (self.scopes.is_keyless() || !other.scopes.is_keyless())
     }
 
-    /// The open ticket with which the node has issued this certificate to itself, if it has.
+    /// The open (multi-use) ticket with which the node has issued this certificate to itself, if it has.
     pub fn open_ticket(&self) -> Option<&Delegation> {
         match &self.issuer {
             Issuer::Delegate(signed) if signed.value().usage == DelegationUse::Invite => {

@@ -1,4 +1,4 @@
-//! The statement with which an administrator has all members drop the logs of CI jobs.
+//! The signed statement with which an administrator tells all members to drop the logs of ended CI jobs.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,14 +6,14 @@ use crate::ids::{ClusterId, NodeId};
 use crate::membership::genesis::Genesis;
 use crate::signed::{Signed, Statement};
 
-/// Nodes whose logs never count again.
+/// A list of ended CI jobs, whose logs never count again.
 ///
 /// Only the cluster key signs it: without the logs, nobody can check that these were jobs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndedJobs {
     /// The cluster.
     pub cluster: ClusterId,
-    /// At most [`EndedJobs::NODES_MAX`].
+    /// The jobs' nodes, at most [`EndedJobs::NODES_MAX`].
     pub nodes: Vec<NodeId>,
 }
 

@@ -1,4 +1,4 @@
-//! A small cluster for tests.
+//! Test fixtures: the keys, certificates and revocations of a small cluster.
 
 use super::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
 use super::genesis::{ClusterKey, Genesis};
@@ -51,7 +51,7 @@ pub(crate) fn certificate(number: u8) -> Certificate {
     Certificate::new(cluster, holder, Issuer::Cluster, NOW, [4; 16])
 }
 
-/// Reads everything, writes `team-*`, for ten days.
+/// A delegation that allows reading everything and writing `team-*`, for ten days.
 pub(crate) fn delegation(key: NodeId, usage: DelegationUse) -> Delegation {
     Delegation {
         version: VERSION,
@@ -85,7 +85,7 @@ pub(crate) fn revocation(subject: Subject) -> Signed<Revocation> {
     Signed::new(revocation, &cluster_key())
 }
 
-/// The widest scopes there are: as many and as long patterns as may be.
+/// The scopes with the longest encoding: the most patterns, each of the maximum length.
 pub(crate) fn widest_scopes() -> Scopes {
     let patterns = |right: &str| {
         let text = |i| format!("{right}{i:02}{}", "x".repeat(47));
@@ -107,7 +107,7 @@ pub(crate) fn widest_delegation(signer: &impl Signer) -> Signed<Delegation> {
     Signed::new(widest, &cluster_key())
 }
 
-/// The longest certificate there is.
+/// The certificate with the longest possible encoding.
 pub(crate) fn longest_certificate(number: u8) -> Signed<Certificate> {
     let issuer = identity(200);
     let mut longest = delegated(number, widest_delegation(&issuer));

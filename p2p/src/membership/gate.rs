@@ -1,20 +1,21 @@
-//! Admits members and joining nodes.
+//! Decides whether a connecting node is admitted to the cluster, as a member or with a ticket. An *issuer* is a node
+//! that redeems tickets and renews certificates. With an *open* ticket, a node issues its own certificate.
 //!
-//! The checks are pure: [`check_hello`] and [`check_reply`] decide from a [`GateView`], a snapshot
-//! of the node's state. [`MemberGate`] connects them to the transport and does the I/O: it consults
-//! the issuer's on-disk invitation table and passes on received revocations and certificates.
+//! The checks are pure: [`check_hello`] and [`check_reply`] decide from a [`GateSnapshot`] of the node's state.
+//! [`MemberGate`] connects them to the transport and does the I/O: it consults the issuer's on-disk invitation table
+//! and passes on received revocations and certificates.
 //!
-//! **Expiry.** A certificate by the cluster key admits its node for as long as that has neither left
-//! nor been revoked, so a cluster needs no administrator to go on. One from an open ticket ends,
-//! unless an issuer renews it within [`RENEWAL_GRACE`]. Older versions let all certificates end.
+//! **Expiry.** A certificate by the cluster key admits its node until that node leaves or is revoked, so a cluster
+//! keeps working without an administrator. One from an open ticket expires, unless an issuer renews it within
+//! [`RENEWAL_GRACE`]. Older versions let all certificates expire.
 //!
-//! **Renewal.** A member that dials an issuer after two thirds of its certificate's lifetime, or with
-//! less than its rights allow, gets a new certificate in the reply. A connected member requests one
-//! under the same rules: [`check_renewal`].
+//! **Renewal.** A member that dials an issuer after two thirds of its certificate's lifetime, or with less than its
+//! rights allow, gets a new certificate in the reply. A connected member requests one under the same rules:
+//! [`check_renewal`].
 //!
-//! **No downgrades.** The holder of an open ticket can issue certificates for other nodes, with
-//! fewer rights or a sealing key of its choice. A node therefore adopts a certificate only if the
-//! cluster or an issuer signed it for exactly this node's keys.
+//! **No downgrades.** Anyone with an open ticket can issue certificates for other nodes, with fewer rights or a sealing
+//! key of their choice. A node therefore adopts a certificate only if the cluster or an issuer signed it for exactly
+//! this node's keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,7 +65,7 @@ pub struct GateView {
     pub departed: BTreeSet<NodeId>,
     /// The members whose certificate is from an open ticket, each with the key of that ticket.
     pub tickets: BTreeMap<NodeId, NodeId>,
-    /// Whether nodes that cannot drop logs are admitted.
+    /// Whether older programs, which cannot drop the logs of CI jobs, are admitted.
     pub older_programs: OlderPrograms,
 }
 
@@ -86,8 +87,8 @@ impl GateView {
         now > certificate.not_after && !is_lasting
     }
 
-    /// Whether the certificate is from a withdrawn ticket, and its node is no member by it. The time
-    /// of issue proves nothing, as the ticket's holder chooses it.
+    /// Whether the certificate is from a withdrawn ticket with which its node had not already joined. The time of issue
+    /// proves nothing, since anyone with the ticket can choose it.
     fn is_of_withdrawn_ticket(&self, certificate: &Certificate) -> bool {
         certificate.open_ticket().is_some_and(|ticket| {
             self.revocations.is_withdrawn(ticket.key)
@@ -95,7 +96,7 @@ impl GateView {
         })
     }
 
-    /// The terms of the next certificate, if one is due.
+    /// The subject and rights of the next certificate, if a renewal is due.
     pub fn renewal(&self, certificate: &Certificate, now: UnixTime) -> Option<Holder> {
         let rights = self.rights_of(&certificate.node);
         // The directory takes the certificate with the latest time of issue.
@@ -304,7 +305,7 @@ pub trait GateState: Send + Sync + 'static {
     /// **Order**: the use is durable before the future completes. **Cancellation**: dropped when
     /// the joiner disconnects. The use may then be counted, and a retry succeeds.
     ///
-    /// **Errors**: as [`super::invite::Invites::redeem`], and [`Refusal::Unavailable`] if the use
+    /// **Errors**: as [`super::invite::InviteTable::redeem`], and [`AdmissionRefusal::Unavailable`] if the use
     /// cannot be saved.
     fn redeem(
         &self,
@@ -350,7 +351,7 @@ impl<S: GateState> MemberGate<S> {
         MemberGate { state }
     }
 
-    /// What applies to the sender of a message of type `T`.
+    /// The policy for the sender of a message of type `T`. Senders that mark their messages are always admitted.
     fn rule_for<T: DeserializeOwned>(&self, message: &[u8]) -> OlderPrograms {
         if is_marked::<T>(message) {
             OlderPrograms::Admitted

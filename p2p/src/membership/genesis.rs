@@ -45,8 +45,7 @@ impl Genesis {
         postcard::to_stdvec(self).expect("a genesis is plain data")
     }
 
-    /// Accepts only the canonical output of [`Genesis::encode`], so that a record has exactly one
-    /// id.
+    /// Accepts only the canonical output of [`Self::encode`], so that a record has exactly one id.
     pub fn decode(bytes: &[u8]) -> Result<Genesis, GenesisError> {
         if let Some(&found) = bytes.first().filter(|found| **found > VERSION) {
             return Err(GenesisError::Version(found));
@@ -163,7 +162,7 @@ impl Debug for ClusterKey {
 impl FromStr for ClusterKey {
     type Err = GenesisError;
 
-    /// Takes exactly what [`ClusterKey::to_text`] gives: no spaces, no line end, no other padding.
+    /// Accepts exactly the output of [`ClusterKey::to_text`]: no spaces, no line end, no other padding.
     fn from_str(text: &str) -> Result<ClusterKey, GenesisError> {
         let digits = text.strip_prefix(KEY_TEXT_PREFIX);
         let seed = digits.and_then(|digits| BASE64.decode(digits.as_bytes()).ok()?.try_into().ok());

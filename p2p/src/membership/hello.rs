@@ -1,13 +1,13 @@
-//! The admission messages.
+//! The messages with which two nodes admit each other to a connection.
 //!
-//! One message goes each way, after the handshake has authenticated both keys and before any
-//! protocol starts. The dialer presents a certificate or proves that it holds a counted ticket. The
-//! listener presents its certificate and any updates for the dialer, or refuses. Both messages
-//! start with a version byte that is read first, and the listener replies in the dialer's version,
-//! so the older program can always detect that it is older.
+//! One message goes each way, after the handshake has authenticated both keys and before any protocol starts. The
+//! dialer presents a certificate or proves that it has a *counted* ticket (one with limited uses). The listener
+//! presents its certificate and any updates for the dialer, or refuses. Both messages start with a version byte that is
+//! read first, and the listener replies in the dialer's version, so the older program can always detect that it is
+//! older.
 //!
-//! The proof names both authenticated ends of the channel. It needs no nonce, since it is invalid
-//! from any other sender or to any other receiver.
+//! The proof names both authenticated ends of the channel. It needs no nonce, since it is invalid from any other sender
+//! or to any other receiver.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +27,7 @@ pub use crate::membership::refusal::Refusal;
 pub struct Hello {
     /// The dialer's credential.
     pub credential: Credential,
-    /// The dialer's [`super::revocation::Revocations::digest`].
+    /// The dialer's [`super::revocation::RevocationSet::digest`].
     pub revocations_digest: [u8; 32],
 }
 
@@ -130,32 +130,32 @@ impl Reply {
         encode(self)
     }
 
-    /// Encodes [`Refusal::Revoked`] followed by the revocation, so that the dialer can verify it.
+    /// Encodes [`AdmissionRefusal::Revoked`] followed by the revocation, so that the dialer can verify it.
     /// Older versions ignore the trailing bytes.
     pub fn encode_revoked(revocation: &Signed<Revocation>) -> Vec<u8> {
         encode(&(Reply::Refused(Refusal::Revoked), revocation))
     }
 
-    /// The revocation appended by [`Reply::encode_revoked`], if any. The signature is not verified.
+    /// The revocation appended by [`HelloReply::encode_revoked`], if any. The signature is not verified.
     pub fn revocation_in(bytes: &[u8]) -> Option<Signed<Revocation>> {
         let (reply, revocation) = decode::<(Reply, Signed<Revocation>)>(bytes).ok()?;
         (reply == Reply::Refused(Refusal::Revoked)).then_some(revocation)
     }
 
-    /// Reads what [`Reply::encode`] wrote. No signature is verified.
+    /// Reads what [`HelloReply::encode`] wrote. No signature is verified.
     pub fn decode(bytes: &[u8]) -> Result<Reply, Refusal> {
         decode(bytes)
     }
 }
 
-/// Adds to an encoded message that this program drops the logs of CI jobs. A node's abilities are in
-/// its log, which a newcomer has yet to write.
+/// Appends a mark that says that this program can drop the logs of CI jobs. A node's abilities are normally in its log,
+/// but a newcomer has not written one yet.
 pub(super) fn marked(mut message: Vec<u8>) -> Vec<u8> {
     message.extend(FORGETS_JOBS);
     message
 }
 
-/// Whether a message of type `T` is [`marked`].
+/// Whether a message of type `T` has the mark of [`with_ability_mark`].
 pub(super) fn is_marked<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool {
     decode::<(T, [u8; FORGETS_JOBS.len()])>(bytes).is_ok_and(|(_, mark)| mark == FORGETS_JOBS)
 }
@@ -164,7 +164,7 @@ fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     postcard::to_stdvec(&(VERSION, message)).expect("messages are plain data")
 }
 
-/// Bytes after the message are fields of a newer program that speaks our version.
+/// Decodes a message. Trailing bytes are ignored, since they are fields of a newer program.
 fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, Refusal> {
     let (version, message) = bytes.split_first().ok_or(Refusal::Malformed)?;
     if bytes.len() > GATE_MESSAGE_LEN_MAX || *version == 0 {

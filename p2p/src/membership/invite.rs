@@ -1,8 +1,8 @@
-//! An issuer's table of counted tickets.
+//! The table of *counted* tickets, which admit a limited number of nodes to the cluster.
 //!
-//! A ticket is a bearer secret, so its uses must be counted in one place: this table, stored in a
-//! file on the node that created the ticket. The table records which nodes redeemed it, so a node
-//! whose reply was lost can retry without consuming another use.
+//! A ticket is a bearer secret, so its uses must be counted in one place: this table, stored in a file on the node that
+//! created the ticket (its *issuer*). The table records which nodes redeemed it, so a node whose reply was lost can
+//! retry without consuming another use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Formatter, Result as FmtResult};
@@ -29,7 +29,7 @@ impl InviteKey {
         InviteKey(SigningKey::from_bytes(&seed))
     }
 
-    /// The public half: the name of the invitation.
+    /// The public key, which identifies the invitation.
     pub fn id(&self) -> NodeId {
         NodeId::from_bytes(self.0.verifying_key().to_bytes())
     }
@@ -128,7 +128,7 @@ impl Invite {
 
 /// The invitations of one issuer.
 ///
-/// **Shape** when serialised: a list of at most [`Invites::COUNT_MAX`].
+/// **Shape** when serialised: a list of at most [`InviteTable::COUNT_MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawInvites", into = "RawInvites")]
 pub struct Invites {
@@ -161,8 +161,8 @@ impl Invites {
 
     /// Redeems the invitation `key` for `node` and returns its terms.
     ///
-    /// A node that was counted before is not counted again. The answer must not leave this node
-    /// before the table is durable. A refusal leaves the table unchanged.
+    /// A node that was counted before is not counted again. The reply must not be sent before the table is on disk. A
+    /// refusal leaves the table unchanged.
     pub fn redeem(&mut self, key: NodeId, node: NodeId, now: UnixTime) -> Result<&Terms, Refusal> {
         let invite = self.by_key.get_mut(&key).ok_or(Refusal::TicketUnknown)?;
         let not_after = invite.terms.not_after;

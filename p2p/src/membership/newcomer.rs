@@ -1,8 +1,8 @@
-//! The gate of a node that holds a ticket, and that no member has admitted yet.
+//! The connection gate of a *newcomer*: a node that has a ticket, and that no member has admitted yet.
 //!
-//! It dials as a member does. If it is dialed, it checks the dialer's certificate against the ticket's
-//! cluster, and answers [`Refusal::NotJoined`]. The two then swap roles, so the ticket meets the usual
-//! checks, and only a member sees its proof. An older member takes the answer as a refusal.
+//! A newcomer dials as a member does. If it is dialed, it checks the dialer's certificate against the ticket's cluster,
+//! and replies [`AdmissionRefusal::NotJoined`]. The two then swap roles, so the ticket goes through the usual checks,
+//! and only a member sees its proof. An older member treats the reply as a refusal.
 
 use futures::future::{BoxFuture, ready};
 
@@ -11,7 +11,7 @@ use crate::membership::gate::{GateState, MemberGate, check_hello};
 use crate::membership::hello::{Credential, Hello, Refusal, Reply};
 use crate::transport::gate::{self, Gate, GateResponse};
 
-/// Asks for admission, whichever side has dialed. Never admits another newcomer.
+/// Requests admission, whichever side has dialed. Never admits another newcomer.
 pub struct NewcomerGate<S>(MemberGate<S>);
 
 impl<S: GateState> NewcomerGate<S> {

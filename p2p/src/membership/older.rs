@@ -1,4 +1,4 @@
-//! Which nodes may run a program from before the logs of CI jobs were dropped.
+//! Decides whether to admit nodes whose program is too old to drop the logs of ended CI jobs.
 
 use crate::membership::refusal::Refusal;
 use crate::membership::{Role, VERSION};
@@ -6,12 +6,12 @@ use crate::membership::{Role, VERSION};
 /// Whether a node that cannot drop logs can still follow the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OlderPrograms {
-    /// No log was dropped.
+    /// Admit them, since no log was dropped.
     #[default]
     Admitted,
-    /// A keeper would take dropped logs from the bucket's journal, and serve their removed paths.
+    /// Admit them unless they write the bucket. They would restore dropped logs from it, and serve removed paths.
     NotAsKeepers,
-    /// A removal names a dropped log, for which the node would wait for ever.
+    /// Refuse them. A removal names a dropped log, for which they would wait for ever.
     Refused,
 }
 

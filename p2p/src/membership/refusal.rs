@@ -1,4 +1,4 @@
-//! The reasons why a node refuses a peer.
+//! The reasons why a node refuses a peer's connection or its request to join the cluster.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -46,10 +46,10 @@ pub enum Refusal {
     /// The proof is not by the ticket's key, or for another pair of nodes.
     #[error("proof of the ticket is wrong")]
     BadProof,
-    /// Counted tickets are redeemed elsewhere.
+    /// The listener cannot redeem tickets. The joining node must try one of the issuers, which can.
     #[error("not an issuer, so cannot redeem this ticket{}", ask(issuers))]
     NotAnIssuer {
-        /// Known issuer addresses, at most [`Refusal::ISSUERS_MAX`].
+        /// Known issuer addresses, at most [`AdmissionRefusal::ISSUERS_MAX`].
         #[serde(deserialize_with = "bounded::list::<_, _, { Refusal::ISSUERS_MAX }>")]
         issuers: Vec<Address>,
     },

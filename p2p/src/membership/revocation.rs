@@ -3,15 +3,14 @@
 //! A revocation is signed by the cluster key and is permanent. The set only grows, so nodes
 //! converge regardless of arrival order. A node revoked by mistake must rejoin with a new key.
 //!
-//! Certificates issued by a revoked ticket or issuer are also refused, because the key's holder
-//! could have backdated them. A member that joined with an open ticket survives its revocation once
-//! an issuer has renewed its certificate. A [withdrawal](Subject::withdrawal) leaves all members in.
+//! Certificates issued by a revoked ticket or issuer are also refused, because anyone with that key could have
+//! backdated them. A member that joined with an open ticket survives its revocation once an issuer has renewed its
+//! certificate. A [withdrawal](RevocationSubject::withdrawal) keeps all members.
 //!
-//! Only a cache's owner key, held by the node that created it, can change or destroy it. If that
-//! node is revoked, it keeps the cache's signing keys and no member can destroy the cache. The
-//! cluster key can therefore end a cache. This adds no power: it could already revoke all writers,
-//! and ending a cache makes no path trusted. A replacement cache has a new id and new keys. The
-//! holder of the cluster key must check that the owner is gone. If that were checked here, a newly
+//! Only a cache's owner key, stored by the node that created it, can change or destroy it. If that node is revoked, it
+//! keeps the cache's signing keys and no member can destroy the cache. The cluster key can therefore end a cache. This
+//! adds no power: it could already revoke all writers, and ending a cache makes no path trusted. A replacement cache
+//! has a new id and new keys. The administrator must check that the owner is gone. If that were checked here, a newly
 //! received log could revive an ended cache.
 
 use std::collections::BTreeMap;
@@ -98,10 +97,9 @@ impl Signed<Revocation> {
 /// The known revocations that affect admission: verified, grow-only, one per subject. Cache
 /// revocations are excluded and travel only in the logs.
 ///
-/// The strictest revocation of a subject wins: the earliest log cut, then the lowest encoding. At
-/// [`Revocations::COUNT_MAX`], which takes the cluster key to reach, the lowest subjects are kept.
-/// The set is thus independent of insertion order, and inserting one set into another gives their
-/// union.
+/// The strictest revocation of a subject wins: the earliest log cut, then the lowest encoding. At [`Self::COUNT_MAX`],
+/// which only the cluster key can reach, the lowest subjects are kept. The set is thus independent of insertion order,
+/// and inserting one set into another gives their union.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocations {
     by_subject: BTreeMap<Subject, Signed<Revocation>>,
@@ -163,7 +161,7 @@ impl Revocations {
         })
     }
 
-    /// The `count` newest revocations, which a peer most likely lacks.
+    /// The `count` newest revocations, which a peer is most likely to be missing.
     pub fn latest(&self, count: usize) -> Vec<Signed<Revocation>> {
         let mut all: Vec<_> = self.by_subject.values().collect();
         all.sort_by_key(|revocation| std::cmp::Reverse(revocation.value().at));

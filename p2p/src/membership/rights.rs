@@ -1,11 +1,11 @@
-//! Rights that are changed after a node has joined, and the handover of the cluster key.
+//! Changes to a member's rights after it has joined, and the handover of the cluster key.
 //!
-//! A record counts if any certificate in its log allows it, so a member's earlier work outlasts its
-//! rights. [`MemberRights`] decide what a node gets and does from now on. Renewed certificates only
-//! widen, since versions before 0.3.0 judge all records by the newest.
+//! A record counts if any certificate in its log allows it, so a member's earlier work outlasts its rights.
+//! [`MemberRights`] decide what a node may get and do from now on. Renewed certificates only ever allow more, since
+//! versions before 0.3.0 check all records against the newest certificate.
 //!
-//! An administrator is a member that holds the cluster key. The key travels over a connection and
-//! never through a log, where the key of a former administrator would open it for ever.
+//! An administrator is a member that has the cluster key. The key travels over a connection and never through a log,
+//! where a former administrator could decrypt it for ever.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ use super::scopes::Scopes;
 use crate::ids::{ClusterId, NodeId};
 use crate::signed::{Signed, Statement};
 
-/// The rights of a member, in place of those in its certificate. Only the cluster key signs them.
+/// The rights of a member, which replace those in its certificate. Only the cluster key signs them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRights {
     /// The cluster.
@@ -36,7 +36,7 @@ pub struct MemberRights {
 }
 
 impl MemberRights {
-    /// The next rights of `node`, which make it an ordinary member.
+    /// Creates the rights that follow `earlier`. They make `node` an ordinary member, not an administrator.
     pub fn after(
         earlier: Option<&MemberRights>,
         (cluster, node): (ClusterId, NodeId),
@@ -54,7 +54,7 @@ impl MemberRights {
         }
     }
 
-    /// The same, as an administrator: a keeper with all scopes.
+    /// Makes the member an administrator, which may write the bucket and has all scopes.
     pub fn as_admin(self) -> MemberRights {
         MemberRights {
             role: Role::Keeper,
@@ -64,7 +64,7 @@ impl MemberRights {
         }
     }
 
-    /// The terms of a certificate that covers both `certificate` and these rights.
+    /// The subject of a new certificate that allows both what `certificate` and these rights allow.
     pub fn widen(&self, certificate: &Certificate) -> Holder {
         Holder {
             role: certificate.role.max(self.role),
@@ -111,16 +111,16 @@ impl Signed<MemberRights> {
 /// What a node has to do about the cluster key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyStep {
-    /// Ask the connected members for it.
+    /// Request the key from the connected members.
     Fetch,
-    /// Make itself an administrator: it founded the cluster, or all administrators removed each other.
+    /// Become an administrator: this node founded the cluster, or all administrators removed each other.
     Claim,
-    /// Delete it, once another member has confirmed that it is an administrator and holds the key.
+    /// Delete the key, once another member has confirmed that it is an administrator and has the key.
     Release,
 }
 
 impl KeyStep {
-    /// `None` if the node has the key exactly if its `own` rights say so.
+    /// `None` if nothing is to do: the node has the key if and only if its `own` rights say so.
     pub fn of(has_key: bool, own: Option<&MemberRights>, has_other_admin: bool) -> Option<KeyStep> {
         match (has_key, own.map(|own| own.admin)) {
             (false, Some(true)) => Some(KeyStep::Fetch),

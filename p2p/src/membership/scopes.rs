@@ -1,10 +1,9 @@
 //! Which caches a node may read and write.
 //!
-//! A right is a cache name with wildcards, as in attic's tokens. One glob match checks both whether
-//! a right covers a cache and whether a delegated right is within its parent. For the latter, the
-//! inner pattern is treated as text, so its `*` only matches a `*` of the outer pattern, which then
-//! also matches any expansion. There are no false positives, but a subset that needs several outer
-//! patterns together is rejected.
+//! A right is a cache name with wildcards, as in attic's tokens. One glob match checks both whether a right covers a
+//! cache and whether a delegated right is within its parent. For the latter, the inner pattern is treated as text, so
+//! its `*` only matches a `*` of the outer pattern, which then also matches any expansion. There are no false
+//! positives, but a subset that needs several outer patterns together is rejected.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
@@ -52,7 +51,7 @@ impl Scopes {
 
     /// The same scopes for a node that gets no signing key.
     ///
-    /// **Errors**: the flag takes the place of one read pattern, and there is none left.
+    /// **Errors**: the flag is encoded as a read pattern, and the limit on read patterns is reached.
     pub fn keyless(mut self) -> Result<Scopes, ScopesError> {
         self.read.push(Pattern::no_key());
         Scopes::new(self.read, self.write)
@@ -101,7 +100,7 @@ impl Scopes {
         self.write.iter().any(|pattern| pattern.matches(cache))
     }
 
-    /// Whether the signing key of `cache` may be held.
+    /// Whether the node may have the signing key of `cache`.
     pub fn may_sign(&self, cache: &CacheName) -> bool {
         !self.is_keyless && self.may_write(cache)
     }

@@ -2,15 +2,13 @@
 //!
 //! Both kinds of envelope authenticate their context, so they cannot be reused elsewhere:
 //!
-//! - a **sealed secret** is for one node. The sender derives a key from an ephemeral X25519 key
-//!   pair and the recipient's [`SealingKey`]. The sender is authenticated only by the enclosing
-//!   signature.
-//! - a **sealed record** is for all holders of a private cache's [`ScopeKey`]. The author is part
-//!   of the context, so a node without the key cannot republish a record as its own.
+//! - a **sealed secret** is for one node. The sender derives a key from an ephemeral X25519 key pair and the
+//!   recipient's [`SealingKey`]. The sender is authenticated only by the enclosing signature.
+//! - a **sealed record** is for all nodes with a private cache's [`ScopeKey`]. The author is part of the context, so a
+//!   node without the key cannot republish a record as its own.
 //!
-//! The cipher is XChaCha20-Poly1305. Its 24-byte nonce may be random, so there is no counter for a
-//! restored disk to roll back. Callers supply the random bytes. Reusing them with a key exposes the
-//! plaintext.
+//! The cipher is XChaCha20-Poly1305. Its 24-byte nonce may be random, so there is no counter for a restored disk to
+//! roll back. Callers supply the random bytes. Reusing them with a key exposes the plaintext.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -232,7 +230,7 @@ const RECORD_KEY_CONTEXT: &str = "attic-node sealed record 1";
 
 type Key = Zeroizing<[u8; 32]>;
 
-/// The key of one message. Both public keys go into it, so it belongs to this pair alone.
+/// Derives the key of one message. It covers both public keys, so it is bound to this sender and recipient.
 fn agreed_key(shared: &SharedSecret, from: &[u8; 32], to: &SealingKey) -> Result<Key, SealError> {
     if !shared.was_contributory() {
         return Err(SealError::Key);

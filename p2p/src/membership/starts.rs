@@ -1,13 +1,13 @@
-//! Finds out that two programs run with one node's key, as on a cloned machine. Pure.
+//! Detects that two programs run with one node's key, as on a cloned machine. Does no I/O.
 //!
-//! Each start of a node has a random id. In every handshake the node signs a note with that id and
-//! the other starts of itself that it has heard of. Members keep the latest notes, and hand them
-//! back in later handshakes. A note of another start that names this one proves that the other ran
-//! after this one began. A start that has ended cannot have signed it, so a restart or a power loss
-//! is never taken for a clone, no clock is involved, and no member can forge the proof.
+//! Each start of a node has a random id. In every handshake the node signs a note with that id and the other starts of
+//! itself that it knows of. Members keep the latest notes, and hand them back in later handshakes. A note of another
+//! start that names this one proves that the other ran after this one began. A start that has ended cannot have signed
+//! it, so a restart or a power loss is never mistaken for a clone, no clock is involved, and no member can forge the
+//! proof.
 //!
-//! **Shape**: the notes follow an admission message, where older versions ignore them: postcard,
-//! its length as a big-endian `u16`, and eight bytes that mark them.
+//! **Shape**: the notes follow an admission message, where older versions ignore them: postcard, its length as a
+//! big-endian `u16`, and eight bytes that mark them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ use crate::membership::bounded;
 use crate::signed::{Signed, Statement};
 use crate::transport::gate::GATE_MESSAGE_LEN_MAX;
 
-/// What one start of a node knows of its other starts, and of those of its peers.
+/// Tracks the other starts of this node, and keeps the start notes of its peers.
 pub struct Starts {
     identity: Identity,
     start: u64,
@@ -52,7 +52,7 @@ struct Notes {
 }
 
 impl Starts {
-    /// `start` must be random.
+    /// Creates the detector for one start of the node. `start_id` must be random.
     pub fn new(identity: Identity, start: u64) -> Starts {
         Starts {
             identity,

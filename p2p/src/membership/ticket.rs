@@ -8,9 +8,8 @@
 //! - an **open** ticket admits any holder until it expires. Its key is delegated by the cluster
 //!   key, so the new node issues its own certificate and any member admits it.
 //!
-//! **Shape** of the text: `attic1`, then the payload and four bytes of its hash in lower-case base
-//! 32 (`a-z2-7`, no padding), so a double click selects all of it. The hash only detects copying
-//! errors and provides no security.
+//! **Shape** of the text: `attic1`, then the payload and four bytes of its hash in lower-case base 32 (`a-z2-7`, no
+//! padding), so a double click selects all of it. The hash only detects copying errors and provides no security.
 
 use std::str::FromStr;
 use std::sync::LazyLock;
@@ -55,8 +54,7 @@ impl Ticket {
 
     /// The ticket with this key. Of `addresses`, the first [`Ticket::ADDRESSES_MAX`] are kept.
     ///
-    /// **Errors**: [`TicketError::Forged`] unless an open ticket's delegation is the cluster's, to
-    /// this key, for this use.
+    /// **Errors**: [`TicketError::Forged`] unless the cluster key delegated an open ticket to `key`, for invitations.
     pub fn new(
         genesis: Genesis,
         mut addresses: Vec<Address>,
@@ -119,8 +117,7 @@ impl Ticket {
 
     /// The certificate that an open ticket gives its holder `node`; `None` for a counted one.
     ///
-    /// `serial` must be random. An expired ticket gives an expired certificate: see
-    /// [`Ticket::check`].
+    /// `serial` must be random. An expired ticket gives an expired certificate: see [`Ticket::check`].
     pub fn certify(
         &self,
         node: NodeId,
@@ -200,7 +197,7 @@ struct Payload {
     kind: TicketKind,
 }
 
-/// The digits of a ticket of this version.
+/// Strips the prefix of this ticket version, and returns the base 32 digits.
 fn strip_prefix(text: &str) -> Result<&str, TicketError> {
     if let Some(digits) = text.strip_prefix(PREFIX) {
         return Ok(digits);

@@ -1,4 +1,4 @@
-//! The one unit of time of certificates, tickets and revocations.
+//! The timestamp type of certificates, tickets and revocations.
 //!
 //! Whole seconds are enough for lifetimes of days, and a plain count has no time zones, no leap
 //! seconds and one encoding. The type reads no clock: callers pass the time in.

@@ -1,4 +1,4 @@
-//! The keys a node has, and the seals made with them.
+//! A node's keys to private caches, with which it *seals* (encrypts) and decrypts their log records.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Making a node a reader of a private cache.
+//! Creates and opens *read grants*: signed records that give one member the key of a private cache, encrypted for it.
 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -21,7 +21,7 @@ pub(super) struct Secret {
 }
 
 impl Secret {
-    /// Seals it for `context.recipient`, whose key is `to`. `random` must be fresh for every call.
+    /// Encrypts the secret for `context.recipient`, whose key is `to`. `random` must be fresh for every call.
     pub(super) fn seal(
         &self,
         context: &SecretContext,
@@ -32,8 +32,7 @@ impl Secret {
         to.seal(context, &encoded, random)
     }
 
-    /// Opens a grant of the `wanted` right. `None` unless the cache's owner made it for
-    /// `opening_key`.
+    /// Opens a grant of the `expected` right. `None` unless the cache's owner made it for `opening_key`.
     pub(super) fn open(
         grant: &Signed<Grant>,
         wanted: Right,
@@ -57,7 +56,7 @@ impl Secret {
     }
 }
 
-/// Gives the owner of `reader` the key of a private cache. `random` must be fresh for every call.
+/// Gives the member named in `reader` the key of a private cache. `random` must be fresh for every call.
 ///
 /// **Errors**: [`SealError::Key`] if the reader's sealing key is invalid.
 pub fn grant_read(
@@ -87,8 +86,7 @@ pub fn grant_read(
     Ok(Signed::new(grant, owner))
 }
 
-/// Opens a read grant into the cache's genesis and key. `None` unless the cache's owner made it for
-/// `opening_key`.
+/// Opens a read grant into the cache's genesis and key. `None` unless the cache's owner made it for `opening_key`.
 pub fn open_read_grant(
     grant: &Signed<Grant>,
     opening_key: &OpeningKey,

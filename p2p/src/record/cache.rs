@@ -1,4 +1,4 @@
-//! Statements signed by a cache's owner.
+//! The log records that a cache's owner signs: the cache's configuration, and grants of its keys to members.
 
 use attic_store::{CacheName, PublicKey, StoreDir, TrustedKeys};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -12,7 +12,7 @@ use crate::signed::{Signed, SignedError, Statement};
 pub struct CacheGenesis {
     /// The name it was founded under.
     pub name: CacheName,
-    /// Public half of the key that signs its configuration and grants; not a node's.
+    /// The public key that signs the cache's configuration and grants. It is not a node's key.
     pub owner: NodeId,
     /// Makes two caches of one name and owner differ.
     pub nonce: [u8; 16],
@@ -71,7 +71,8 @@ pub struct CacheConfig {
     pub tenant: Option<TenantMark>,
 }
 
-/// Whether a cache is a tenant's. The greatest counts, so a mark outranks its concurrent lifting.
+/// Whether a cache belongs to a tenant (a user outside the team). The greatest mark counts, so setting it wins over a
+/// concurrent removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TenantMark {
     /// The version of the configuration that set or lifted it.
@@ -80,7 +81,7 @@ pub struct TenantMark {
     pub is_set: bool,
 }
 
-/// The keys of which one must have signed a path before the cache signs it.
+/// The keys of which one must have signed a path before the cache signs it too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequiredKeys {
     /// The version of the configuration that set them.
@@ -90,7 +91,7 @@ pub struct RequiredKeys {
 }
 
 impl RequiredKeys {
-    /// The highest rank counts. Of two concurrent changes, a limit outranks its lifting.
+    /// The highest rank counts. Of two concurrent changes, one that requires keys wins over one that requires none.
     pub(crate) fn rank(&self) -> (u64, Vec<String>) {
         let keys = self.keys.iter().map(PublicKey::to_string);
         (self.since, keys.collect())
@@ -167,7 +168,7 @@ impl CacheConfig {
         self.tenant = Some(TenantMark { since, is_set });
     }
 
-    /// Whether members would refuse to read it.
+    /// Whether the encoding is so long that members would refuse to read it.
     pub fn is_too_long(&self) -> bool {
         postcard::to_stdvec(self).expect("plain data").len() > CacheConfig::LEN_MAX
     }
@@ -185,7 +186,7 @@ impl Statement for CacheConfig {
     const LEN_MAX: usize = 8 * 1024;
 }
 
-/// A right to a cache, given to a node. The highest epoch counts.
+/// Gives a member one of a cache's keys, and with it a right. The grant with the highest epoch counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// The cache.

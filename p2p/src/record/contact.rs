@@ -1,4 +1,4 @@
-//! Where a member can be dialed by those that have never met it.
+//! The log record in which a member publishes its addresses, so that members that have never met it can dial it.
 
 use libp2p::Multiaddr;
 use serde::{Deserialize, Serialize};
@@ -8,15 +8,15 @@ use crate::multiaddr::{is_circuit, is_dialable};
 /// A member's name and addresses. Only members of large clusters write one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contact {
-    /// Its program and name, as it tells its peers.
+    /// The member's program and name, as it reports them to its peers.
     pub agent: String,
-    /// The best first, without relays and `/p2p/…`.
+    /// The member's addresses, the best first, without relays and `/p2p/…`.
     pub addresses: Vec<Multiaddr>,
     /// Whether other sites are likely to reach it, and it relays for them.
     pub hub: Option<Hub>,
 }
 
-/// Why a member is taken for a hub.
+/// Why a member counts as a *hub*, which relays connections for other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hub {
     /// Its operator has asked it to relay.

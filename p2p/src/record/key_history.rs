@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::membership::time::UnixTime;
 
-/// The period of one key. It outlives the key, so that no older configuration brings that back.
+/// The period in which one key is valid. It is kept after the key is dropped, so that a merge with an older
+/// configuration does not restore the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyPeriod {
     pub(super) tag: KeyTag,
@@ -14,7 +15,7 @@ pub struct KeyPeriod {
     pub(super) until: Option<UnixTime>,
 }
 
-/// Names a key among those of its cache.
+/// A short hash that identifies a key among those of its cache.
 pub(super) type KeyTag = [u8; 8];
 
 pub(super) fn tag_of(key: &PublicKey) -> KeyTag {

@@ -14,7 +14,7 @@ impl CacheConfig {
         !self.history.is_empty()
     }
 
-    /// Gives the keys their periods, unless they have them.
+    /// Creates a validity period for each key, unless the history exists already.
     pub fn begin_history(&mut self) {
         if let Some((current, old)) = self.public_keys.split_first()
             && !self.has_history()
@@ -82,15 +82,15 @@ impl CacheConfig {
         }
     }
 
-    /// Takes an old key out for good.
+    /// Removes an old key permanently. The current signing key cannot be removed.
     pub fn drop_key(&mut self, key: &PublicKey) {
         if self.public_keys.first() != Some(key) {
             self.public_keys.retain(|other| other != key);
         }
     }
 
-    /// Takes out the ended keys that an older version has brought back. If one of them signs, the
-    /// newest other key takes its place; without another key nothing changes.
+    /// Removes the expired keys that an older version has restored. If one of them is the signing key, the newest other
+    /// key replaces it; without another key nothing changes.
     pub fn drop_ended_keys(&mut self, has_ended: impl Fn(&PublicKey) -> bool) {
         let Some((current, old)) = self.public_keys.split_first() else {
             return;
@@ -106,8 +106,8 @@ impl CacheConfig {
         self.public_keys.retain(|key| !has_ended(key));
     }
 
-    /// Adds what `other`, of a lower rank, knows: its keys, earlier ends, a destruction, and a later
-    /// change of the required keys or the tenant's mark. The newest key signs.
+    /// Merges the lower-ranked `other` into this configuration: its keys, earlier key expiries, a destruction, and a
+    /// later change of the required keys or the tenant mark. The newest key becomes the signing key.
     pub fn merge(&mut self, other: &CacheConfig) {
         let required = self.required.iter().chain(&other.required).cloned();
         self.required = required.max_by_key(RequiredKeys::rank);
@@ -177,5 +177,5 @@ fn earliest(one: Option<UnixTime>, other: Option<UnixTime>) -> Option<UnixTime> 
     one.into_iter().chain(other).min()
 }
 
-/// Leaves room for 64 valid keys in a configuration.
+/// The most key periods that are kept. This leaves space for 64 valid keys in a configuration.
 const HISTORY_MAX: usize = 128;

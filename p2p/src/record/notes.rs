@@ -1,12 +1,12 @@
-//! Signatures that are added to published paths.
+//! *Notes*: log records that add signatures to paths which are already published, for example after a key rotation.
 
 use attic_store::{Signature, StorePathHash};
 
 use crate::ids::CacheId;
 use crate::record::path::WireSignature;
 
-/// New signatures for paths of a cache. A note publishes nothing: it counts for a live record that
-/// its signatures fit.
+/// New signatures for paths of a cache. A note publishes no path: it applies only to a live path record for which its
+/// signatures are valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notes {
     /// The cache.

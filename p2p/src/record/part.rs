@@ -1,9 +1,9 @@
-//! Paths that are too long for one record, like a profile with a thousand references.
+//! Splits a path that is too long for one log record, like a profile with a thousand references.
 //!
-//! A long path is written as its *parts*, which hold the encoded [`PathRecord`], followed by its
-//! *head*: an ordinary path record without references and signatures. The head's dot identifies the
-//! path. Versions that do not know parts fold the head to the same state, so they apply its removal
-//! and they keep its data in the bucket. They do not serve it, because the head is not signed.
+//! A long path is written as its *parts*, which contain the encoded [`PathRecord`], followed by its *head*: an ordinary
+//! path record without references and signatures. The head's record id identifies the path. Versions that do not know
+//! parts derive the same state from the head, so they apply its removal and they keep its data in the bucket. They do
+//! not serve it, because the head is not signed.
 
 use attic_store::{NarInfo, PathInfo};
 
@@ -54,7 +54,7 @@ impl PathRecord {
         }
     }
 
-    /// The path of this head, from the bytes of its parts. `None` if they belong to another path.
+    /// Reassembles this head's path from the bytes of its parts. `None` if they belong to another path.
     pub(crate) fn joined(&self, parts: &[u8]) -> Option<PathRecord> {
         PathRecord::decode(parts).filter(|whole| whole.head() == *self)
     }

@@ -1,4 +1,4 @@
-//! A path of a cache, in compact binary.
+//! The log record that publishes a store path in a cache, and its compact binary encoding.
 
 use attic_store::narinfo::ContentAddress;
 use attic_store::pusher::{Pusher, Pushers};
@@ -37,8 +37,8 @@ pub struct PathRecord {
     /// The time of the path's latest quarantine that the author knew of, or 0. `None` if it does
     /// not say, as before version 0.3.0.
     pub seen_quarantine: Option<UnixTime>,
-    /// The members that pushed this build first, as the author says. They follow `seen_quarantine` on
-    /// the wire, so a record without that has none.
+    /// The members that first pushed this version of the path, according to the author. They follow `seen_quarantine`
+    /// on the wire, so a record without that field has none.
     pub pushers: Pushers,
 }
 
@@ -181,7 +181,7 @@ impl PathRecord {
 /// Longest record that includes the other narinfo lines. It must still fit when sealed.
 const LEN_WITH_OTHER_LINES_MAX: usize = RECORD_LEN_MAX / 2;
 
-/// The next field and the remaining bytes. Uses `missing` if the input ends here.
+/// Reads the next field, and returns it with the remaining bytes. Uses `default` if the input ends here.
 fn read_or<'a, T: Deserialize<'a>>(missing: T, bytes: &'a [u8]) -> Option<(T, &'a [u8])> {
     if bytes.is_empty() {
         Some((missing, bytes))

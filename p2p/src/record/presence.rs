@@ -1,15 +1,15 @@
-//! A member's sign of life, which also says what the others may ask of it.
+//! A member's heartbeat record, which also tells the other members what it can and will do for them.
 
 use serde::{Deserialize, Serialize};
 
 use crate::membership::time::UnixTime;
 
-/// A member's daily sign of life.
+/// A member's daily heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Presence {
     /// The time by its clock.
     pub at: UnixTime,
-    /// Whether the member is about to vanish, like a CI job's node, and so promises nothing.
+    /// Whether the member is short-lived, like a CI job's node, and so does not promise to keep any path.
     pub is_temporary: bool,
     /// What its program can do.
     pub abilities: Abilities,
@@ -74,8 +74,8 @@ impl Presence {
     }
 }
 
-/// What a member can do beyond version 0.2.0. One version number spans many programs, so members
-/// go by this instead.
+/// The features that a member supports beyond version 0.2.0. Programs with one version number can differ, so members
+/// check these flags instead.
 ///
 /// **Shape**: one bit for each ability, never reused. Unknown bits are ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,13 +85,13 @@ impl Abilities {
     /// It keeps the build logs and realisations of the paths that it promises.
     pub const ATTACHMENTS: Abilities = Abilities(1);
 
-    /// Its Nix store answers for many paths at once, and sends a piece however long that takes.
+    /// Its shared Nix store replies to queries for many paths at once, and sends a piece however long that takes.
     pub const STORE_PATHS: Abilities = Abilities(1 << 1);
 
     /// It drops the logs of ended CI jobs, and does not wait for those that others have dropped.
     pub const FORGETS_JOBS: Abilities = Abilities(1 << 4);
 
-    /// It signs no push that lacks a signature which the cache's configuration requires.
+    /// It signs no push without a signature that the cache's configuration requires.
     pub const REQUIRED_KEYS: Abilities = Abilities(1 << 5);
 
     /// It tells members which of their paths are private.
@@ -116,12 +116,12 @@ impl Abilities {
             | Abilities::WITHHOLDS_KEYS.0,
     );
 
-    /// These and `more`.
+    /// The union of these abilities and `more`.
     pub fn with(self, more: Abilities) -> Abilities {
         Abilities(self.0 | more.0)
     }
 
-    /// Whether all of `wanted` are among these.
+    /// Whether all of `required` are among these abilities.
     pub fn contains(self, wanted: Abilities) -> bool {
         self.0 & wanted.0 == wanted.0
     }
@@ -130,11 +130,11 @@ impl Abilities {
 /// Which copies a member takes for others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyPolicy {
-    /// The copies that it is asked for.
+    /// The copies that other members request of it.
     #[default]
     Some,
     /// Every path that it may read.
     All,
-    /// No new ones.
+    /// No new copies: it keeps only its own paths.
     Own,
 }

@@ -43,7 +43,7 @@ impl<L: Log> Replica<L> {
             return;
         }
         self.bytes_since_scan = 0;
-        // A scan blocks while it reads the whole log, so a long one is spared that while it is mostly live.
+        // A scan blocks while it reads the entire log, so a long log that is estimated to be mostly live is skipped.
         let len = self.log.len_bytes(self.me);
         self.scanned_len = len;
         if (ESTIMATED_FROM..self.near_end()).contains(&len)
@@ -99,7 +99,7 @@ impl<L: Log> Replica<L> {
         SCAN_BYTES_MIN.max(growth)
     }
 
-    /// The log stays as it is, since a partial checkpoint is ignored. A peer may repair it.
+    /// Abandons the checkpoint after a read error. A partial checkpoint is ignored, and a peer may repair the log.
     fn give_up_checkpoint(&mut self, error: LogError) {
         if self.checkpoint.take().is_some() {
             self.bytes_since_scan = 0;
@@ -110,6 +110,6 @@ impl<L: Log> Replica<L> {
     }
 }
 
-/// A shorter log costs a job little, and the scan of a longer one blocks too long.
+/// The log lengths that are compacted for CI jobs. A shorter log is cheap, and scanning a longer one blocks too long.
 const SHORTENED_FOR_JOBS: Range<u64> = (32 << 10)..(32 << 20);
 const ESTIMATED_FROM: u64 = 8 << 20;

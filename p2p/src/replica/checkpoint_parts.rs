@@ -23,7 +23,7 @@ pub(super) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// `None` if it would have too many parts.
+    /// Plans the parts of a checkpoint. `None` if it would have too many.
     pub(super) fn new(live: Live, certificate: &Signed<Certificate>) -> Option<Checkpoint> {
         let own = live.preamble(certificate);
         let preamble: VecDeque<_> = (0u16..)
@@ -57,7 +57,7 @@ impl Checkpoint {
         })
     }
 
-    /// The number of the next part, and of all parts. `None` after the last.
+    /// The number of the next part, and the count of all parts. `None` after the last.
     pub(super) fn next_part(&self) -> Option<(u32, u32)> {
         (self.parts_read < self.parts.len())
             .then_some((self.parts_read as u32, self.parts.len() as u32))

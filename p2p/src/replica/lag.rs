@@ -1,4 +1,5 @@
-//! Estimates how many segments this node and each peer lack of the other's. A *session* is one comparison of logs.
+//! Estimates how many log segments this node is behind each peer, and each peer behind this node. A *session* is one
+//! comparison of logs with a peer, and a log's *tip* is its last segment.
 
 use std::collections::BTreeMap;
 
@@ -34,20 +35,20 @@ impl<L: Log> Replica<L> {
         })
     }
 
-    /// Whether this node is fetching segments and is level with no peer, or is reading the bucket.
+    /// Whether this node is fetching segments and is in sync with no peer, or is reading the bucket.
     pub fn is_catching_up(&self) -> bool {
         let mut peers = self.sync.sessions.keys();
         let is_behind = peers.any(|peer| self.lag(*peer).is_none_or(|lag| lag.behind > 0));
         self.sync.is_reading_bucket || (is_behind && !self.has_all_of_a_peer())
     }
 
-    /// Says whether older segments are being read from the bucket, with later ones to come.
+    /// Records whether older segments are being read from the bucket, with later ones to come.
     pub fn set_reading_bucket(&mut self, is_reading: bool) {
         self.sync.is_reading_bucket = is_reading;
     }
 
-    /// Whether segments have come from the bucket since the last comparison with a peer. Whoever
-    /// writes the bucket can withhold others.
+    /// Whether segments have come from the bucket since the last comparison with a peer. They may be incomplete, since
+    /// a writer of the bucket can withhold segments.
     pub fn has_news_from_bucket(&self) -> bool {
         self.sync.has_news_from_bucket
     }
@@ -111,5 +112,5 @@ impl<L: Log> Replica<L> {
     }
 }
 
-/// Logs of one peer whose ends are remembered: 40 KiB.
+/// The most log tips that are remembered for one peer. They take 40 KiB.
 const ENDS_MAX: usize = 1024;

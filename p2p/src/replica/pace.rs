@@ -1,7 +1,7 @@
-//! Chooses how many log segments to ask a peer for in one request: the *window*.
+//! Chooses how many log segments to request from a peer at once: the *window*.
 //!
-//! A response counts only when it is complete, and other answers wait behind it. So each should take
-//! about two seconds. A request can limit only the number of segments, not their bytes.
+//! A response is usable only when it is complete, and other replies wait behind it. So each should take about two
+//! seconds. A request can limit only the number of segments, not their bytes.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl Default for PeerSpeed {
 }
 
 impl PeerSpeed {
-    /// Notes a response of `len` bytes. If it is long enough to tell the rate, fits the window to `TARGET`.
+    /// Records a response of `len` bytes. If it is long enough to measure the rate, fits the window to `TARGET_TIME`.
     pub(super) fn answered(&mut self, took: Duration, segments: u64, len: usize) {
         self.round_trip = self.round_trip.min(took);
         let transfer = took - self.round_trip;
@@ -45,7 +45,7 @@ impl PeerSpeed {
             RANGES_MAX as u64
         };
         let fitting = segments * TARGET.as_millis() as u64 / millis;
-        // The window covers `TELLING_LEN` at least: a shorter response is late only because the peer is busy.
+        // The window covers at least `SIGNIFICANT_LEN`: a shorter response is late only because the peer is busy.
         let short = segments * TELLING_LEN as u64 / len as u64;
         self.window = fitting.max(short).clamp(1, max.min(2 * self.window));
         self.rate = Some(rate);
@@ -56,8 +56,8 @@ impl PeerSpeed {
         self.window = (self.window / 2).clamp(WINDOW_FIRST / 2, WINDOW_FIRST);
     }
 
-    /// The `groups` of logs whose tips (last segments) to ask for in one request: all, unless
-    /// the window is below its first size. Both sets have a bit for each group.
+    /// Selects the `groups` of logs whose tips (last segments) to request at once: all, unless the window is below its
+    /// initial size. Both sets have a bit for each group.
     pub(super) fn some_of(&self, groups: u64) -> u64 {
         (0..GROUPS)
             .map(|number| groups & 1 << number)
@@ -77,9 +77,8 @@ pub(super) const TARGET: Duration = Duration::from_secs(2);
 const WINDOW_FIRST: u64 = 8;
 const TELLING_LEN: usize = 32 << 10;
 
-/// An older member cuts off a response that it has not written within 5 s. At this rate even the
-/// longest is in time.
+/// An older member cuts off a response that it has not written within 5 s. At this rate even the longest is in time.
 const FAST_RATE: u64 = 100 << 10;
-/// Long segments may follow short ones. This many fit a stream's first window of 256 KiB, which a
-/// member fills without waiting.
+/// The window limit for slow peers, since long segments may follow short ones. This many fit into a stream's initial
+/// flow-control window of 256 KiB, which a member fills without waiting.
 const SLOW_WINDOW_MAX: u64 = 16;

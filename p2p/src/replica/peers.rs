@@ -1,4 +1,5 @@
-//! Connected peers: when to *sync* with each (compare logs and fetch what is missing), and how far it lags.
+//! Schedules *syncs* with connected peers, in which the replica compares logs and fetches missing segments. A log's
+//! *tip* is its last segment. A *round* is the periodic sync with a random peer.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,9 +16,9 @@ use crate::time::Millis;
 #[derive(Debug, Default)]
 pub(super) struct Sync {
     pub(super) peers: BTreeMap<NodeId, PeerSpeed>,
-    /// Peers that have logs which were left to another session. They are asked when it ends.
+    /// Peers with logs that another session is fetching. They are synced when that session ends.
     pub(super) standby: BTreeSet<NodeId>,
-    /// Peers to be asked soon, and whether they may ask back.
+    /// Peers to sync with soon, and whether each may start a sync in return.
     due: BTreeMap<NodeId, bool>,
     /// Scheduled syncs, after a failed request or when this node has new segments.
     retries: BTreeMap<NodeId, Millis>,
@@ -25,18 +26,18 @@ pub(super) struct Sync {
     unsent: BTreeMap<NodeId, Millis>,
     pub(super) sessions: BTreeMap<NodeId, Session>,
     pub(super) next_id: u64,
-    /// When a random peer is asked; `None` before the first event.
+    /// When the next round is due; `None` before the first event.
     next_round: Option<Millis>,
     random: SplitMix64,
     /// Whether a peer has reported its tip of this node's log.
     pub(super) knows_own_tip: bool,
-    /// Whether a comparison came to its end.
+    /// Whether a session has fetched everything that its peer had.
     pub(super) has_caught_up: bool,
     /// Whether segments have come from the bucket since then.
     pub(super) has_news_from_bucket: bool,
-    /// Whether the bucket has more of them.
+    /// Whether more segments are still being read from the bucket.
     pub(super) is_reading_bucket: bool,
-    /// The comparisons that were asked for and have not ended, each with the last request id before it.
+    /// The unfinished comparisons that callers requested, each with the last request id before it.
     pub(super) requested: BTreeMap<NodeId, u64>,
     /// Segments taken from responses so far.
     pub(super) fetched: u64,
@@ -54,10 +55,10 @@ pub(super) struct Session {
     pub(super) step: Step,
     /// The logs to fetch, each with the peer's last segment.
     pub(super) wants: Vec<Want>,
-    /// The logs for which [`Step::Awaited`] was tried.
+    /// The logs for which [`SessionStep::Awaited`] was tried.
     pub(super) awaited: BTreeSet<NodeId>,
     pub(super) has_received: bool,
-    /// Whether this node may lack segments even when the session has come to its end.
+    /// Whether segments may still be missing when the session has ended.
     pub(super) is_partial: bool,
 }
 
@@ -81,31 +82,31 @@ impl Session {
 pub(super) enum Step {
     Hello,
     Tips {
-        /// The groups of logs whose tips were asked for, one bit for each of 64.
+        /// The groups of logs whose tips were requested, one bit for each of 64.
         groups: u64,
-        /// The groups to ask for afterwards.
+        /// The groups to request afterwards.
         later: u64,
     },
     Pull {
-        /// The segments that were asked for of the first log in `wants`.
+        /// The segments that were requested of the first log in `targets`.
         first: Range,
     },
-    /// One segment of the first want, to find its [`LiveStart`].
+    /// Requests one segment of the first target, to narrow its [`LogStartBounds`].
     Probe {
         seq: u64,
     },
-    /// A log that others wait for, and that the peer did not offer: it may have dropped it.
+    /// Requests a log that others wait for, and that the peer did not offer, perhaps because it has dropped it.
     Awaited,
     /// Hashes of the directory's parts (shards) from `first` on. They count only while all tips hash to `summary`.
     Shards {
         summary: u64,
         first: u8,
     },
-    /// Segments that are damaged here.
+    /// Requests segments that are damaged on this node.
     Repair,
 }
 
-/// A log of which the peer has segments that this node lacks.
+/// A log to fetch: the peer has segments of it that this node is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Want {
     pub(super) node: NodeId,
@@ -114,12 +115,12 @@ pub(super) struct Want {
     pub(super) kind: WantKind,
 }
 
-/// The segments that a [`Want`] is for.
+/// Which segments of a [`FetchTarget`] to fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WantKind {
     /// The ones that follow this node's last.
     Next,
-    /// The peer lacks the next one, since a checkpoint has replaced the start of the log.
+    /// The peer no longer has the next segment, since a checkpoint has replaced the start of the log.
     Compacted(LiveStart),
     /// The peer's last one, which differs from this node's of the same number.
     ForkProof,
@@ -159,7 +160,7 @@ impl Sync {
         self.sessions.remove(&node);
     }
 
-    /// The next peer to start a session with, if there is room, and whether it may ask back.
+    /// The next peer to start a session with, if the limit allows, and whether it may sync in return.
     pub(super) fn take_due(&mut self) -> Option<(NodeId, bool)> {
         if self.sessions.len() >= SESSIONS_MAX {
             return None;
@@ -177,7 +178,7 @@ impl Sync {
         self.sessions.remove(&peer)
     }
 
-    /// The session has fetched all that it could.
+    /// Records that the session has fetched all that it could.
     pub(super) fn complete(&mut self, session: &Session) {
         if session.is_partial {
             return;
@@ -210,7 +211,7 @@ impl Sync {
         self.retries.extend(peers);
     }
 
-    /// Asks `node` as soon as there is room.
+    /// Syncs with `node` as soon as a session is free.
     pub(super) fn sync_soon(&mut self, node: NodeId) {
         if self.peers.contains_key(&node) {
             self.due.entry(node).or_insert(true);
@@ -241,7 +242,7 @@ impl Sync {
         !self.peers.is_empty()
     }
 
-    /// A peer that no session is held with.
+    /// A random peer that has no session.
     pub(super) fn free_peer(&mut self) -> Option<NodeId> {
         let free: Vec<NodeId> = self
             .peers
@@ -267,7 +268,7 @@ impl Sync {
         self.peers.get(&peer).copied().unwrap_or_default()
     }
 
-    /// Has a peer on standby go on in place of `slow`, if it may be twice as fast.
+    /// Lets a peer on standby take over from `slow`, if it may be twice as fast. Returns whether it does.
     pub(super) fn yield_to_faster(&mut self, slow: NodeId) -> bool {
         let Some(other) = self.fastest_on_standby() else {
             return false;
@@ -327,10 +328,9 @@ impl Sync {
 /// Segments dropped by compaction still count, so the numbers do not indicate bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// Segments that this node lacks, according to the peer's last report.
+    /// Segments that this node is missing, according to the peer's last report.
     pub behind: u64,
-    /// Segments that the peer lacked at the last comparison and has not fetched from this node
-    /// since.
+    /// Segments that the peer was missing at the last comparison and has not fetched from this node since.
     pub lacks: u64,
 }
 
@@ -339,7 +339,7 @@ pub struct Lag {
 pub struct SyncProgress {
     /// Fetched since the start.
     pub fetched: u64,
-    /// Still to be asked for; `None` while nothing is being fetched.
+    /// Still to be requested; `None` while nothing is being fetched.
     pub left: Option<u64>,
 }
 
@@ -348,16 +348,16 @@ pub(super) type Lags = BTreeMap<NodeId, PeerTips>;
 
 #[derive(Debug, Default)]
 pub(super) struct PeerTips {
-    /// Ends of logs that were beyond this node's; bounded.
+    /// The peer's tips of the logs in which it was ahead of this node. Their number is bounded.
     pub(super) ends: BTreeMap<NodeId, u64>,
     pub(super) lacks: u64,
 }
 
-/// How often a random peer is asked, give or take a half.
+/// The interval between syncs with a random peer, plus or minus 50 %.
 const ROUND: Duration = Duration::from_secs(20);
 /// Delay before retrying a connected peer.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// When a random peer is asked instead of one that did not answer.
+/// The longest delay until the next round after a peer has failed to reply.
 const AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// Maximum concurrent sessions started by this node.
 pub(super) const SESSIONS_MAX: usize = 2;

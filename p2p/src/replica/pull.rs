@@ -1,17 +1,17 @@
-//! Fetches the log segments that a peer has and this node lacks.
+//! Fetches the log segments that a peer has and this node is missing.
 //!
-//! A comparison with the peer has given the session its *wants*: one for each log to fetch.
-//! [`Replica::pull`] sends one request, and the handler of the response calls it again. A session
-//! that sends no further request has ended. Each request is the first of these that applies:
+//! A comparison with the peer has given the session its *targets*: one for each log to fetch. [`Replica::pull`] sends
+//! one request, and the handler of the response calls it again. A session that sends no further request has ended. Each
+//! request is the first of these that applies:
 //!
-//! | [`Step`] | when | asks for |
+//! | [`SessionStep`] | when | requests |
 //! |---|---|---|
-//! | `Awaited` | all wants are blocked, and the peer has not offered a log that is waited for | that log |
-//! | `Probe` | the peer has compacted the first want's log, and its new start is not known well enough | one segment |
-//! | `Pull` | any want is left | the next segments of the first wants |
+//! | `Awaited` | all targets are blocked, and the peer has not offered a log that is waited for | that log |
+//! | `Probe` | the peer has compacted the first target's log, and its new start is too uncertain | one segment |
+//! | `Pull` | any target is left | the next segments of the first targets |
 //!
-//! A segment may name records of another log. Until that has arrived, the segment waits, and its
-//! own log is *blocked*. The *window* is the number of segments that one request may ask for.
+//! A segment may name records of another log. Until that has arrived, the segment waits, and its own log is *blocked*.
+//! The *window* is the most segments in one request. A *checkpoint* is a compacted log.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ use crate::segment::{Segment, SegmentKind};
 use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
-    /// The segments to fetch of a log, given the last one that the peer has.
+    /// Decides what to fetch of a log, given the last segment that the peer has.
     pub(super) fn want(&self, theirs: &TipHint) -> Option<Want> {
         let mine = TipHint::from(&self.directory.tip(theirs.node));
         let kind = if theirs.seq > mine.seq {
@@ -63,7 +63,7 @@ impl<L: Log> Replica<L> {
         self.send_request(now, session, step, SyncRequest::Pull { ranges });
     }
 
-    /// Drops the wants that are met or that another session is fetching, and puts the most urgent first.
+    /// Drops the targets that are complete or that another session is fetching, and puts the most urgent first.
     fn update_wants(
         &mut self,
         now: Millis,
@@ -75,11 +75,11 @@ impl<L: Log> Replica<L> {
         let wanted = wants.len();
         wants.retain(|want| !being_pulled.contains(&want.node));
         if wants.len() < wanted {
-            // The other session may fail, so this peer is asked again when that one has ended.
+            // The other session may fail, so this peer is synced again when that one has ended.
             session.is_partial = true;
             self.sync.standby.insert(session.peer);
         }
-        // This node cannot write without its own log, and one long log must not hold up all others.
+        // This node cannot write without its own log, and one long log must not delay all others.
         wants.sort_by_cached_key(|want| {
             (
                 self.is_blocked(want.node),
@@ -97,8 +97,8 @@ impl<L: Log> Replica<L> {
             && (want.kind == WantKind::ForkProof || self.missing(want) > 0)
     }
 
-    /// A log that blocked logs wait for, and that nobody is fetching. It may be the dropped log of a
-    /// CI job, for which the peer sends the records that drop it. `None` while a want is not blocked.
+    /// A log that blocked logs wait for, and that nobody is fetching. It may be the dropped log of a CI job, for which
+    /// the peer sends the records that drop it. `None` while any target is not blocked.
     fn next_awaited(&self, session: &Session, being_pulled: &BTreeSet<NodeId>) -> Option<NodeId> {
         let mut waiting = Vec::new();
         for want in &session.wants {
@@ -124,7 +124,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// The request for the first of `wants`, and for further ones if they can share it.
+    /// The request for the first of `targets`, and for further ones if they can share it.
     fn request_for(&self, wants: &[Want], window: u64) -> (Step, Vec<Range>) {
         let Want { node, to, kind } = wants[0];
         let ranges = match kind {
@@ -144,8 +144,8 @@ impl<L: Log> Replica<L> {
         (Step::Pull { first: ranges[0] }, ranges)
     }
 
-    /// Ranges that yield up to `room` segments. The first want always gets one: even if it is
-    /// blocked, the peer may have a checkpoint that replaces the waiting segment.
+    /// Ranges that yield up to `capacity` segments. The first target always gets one: even if it is blocked, the peer
+    /// may have a checkpoint that replaces the waiting segment.
     fn next_ranges(&self, wants: &[Want], mut room: u64) -> Vec<Range> {
         let mut ranges = Vec::new();
         for want in wants {
@@ -167,7 +167,7 @@ impl<L: Log> Replica<L> {
         ranges
     }
 
-    /// Applies the response to a [`Step::Pull`], and asks for more. `asked` is the first want's range.
+    /// Applies the response to a [`SessionStep::Pull`], and requests more. `requested` is the first target's range.
     pub(super) fn receive_pulled(
         &mut self,
         now: Millis,
@@ -215,7 +215,7 @@ impl<L: Log> Replica<L> {
         self.pull(now, session);
     }
 
-    /// Narrows the first want's [`LiveStart`] by whether the peer has segment `seq`, and asks for more.
+    /// Narrows the first target's [`LogStartBounds`] by whether the peer has segment `seq`, and requests more.
     pub(super) fn receive_probe(
         &mut self,
         now: Millis,
@@ -237,7 +237,7 @@ impl<L: Log> Replica<L> {
         self.pull(now, session);
     }
 
-    /// The number of a want's segments that this node still lacks.
+    /// The number of a target's segments that this node is still missing.
     pub(super) fn missing(&self, want: &Want) -> u64 {
         want.to
             .saturating_sub(self.directory.next_wanted(want.node) - 1)

@@ -37,7 +37,7 @@ impl RecordQueue {
         true
     }
 
-    /// Queues a record ahead of all others, unless it is there.
+    /// Queues a record ahead of all others, unless it is already first.
     pub(super) fn begin_with(&mut self, now: Millis, encoded: Vec<u8>) {
         if self.records.front() == Some(&encoded) {
             return;
@@ -50,7 +50,7 @@ impl RecordQueue {
         }
     }
 
-    /// Has [`take_receipt`](Self::take_receipt) report `id` once all queued records are written.
+    /// Makes [`take_receipt`](Self::take_receipt) report `id` once all currently queued records are written.
     pub(super) fn add_receipt(&mut self, id: u64) {
         let end = self.written + self.records.len() as u64;
         self.receipts.push_back((id, end));
@@ -66,7 +66,7 @@ impl RecordQueue {
         Some(id)
     }
 
-    /// The commits that still wait.
+    /// Removes and returns the ids of all commits that are still waiting.
     pub(super) fn take_all_receipts(&mut self) -> impl Iterator<Item = u64> {
         self.receipts.drain(..).map(|(id, _)| id)
     }

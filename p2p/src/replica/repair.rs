@@ -1,21 +1,20 @@
-//! Detects and repairs corruption of the log and of the folded state.
+//! Detects and repairs corruption of the stored logs, and of the directory that is *folded* (derived) from them.
 //!
-//! State is a pure fold of signed logs, and a tip identifies its whole log through the hash chain.
-//! Repair therefore needs no trust in peers:
+//! The directory is a pure function of signed logs, and a log's *tip* (last segment) identifies the entire log through
+//! the hash chain. Repair therefore needs no trust in peers:
 //!
-//! - **The log** is verified daily and on suspicion: signatures, and the chain up to the folded
-//!   tip. A bad segment is fetched from any peer and must match the id that its successor names.
-//! - **The folded state** is compared with a peer at equal tips, hourly and after a start, by a digest for each of
-//!   its [`SHARDS`] parts. On a mismatch either side may be wrong, so the log is verified and repaired, and the
-//!   state is rebuilt from it (a *refold*). If the digest changes, this node was wrong. Otherwise the peer is, and
-//!   will detect that the same way.
+//! - **The log** is verified daily and on suspicion: signatures, and the chain up to the folded tip. A bad segment is
+//!   fetched from any peer and must match the id that its successor names.
+//! - **The folded state** is compared with a peer at equal tips, hourly and after a start, by a digest for each of its
+//!   [`SHARDS`] parts. On a mismatch either side may be wrong, so the log is verified and repaired, and the state is
+//!   rebuilt from it (a *refold*). If the digest changes, this node was wrong. Otherwise the peer is, and will detect
+//!   that the same way.
 //!
-//! Copying rows from a peer would be quicker, but rows are unsigned, so the peer could add a path
-//! or restore a removed path.
+//! Copying rows from a peer would be quicker, but rows are unsigned, so the peer could add or restore a path.
 //!
-//! **Bounds.** Mismatches trigger at most one verification and one refold per hour. A peer that
-//! still differs two hours after it was found wrong has had time to repair, and
-//! [misbehaves](Action::Misbehaved). It is cleared once the shard matches again.
+//! **Bounds.** Mismatches trigger at most one verification and one refold per hour. A peer that still differs two hours
+//! after it was found wrong has had time to repair, and [misbehaves](ReplicaAction::Misbehaved). It is cleared once the
+//! shard matches again.
 //!
 //! [`SHARDS`]: crate::directory::SHARDS
 
@@ -95,7 +94,7 @@ impl<L: Log> Replica<L> {
     fn verify_one(&mut self, at: &mut Cursor) {
         let first = self.directory.first_needed(at.node);
         if at.seq < first {
-            // Before a checkpoint nothing counts.
+            // Segments before a checkpoint are obsolete.
             (at.seq, at.prev) = (first, None);
         }
         let tip = self.directory.tip(at.node);
@@ -141,8 +140,8 @@ impl<L: Log> Replica<L> {
         self.send_request(now, Session::with(peer), Step::Repair, request);
     }
 
-    /// Up to `count` damaged segments, last first, since each one's id comes from its successor. They
-    /// begin with a random run, so that one which no peer has does not hold up the others.
+    /// Up to `count` damaged segments, last first, since each one's id comes from its successor. They begin with a
+    /// random run, so that a run which no peer has does not block the others.
     fn damaged_ranges(&mut self, count: usize) -> Vec<Range> {
         let damaged = &self.repair.damaged;
         let mut ranges: Vec<_> = damaged
@@ -184,7 +183,7 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    /// The id that the segment at this place must have; `None` while that cannot be known.
+    /// The id that the segment at this position must have; `None` while that cannot be known.
     fn id_at(&self, (node, seq): (NodeId, u64)) -> Option<SegmentId> {
         let tip = self.directory.tip(node);
         if seq == tip.seq {

@@ -1,4 +1,4 @@
-//! What a replica has found damaged, and when it checks again.
+//! The state of a replica's self-repair: which log segments it has found damaged, and when it checks again.
 //! Peers compare their directories by a digest of each *shard* (a 256th). After a mismatch, a node *refolds*: it
 //! rebuilds its directory from the logs. If that does not change the digest, the peer is wrong.
 
@@ -31,7 +31,7 @@ pub struct Repairs {
 pub(super) struct Repair {
     /// When shards are compared next; `None` before the first event.
     pub(super) compare_at: Option<Millis>,
-    /// The shard to go on with.
+    /// The next shard to compare.
     pub(super) shard: u8,
     /// When the log is verified next.
     pub(super) verify_at: Option<Millis>,
@@ -46,7 +46,7 @@ pub(super) struct Repair {
     pub(super) mismatch: Option<Mismatch>,
     /// No new investigation starts before this time.
     pub(super) cooldown_until: Millis,
-    /// Peers that were wrong.
+    /// Peers whose directory was found to be wrong.
     pub(super) wrong: BTreeMap<NodeId, WrongPeer>,
     /// The start of the rate limit window and its number of digest requests.
     pub(super) answered: (Millis, u32),
@@ -67,7 +67,7 @@ pub(super) struct WrongPeer {
     pub(super) shard: u8,
 }
 
-/// A walk through all logs.
+/// A running verification of the signatures and hash chains of all logs.
 #[derive(Debug)]
 pub(super) struct Verification {
     /// The logs left to verify. The last is in progress.
@@ -105,7 +105,7 @@ impl Repair {
         [step, verify, repair].into_iter().flatten().min()
     }
 
-    /// Whether one more request for digests is answered.
+    /// Counts a request for digests, and returns whether the rate limit allows a reply.
     pub(super) fn may_respond(&mut self, now: Millis) -> bool {
         let (since, count) = self.answered;
         if now >= since.plus(RESPONSES_PER) {
@@ -127,8 +127,7 @@ impl Repair {
     }
 }
 
-/// Maximum tracked damaged segments. Another verification finds the rest after
-/// these are repaired.
+/// Maximum tracked damaged segments. Another verification finds the rest after these are repaired.
 pub(super) const DAMAGED_MAX: usize = crate::reconcile::RANGES_MAX;
 
 /// Most peers that are remembered to be wrong.

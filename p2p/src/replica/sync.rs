@@ -1,14 +1,14 @@
-//! Anti-entropy: finds the segments that a peer has and this node lacks, and answers the same for peers.
+//! Anti-entropy: finds the log segments that a peer has and this node is missing, and serves such requests of peers.
 //!
-//! A *session* with a peer has one request in flight, which its [`Step`] names:
+//! A *session* with a peer has one request in flight, which its [`SessionStep`] names:
 //!
-//! 1. `Hello` sends the *summary*, a hash of the *tips* (last segments) of all logs. If the peer's
-//!    differs, it answers with a hash for each of 64 *groups* of logs. A `u64` is a set of them.
-//! 2. `Tips` asks for the tips in the groups that differ. A log that is longer there becomes a *want*.
-//! 3. `Pull`, `Probe` and `Awaited` fetch the wants. `Shards` and `Repair` deal with corruption.
+//! 1. `Hello` sends the *summary*, a hash of the *tips* (last segments) of all logs. If the peer's differs, it replies
+//!    with a hash for each of 64 *groups* of logs. A `u64` is a set of groups.
+//! 2. `Tips` requests the tips in the groups that differ. A log that is longer there becomes a fetch *target*.
+//! 3. `Pull`, `Probe` and `Awaited` fetch the targets. `Shards` and `Repair` deal with corruption.
 //!
-//! A response takes its session out of the table, and only `send_request` puts it back. So a session
-//! ends when it is dropped. Data flows only to the requester: `sync_back` invites the peer to ask too.
+//! A response takes its session out of the table, and only `send_request` puts it back. So a session ends when it is
+//! dropped. Data flows only to the requester: `sync_back` invites the peer to sync in return.
 
 use bytes::Bytes;
 
@@ -211,7 +211,7 @@ impl<L: Log> Replica<L> {
                 self.note_tips(from, &tips, complete);
                 let wants = tips.iter().filter_map(|tip| self.want(tip));
                 session.wants.extend(wants);
-                // A peer that defers every group would hold the session for ever.
+                // A peer that defers every group would keep the session open for ever.
                 let has_more = complete != NO_GROUPS && deferred != NO_GROUPS;
                 if has_more && session.wants.len() < NODES_MAX {
                     self.request_tips(now, session, deferred)

@@ -1,4 +1,5 @@
-//! Segments that came too early: before their predecessors, or before a part of another log that they depend on.
+//! Buffers log segments that arrived too early: before their predecessors, or before a part of another log that they
+//! depend on.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use crate::directory::Directory;
 use crate::ids::NodeId;
 use crate::segment::Segment;
 
-/// Verified segments that cannot be folded yet.
+/// Verified segments that cannot be applied to the directory yet.
 ///
 /// At the byte limit, all segments are dropped and fetched again later.
 #[derive(Debug, Default)]
@@ -40,7 +41,7 @@ impl Waiting {
         Some(*first)
     }
 
-    /// Takes the segments that may fit now, at most one per log. Drops obsolete segments.
+    /// Takes each log's next segment, if it is waiting here. Drops obsolete segments.
     pub(super) fn take_fitting(&mut self, directory: &Directory) -> Vec<Segment> {
         let mut fitting = Vec::new();
         self.segments.retain(|&(node, seq), segment| {

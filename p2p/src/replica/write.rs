@@ -17,7 +17,7 @@ use crate::segment::{Place, Segment};
 use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
-    /// Writes the due records and checkpoints, as far as the log has them on disk.
+    /// Writes the due records and checkpoints, until the storage has to wait for the disk.
     pub(super) fn flush(&mut self, now: Millis) {
         match self.write_due(now) {
             Ok(()) => return,
@@ -28,7 +28,7 @@ impl<L: Log> Replica<L> {
         self.queue.paused_until = now.plus(RETRY_AFTER);
     }
 
-    /// The records stay in the queue. A partial checkpoint is ignored, and the next one starts over.
+    /// Abandons the current write. Its records stay in the queue, and a partial checkpoint is started again.
     pub(super) fn abandon_write(&mut self) {
         self.staged = None;
         self.checkpoint = None;
@@ -90,10 +90,10 @@ impl<L: Log> Replica<L> {
         Some((segment.expect("the body is of records and fits"), count))
     }
 
-    /// Tells waiting callers that their records are written, or never will be, as the log has ended.
+    /// Tells waiting callers that their records are written, or that they never will be because the log is retired.
     pub(super) fn send_receipts(&mut self) {
-        // Until the start is over, the directory may lack records that this node has written.
-        // A stop waits for a receipt, and should not leave half a checkpoint.
+        // During start-up, records that this node has written may still be missing from the directory.
+        // A shutdown waits for a receipt, and should not leave half a checkpoint.
         while !self.is_starting()
             && self.checkpoint.is_none()
             && let Some(id) = self.queue.take_receipt()

@@ -1,3 +1,5 @@
+//! Tests which packs of the bucket a collection plan keeps, deletes or rewrites.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;

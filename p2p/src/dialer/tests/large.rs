@@ -1,3 +1,5 @@
+//! Tests the dialer in a cluster that is too large for a full mesh.
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,7 +10,7 @@ use crate::ids::NodeId;
 use crate::member_list::{Member, MemberList};
 use crate::record::Hub;
 
-/// One node of a cluster, whose dials end at once.
+/// One node of a cluster, whose dials succeed or fail immediately.
 struct Host {
     dialer: Dialer,
     now: Instant,

@@ -1,8 +1,8 @@
 //! Drops the logs of the ended CI jobs that a [`Record::Forget`] names. Those jobs are then *forgotten*.
 //!
-//! A removal waits for the log whose record it names, and may stand before the record that drops
-//! this log. So that record works in two steps. Once a node has seen it anywhere, nothing waits for
-//! its logs. They are dropped only when it is folded in its place, after their repeated records.
+//! A segment with a removal waits for the log whose record it removes, and may come before the `Forget` record that
+//! drops this log. `Forget` therefore works in two steps. Once a node has seen the record anywhere, nothing waits for
+//! the named logs. The logs are dropped only when the record is folded in order, after the copies of their records.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -26,7 +26,7 @@ impl Directory {
         self.forgotten.nodes()
     }
 
-    /// Whether a program that drops no logs can fold those that are left.
+    /// Decides whether older programs, which cannot drop logs, can still fold the remaining logs.
     pub fn older_programs(&self) -> OlderPrograms {
         if self.forgotten().next().is_none() {
             OlderPrograms::Admitted
@@ -41,7 +41,7 @@ impl Directory {
         }
     }
 
-    /// Notes that a removal by `remover` names a dropped log.
+    /// Records that a removal by `remover` names a dropped log.
     pub(super) fn note_dropped_target(&mut self, remover: u32) {
         if let Some(derived) = self.derived(remover) {
             derived.names_dropped_log = true;
@@ -62,7 +62,7 @@ impl Directory {
         self.settle(log).map(Some)
     }
 
-    /// Looks at the segments that are stored but not folded. Returns whether they drop a new log.
+    /// Previews the segments that are stored but not folded. Returns whether they drop a new log.
     pub(super) fn look_ahead_in_stored(&mut self, log: &dyn Log) -> Result<bool, LogError> {
         let mut is_news = false;
         for node in log.nodes() {
@@ -105,9 +105,9 @@ impl Directory {
         segments.filter(move |segment| last.replace(*segment) != Some(*segment))
     }
 
-    /// What a checkpoint of `author` must wait for, if it omits a removal of a record of the forgotten
-    /// `node`. `None` while it has to keep the removal: to wait for anything but the end of another
-    /// checkpoint could be a deadlock.
+    /// Returns the log position that a checkpoint of `author` must depend on if it omits a removal of a record of the
+    /// forgotten `node`. `None` while the checkpoint has to keep the removal: depending on anything but the end of
+    /// another checkpoint could deadlock.
     pub(in crate::directory) fn checkpoint_that_forgets(
         &self,
         node: NodeId,

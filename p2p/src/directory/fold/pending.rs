@@ -1,8 +1,8 @@
-//! *Pending* checkpoints are complete, but wait for other logs. To *enact* one is to replace its log's records by it.
+//! Applies *pending* checkpoints. A checkpoint replaces a log with its live records. It is pending while it is complete
+//! but waits for other logs to be folded (applied to the directory).
 //!
-//! Two checkpoints may depend on each other after their predecessors were deleted everywhere. They
-//! must then take effect together, as the largest set of checkpoints that depend only on folded
-//! segments and on each other.
+//! Two checkpoints may depend on each other after their predecessors were deleted everywhere. They must then take
+//! effect together, as the largest set of checkpoints that depend only on folded segments and on each other.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -14,7 +14,7 @@ use crate::ids::NodeId;
 use crate::log::{Log, LogError};
 
 impl Directory {
-    /// Drops the logs that no longer count, and folds all that no longer waits. Returns the effects
+    /// Drops the logs that no longer count, and folds everything whose dependencies are now met. Returns the changes
     /// since the last call.
     pub(super) fn settle(&mut self, log: &mut dyn Log) -> Result<Folded, LogError> {
         let mut moved = true;
@@ -77,7 +77,7 @@ impl Directory {
 
     /// Replaces the contributions of these authors with their pending checkpoints.
     pub(super) fn enact(&mut self, numbers: &[u32], log: &dyn Log) -> Result<(), LogError> {
-        // Enact all before folding any, because they depend on each other.
+        // All checkpoints are applied before any is folded, because they depend on each other.
         for number in numbers {
             if let Some(author) = self.authors.get_mut(number) {
                 author.enact();
@@ -96,8 +96,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Whether the dependencies of an author's pending checkpoint are met once those of the authors
-    /// `with`, in ascending order, take effect.
+    /// Whether the dependencies of an author's pending checkpoint are met once the checkpoints of the authors in
+    /// `applied_with` take effect too. That list must be sorted.
     pub(super) fn can_enact(&self, number: u32, with: &[u32]) -> bool {
         let pending = |number: u32| self.authors.get(&number)?.pending();
         pending(number).is_some_and(|run| {

@@ -1,3 +1,5 @@
+//! Tests the verification, expiry and encoding of membership certificates.
+
 use proptest::prelude::*;
 
 use super::super::fixture::{

@@ -1,3 +1,5 @@
+//! Tests the encoding of the admission messages, and their handling of damaged input.
+
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;

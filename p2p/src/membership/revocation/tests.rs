@@ -1,3 +1,5 @@
+//! Tests who may revoke, and that sets of revocations converge in any order.
+
 use proptest::prelude::*;
 
 use super::super::fixture::{

@@ -1,3 +1,5 @@
+//! Tests the text form of join tickets, and the certificates that they yield.
+
 use proptest::prelude::*;
 
 use super::super::certificate::CertificateError;

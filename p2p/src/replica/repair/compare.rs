@@ -11,7 +11,7 @@ use crate::replica::{Action, Replica};
 use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
-    /// Goes on comparing with a peer whose log ends are equal, if it is time.
+    /// Requests the next shard digests from a peer that has the same logs, if a comparison is due.
     pub(in crate::replica) fn compare_digests(&mut self, now: Millis, session: Session) {
         if self.repair.compare_at.is_none_or(|at| at > now) {
             return;

@@ -1,3 +1,5 @@
+//! Tests that replicas detect and repair damaged logs and directories.
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
