@@ -1,20 +1,18 @@
-//! Downloads of NARs that this node lacks, from any source.
+//! Downloads the NARs that this node does not have, from any source.
 //!
-//! A source describes a NAR as a [`RemoteNar`]. All requests for it share one download, and each
-//! holds a [`Handle`]. A download has three steps:
+//! A source describes a NAR as a [`RemoteNar`]. All requests for that NAR share one download, and each request has a
+//! [`DownloadHandle`]. A download has three steps:
 //!
-//! 1. The source's [`Transfer`](remote::Transfer) hands over blocks, which wait in the [`spool`].
-//! 2. [`verify`] checks them. Clients read meanwhile, but a [`Reader`](reader::Reader) holds the end
-//!    back until the whole NAR is verified.
-//! 3. If the NAR is to be kept, the [`store_queue`] stores it and its paths are published. No
-//!    client waits for that.
+//! 1. The source's [`NarTransfer`](remote::NarTransfer) delivers blocks, which wait on disk in the [`spool`].
+//! 2. [`verify`] checks the blocks. Clients read meanwhile, but a [`DownloadReader`](reader::DownloadReader) withholds
+//!    the end until the complete NAR is verified.
+//! 3. If the NAR is to be kept, the [`store_queue`] stores it and its paths are published. No client waits for that.
 //!
-//! A *pass-through* does without the spool and the third step: its blocks stay in memory until its
-//! one reader has taken them. It serves NARs for which there is no room, and large ones from
-//! members that are not kept.
+//! A *pass-through* skips the spool and the third step: its blocks stay in memory until its only reader has taken them.
+//! It serves NARs for which there is no disk space, and large NARs from members that are not to be kept.
 //!
-//! The node of a CI job [keeps only on request](Downloads::set_of_job). It uses the spool like
-//! any other, which is faster than a pass-through, and skips the third step.
+//! The node of a CI job [stores a NAR only on request](Downloads::set_ci_job). It still uses the spool, which is faster
+//! than a pass-through, and skips only the third step.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -57,15 +55,17 @@ mod store_queue;
 pub(crate) mod table;
 mod verify;
 
-/// All downloads of a node.
+/// Starts, shares and stops all downloads of a node. The resolver, the prefetcher and the copy jobs call it.
+///
+/// At most one spooled download exists for each [`DownloadKey`]. Every download runs in its own task, and `shutdown`
+/// waits for these tasks.
 pub(crate) struct Downloads {
     table: Mutex<Table>,
     storage: Arc<BlockStorage>,
     store_queue: StoreQueue,
-    /// One permit for each path that is being published. That takes a thread, which may wait for
-    /// the log, and the log needs a thread too.
+    /// Limits the concurrent publications. Each takes a thread that may wait for the log, which needs a thread too.
     publishing: Semaphore,
-    /// Bytes that all pass-throughs together may hold.
+    /// Limits the memory of all pass-throughs together, with one permit for each byte.
     pass_through_memory: Arc<Semaphore>,
     /// Wakes the clients that wait because their source has too many transfers.
     transfer_ended: Notify,
@@ -73,7 +73,7 @@ pub(crate) struct Downloads {
     stop: CancellationToken,
 }
 
-/// Differs once another download has left the spool.
+/// A counter that changes whenever a download leaves the spool.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark(u64);
 
@@ -98,13 +98,13 @@ impl Downloads {
         &self.storage.store
     }
 
-    /// On the node of a CI job, a NAR is stored only if somebody waits for that, and not because a client has read it.
+    /// Sets whether this is a CI job's node. Such a node stores a NAR only if a caller waits for it to be stored.
     pub(crate) fn set_of_job(&self, is_of_job: bool) {
         self.storage.is_of_job.store(is_of_job, Ordering::Relaxed);
     }
 
-    /// Starts or joins a download for a client. Waits while the node is busy, so the caller needs a
-    /// deadline. Cancel safe.
+    /// Starts or joins a download for a client. This waits while the node is busy, so the caller needs a deadline.
+    /// It is cancel safe.
     pub(crate) async fn for_client(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
@@ -117,8 +117,7 @@ impl Downloads {
         }
     }
 
-    /// Waits until a client's download can be joined, or its source can take another transfer.
-    /// Cancel safe.
+    /// Waits until the download can be joined, or its source can take another transfer. This is cancel safe.
     pub(crate) async fn until_may_start(&self, key: &Key) {
         loop {
             let ended = self.transfer_ended.notified();
@@ -134,7 +133,7 @@ impl Downloads {
         nar: Arc<dyn RemoteNar>,
     ) -> Result<Handle, DownloadError> {
         let spec = nar.spec();
-        // An upstream's file cannot be resumed, so a client that asks again has to join its download.
+        // An upstream's file cannot be resumed, so a client that repeats its request has to join the same download.
         let needs_spool = spec.keep_as.is_some()
             || spec.holdback == Holdback::Everything
             || spec.key.origin == Origin::Upstream;
@@ -149,7 +148,7 @@ impl Downloads {
         spec.keep_as.is_some() && self.has_room_beside_others(spec).await
     }
 
-    /// Whether a NAR for a client fits beside all others that are in the spool.
+    /// Returns whether there is space for a client's NAR in addition to all NARs that are in the spool.
     pub(crate) async fn has_room(&self, spec: &DownloadSpec) -> bool {
         let mut spec = *spec;
         if !self.storage.keeps(&spec) {
@@ -172,7 +171,7 @@ impl Downloads {
         self.has_room_for(spec, len).await
     }
 
-    /// Whether a NAR could be kept if the spool were empty.
+    /// Returns whether a NAR could be kept if the spool were empty.
     pub(crate) async fn can_keep_when_idle(&self, spec: &DownloadSpec) -> bool {
         spec.keep_as.is_some() && self.has_room_for(spec, spec.stored_len()).await
     }
@@ -187,7 +186,7 @@ impl Downloads {
         })
     }
 
-    /// Starts or joins a download into the spool. The caller checks for room.
+    /// Starts or joins a download into the spool. The caller must have checked that there is space.
     pub(crate) fn start_spooled(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
@@ -206,7 +205,7 @@ impl Downloads {
         Ok(handle)
     }
 
-    /// Starts a download for one reader that is not stored. Waits for memory.
+    /// Starts a download that has one reader and is not stored. This waits until memory is free.
     pub(crate) async fn pass_through(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
@@ -221,7 +220,7 @@ impl Downloads {
         Some(Handle::new(table.find(key)?, purpose))
     }
 
-    /// Like `join`, but does not keep the download running.
+    /// Finds a download like `join`, but does not keep it running.
     pub(crate) fn find(&self, key: &Key) -> Option<Arc<Download>> {
         self.table.lock().find(key)
     }
@@ -230,20 +229,20 @@ impl Downloads {
         self.table.lock().stats(origin)
     }
 
-    /// Stores the verified NARs of the wanted paths now, and waits for that, up to [`FLUSH_MAX`].
+    /// Stores the verified NARs of the selected paths now, and waits for that for up to [`FLUSH_MAX`].
     pub(crate) async fn flush(&self, is_wanted: impl Fn(&StorePathHash) -> bool) {
         let has_wanted =
             |spec: &DownloadSpec| spec.keep_as.is_some_and(|(_, path)| is_wanted(&path));
         self.store_verified(has_wanted, FLUSH_MAX).await;
     }
 
-    /// Take it before a look in the store, for [`Downloads::may_be_stored_since`].
+    /// Callers take the generation before a lookup in the store, and pass it to [`Downloads::may_be_stored_since`].
     pub(crate) fn mark(&self) -> Mark {
         Mark(self.table.lock().ended)
     }
 
-    /// Call it before a miss is answered, since a NAR that was delivered may still wait in the spool.
-    /// Stores the wanted ones, and returns whether the store is worth another look.
+    /// Stores the selected NARs that are verified, and returns whether a second lookup in the store may succeed.
+    /// Call this before reporting a miss, because a NAR that was already delivered may still wait in the spool.
     pub(crate) async fn may_be_stored_since(
         &self,
         mark: Mark,
@@ -254,13 +253,15 @@ impl Downloads {
     }
 
     async fn store_verified(&self, is_wanted: impl Fn(&DownloadSpec) -> bool, wait_max: Duration) {
-        let is_kept = |spec: &DownloadSpec| self.storage.keeps(spec) && is_wanted(spec);
-        let verified = self.table.lock().waiting_to_be_stored(is_kept);
+        let verified = self
+            .table
+            .lock()
+            .waiting_to_be_stored(|spec| self.storage.keeps(spec) && is_wanted(spec));
         for download in &verified {
             download.hurry();
         }
         let stored = join_all(verified.iter().map(|download| download.stored()));
-        // The NARs that are left can be downloaded again.
+        // A timeout is harmless, because the remaining NARs can be downloaded again.
         let _ = timeout(wait_max, stored).await;
     }
 
@@ -296,7 +297,7 @@ impl Downloads {
     }
 }
 
-/// Takes one download through its steps.
+/// The task that transfers, verifies, stores and publishes one download.
 struct DownloadTask(Arc<Downloads>, Arc<Download>);
 
 impl DownloadTask {
@@ -325,7 +326,7 @@ impl DownloadTask {
                 download.set_stored(stored);
             }
             Err(error) => {
-                // A race cancels a download for each NAR that both sides have begun.
+                // Cancellations are not logged, because every race with two running sides cancels one of them.
                 if !matches!(error, DownloadError::Cancelled) {
                     tracing::info!(%nar, cause = chain(&error), "download NAR");
                 }
@@ -334,7 +335,7 @@ impl DownloadTask {
         }
     }
 
-    /// Leaves a NAR that is not kept to its readers. Returns true if somebody waits for it to be stored.
+    /// Waits until a caller requests that the NAR be stored. Returns false if the download is abandoned or stopped.
     async fn is_requested_before_abandoned(&self) -> bool {
         let DownloadTask(downloads, download) = self;
         let requested = download.until(|state| state.is_urgent.then_some(()));
@@ -388,7 +389,7 @@ impl DownloadTask {
 }
 
 impl Drop for DownloadTask {
-    /// Also after a panic, no handle may wait for a task that is gone.
+    /// Ends the download even after a panic, so that no handle waits for a task that is gone.
     fn drop(&mut self) {
         let DownloadTask(downloads, download) = self;
         let mut table = downloads.table.lock();
@@ -406,5 +407,5 @@ const PUBLISHING_MAX: usize = 32;
 const PASS_THROUGH_MEMORY_MAX: usize = 128 << 20;
 /// A stop must end before the service manager kills the node.
 const FLUSH_MAX: Duration = Duration::from_secs(4);
-/// Nix waits five minutes for an answer, and remembers a miss for an hour.
+/// Nix waits five minutes for a response, and remembers a miss for an hour.
 const STORE_FOR_CLIENT_MAX: Duration = Duration::from_secs(60);

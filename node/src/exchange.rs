@@ -1,7 +1,7 @@
-//! The streams on which chunks travel between nodes, one for each peer.
+//! Manages the streams on which this node requests chunks from other nodes, one stream for each peer.
 //!
-//! Streams open on demand and close when idle. Failures to open one back off exponentially. All
-//! downloads share one [`PeerTable`]. Who may read which NAR is decided above this module.
+//! Streams open on demand and close when idle. Failures to open one back off exponentially. All downloads share one
+//! [`PeerTable`]. The callers of this module decide who may read which NAR.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,10 +33,12 @@ pub(crate) mod stream;
 pub(crate) mod traffic;
 pub(crate) mod uploads;
 
-/// Bytes of chunks that all downloads together hold in memory.
+/// All downloads together keep at most this many bytes of received chunks in memory.
 pub(crate) const MEMORY_LEN_MAX: usize = 256 << 20;
 
-/// The exchange client. Cheap to clone.
+/// Sends chunk requests to peers, and tracks their speed, traffic and bans. It is cheap to clone.
+///
+/// Chunk transfers send their requests through it, and providers use its upload limit. A banned peer gets no requests.
 #[derive(Clone)]
 pub(crate) struct Exchange(Arc<Inner>);
 
@@ -45,7 +47,7 @@ struct Inner {
     parts: Arc<LinkParts>,
     peers: Mutex<PeerTable>,
     crowd: Crowd,
-    /// When the table last got the state of the links.
+    /// The time at which the peer table last observed the progress of the links.
     observed_at: Mutex<Duration>,
     streams: Mutex<BTreeMap<NodeId, StreamSlot>>,
     bans: [AtomicU64; BanCause::ALL.len()],
@@ -112,7 +114,7 @@ impl Exchange {
         }))
     }
 
-    /// The budget for chunks in memory, in units of [`MEMORY_UNIT`].
+    /// Returns the budget for chunks in memory, in units of [`MEMORY_UNIT`].
     pub(crate) fn memory(&self) -> Arc<Semaphore> {
         Arc::clone(&self.0.parts.memory)
     }
@@ -129,8 +131,8 @@ impl Exchange {
         self.0.parts.network.links()
     }
 
-    /// Sends a request without blocking. Answers go to `to`; the last may report a closed stream.
-    /// `None` during a ban or a backoff, and after the shutdown.
+    /// Sends a request without blocking. The replies go to `to`, and the last one may report a closed stream.
+    /// Returns `None` during a ban or a backoff, and after the shutdown.
     pub(crate) fn send(&self, node: NodeId, request: Request, to: &Listener) -> Option<Call> {
         if self.0.parts.memory.is_closed() || self.is_banned(&node) {
             return None;
@@ -189,14 +191,14 @@ impl Exchange {
         &self.0.crowd
     }
 
-    /// Whether the link to a peer is so slow that deltas save time.
+    /// Returns whether the link to a peer is so slow that deltas save time.
     pub(crate) fn is_slow(&self, node: &NodeId) -> bool {
         let is_wireless = || (self.0.is_wireless)(self.0.me) || (self.0.is_wireless)(*node);
         self.speed(node)
             .is_some_and(|speed| speed.is_slow(is_wireless, Instant::now()))
     }
 
-    /// The speed of the connection to a peer, if there is one.
+    /// Returns the speed of the connection to a peer, or `None` if the peer is not connected.
     pub(crate) fn speed(&self, node: &NodeId) -> Option<LinkSpeed> {
         let status = self.0.parts.network.status();
         let peer = status.peer(node)?;
@@ -204,12 +206,12 @@ impl Exchange {
         Some(self.links().to(*node).speed(peer.since, round_trip))
     }
 
-    /// Number of bans since startup.
+    /// Returns the number of bans with this cause since startup.
     pub(crate) fn bans(&self, cause: BanCause) -> u64 {
         self.0.bans[cause as usize].load(Ordering::Relaxed)
     }
 
-    /// A peer's unexpired strikes. Each lengthens its next ban.
+    /// Returns a peer's unexpired strikes. Each strike lengthens its next ban.
     pub(crate) fn strikes(&self, node: &NodeId) -> u32 {
         self.with_peers(|now, peers| peers.strikes(now, node))
     }
@@ -260,7 +262,7 @@ impl Exchange {
         }
     }
 
-    /// Spawns a task that is cancelled on shutdown. Bounded by the number of peers.
+    /// Spawns a task that is cancelled on shutdown. The number of peers bounds the number of tasks.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.tasks.lock().spawn(task);
     }
@@ -284,7 +286,7 @@ impl StreamSlot {
 }
 
 const OBSERVE_EVERY: Duration = Duration::from_millis(10);
-/// Table size at which idle peers are dropped.
+/// When there are this many stream slots, the idle ones are dropped.
 const PEERS_MAX: usize = 256;
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_millis(200),

@@ -1,12 +1,11 @@
-//! Downloads the NARs of a closure before Nix asks for them.
+//! Downloads the NARs of a closure before Nix requests them.
 //!
-//! Nix asks for all missing narinfos before its first NAR, and then fetches the NARs in the order of
-//! their references, older versions one at a time. So at the first request for a NAR the node knows
-//! the rest. A dry run makes no such request, and nothing is fetched for it.
+//! Nix requests all missing narinfos before its first NAR. It then fetches the NARs in the order of their references,
+//! and older versions of Nix fetch one at a time. So at the first request for a NAR, the node knows the rest. A dry run
+//! makes no such request, and nothing is fetched for it.
 //!
-//! A [`Session`] lives as long as a connection of its client does, and its downloads end with it.
-//! The paths that it leaves are remembered as [`lookups`], and return to a plan when one of their
-//! NARs is asked for.
+//! A [`PrefetchSession`] lives as long as a connection of its client, and its downloads end with it. The paths that the
+//! client has not fetched are remembered in [`unfetched`], and return to a plan when one of their NARs is requested.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -32,18 +31,18 @@ use crate::sys::task::{Tasks, blocking};
 mod lookups;
 mod plan;
 
-/// The sessions of all clients.
+/// Keeps the prefetch sessions of all clients, and the limits that they share. The HTTP server gets its sessions here.
 pub(crate) struct FetchAhead {
     resolver: Arc<Resolver>,
     lookups: Arc<Mutex<Lookups>>,
     sessions: Mutex<HashMap<SessionKey, Weak<Session>>>,
-    /// Bytes that all plans may take.
+    /// Limits the memory of all plans, with one permit for each byte.
     memory: Arc<Semaphore>,
-    /// Bytes that may be in transfer. They delay the NARs that clients wait for.
+    /// Limits the bytes that are being prefetched, because they delay the NARs that clients wait for.
     in_transfer: Arc<Semaphore>,
 }
 
-/// What the connections of one Nix process have in common. Processes that run at once may share it.
+/// Identifies the connections of one Nix process. Processes that run at the same time may have the same key.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct SessionKey {
     pub(crate) cache: u32,
@@ -52,7 +51,7 @@ pub(crate) struct SessionKey {
     pub(crate) user_agent: String,
 }
 
-/// What one client takes from one cache.
+/// Prefetches for one client of one cache. The HTTP handlers tell it each narinfo and NAR that the client requests.
 pub(crate) struct Session {
     asker: Asker,
     runner: Arc<PlanRunner>,
@@ -74,7 +73,7 @@ struct PlanRunner {
 /// A request for a NAR, with its path if the URL names that.
 type NarRequest = (NarHash, Option<StorePathHash>);
 
-/// The remembered runs whose paths are being found again, and the requests that came meanwhile.
+/// Counts the earlier runs of Nix whose paths are being looked up again, and keeps the requests that arrive meanwhile.
 #[derive(Default)]
 struct Recalls {
     running: usize,
@@ -99,7 +98,7 @@ impl FetchAhead {
         }
     }
 
-    /// `None` if there are too many sessions.
+    /// Returns the client's session, which is created if necessary, or `None` if there are too many sessions.
     pub(crate) fn find_or_begin(&self, key: SessionKey) -> Option<Arc<Session>> {
         let mut sessions = self.sessions.lock();
         if let Some(session) = sessions.get(&key).and_then(Weak::upgrade) {
@@ -132,14 +131,14 @@ impl FetchAhead {
 }
 
 impl Session {
-    /// The client has got the narinfo of a path. One that is on this machine needs no download.
+    /// Adds a path whose narinfo the client has received to the plan, unless the path is on this machine.
     pub(crate) fn narinfo_served(&self, cache: &Arc<Cache>, path: &RemotePath) {
         if path.origin != Origin::Local {
             self.runner.add(cache, path);
         }
     }
 
-    /// The client asks for a NAR. Returns its download, if that was started and has not failed.
+    /// Records a client's request for a NAR. Returns the NAR's download, if that was started and has not failed.
     pub(crate) fn nar_requested(
         &self,
         cache: &Arc<Cache>,
@@ -176,7 +175,7 @@ impl Drop for Session {
 }
 
 impl PlanRunner {
-    /// Without memory to note a path, its NAR is fetched when it is asked for.
+    /// Adds a path to the plan. If the memory limit is reached, the NAR is not prefetched.
     fn add(&self, cache: &Arc<Cache>, path: &RemotePath) {
         let len = PATH_LEN + REFERENCE_LEN * path.info.references.len();
         let Ok(memory) = Arc::clone(&self.memory).try_acquire_many_owned(len as u32) else {
@@ -240,8 +239,8 @@ impl PlanRunner {
         Some((Arc::clone(&planned.cache), planned.path.clone()))
     }
 
-    /// Waits for its turn, and starts a download if the client has not asked for it meanwhile and
-    /// there is room in the spool. The returned future holds the turn until the transfer ends.
+    /// Waits for a transfer permit, and starts a download if the client has not requested the NAR meanwhile and the
+    /// spool has space. The returned future keeps the permit until the transfer ends.
     async fn start(
         self: &Arc<Self>,
         cache: Arc<Cache>,
@@ -265,7 +264,7 @@ impl PlanRunner {
         let verified = download.verified();
         planned.download = Some(download);
         Some(async move {
-            // The client would wait for each further download from a source that is gone.
+            // If the source is gone, the client would have to wait for each further prefetch to fail.
             if let Err(DownloadError::Unavailable(_)) = verified.await {
                 runner.plan.lock().cancel_queue();
             }
@@ -276,7 +275,7 @@ impl PlanRunner {
 
 const SESSIONS_MAX: usize = 1024;
 const MEMORY_MAX: usize = 44 << 20;
-/// About the memory of a planned path, with its source's record, and of each reference.
+/// These estimate the memory of a planned path, with its source's record, and of each of its references.
 const PATH_LEN: usize = 2048;
 const REFERENCE_LEN: usize = 192;
 /// With these weights, 4 to 32 NARs are in transfer.

@@ -1,6 +1,6 @@
 //! Serves NARs to the other members: the counterpart of [`source`](crate::source).
 //!
-//! All ways share `mesh.upload-rate-max`.
+//! Each submodule serves one kind of request. All of them share the limit `mesh.upload-rate-max`.
 
 pub(crate) mod bucket;
 pub(crate) mod chunks;

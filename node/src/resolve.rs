@@ -1,11 +1,11 @@
-//! Decides which [`Source`] supplies a path that this node lacks: for a narinfo, a NAR or a repair.
+//! Decides which [`PathSource`] supplies a path that this node does not have, for a narinfo, a NAR or a repair.
 //!
-//! The order is in [`Resolver::sources`]. A narinfo is looked up in several sources at once, as Nix
-//! waits for every miss. A NAR is tried in one after the other. A path that the cluster has
-//! may [`race`](crate::source::race) against the cache that has signed it.
+//! [`PathResolver::sources`] defines the order. A narinfo is looked up in several sources at once, because Nix waits
+//! for every miss. For a NAR, the sources are tried one after the other. For a path that the cluster has, the members
+//! may [`race`](crate::source::race) against the public cache that has signed it.
 //!
-//! A busy node lets a client wait for its turn, and then answers [`ResolvedNar::Busy`]. It never
-//! reports a miss for that reason, since Nix would build the path.
+//! A busy node lets a client wait for its turn, and then returns [`ResolvedNar::Busy`]. It never reports a miss because
+//! it is busy, since Nix would then build the path.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -45,6 +45,7 @@ pub(crate) use crate::source::{NarQuery, RemotePath};
 
 pub(crate) mod delivery;
 
+/// Finds missing paths at the sources and starts their downloads, mainly for the HTTP handlers and the prefetcher.
 pub(crate) struct Resolver {
     pub(crate) local: Arc<Local>,
     pub(crate) downloads: Arc<Downloads>,
@@ -62,44 +63,43 @@ pub(crate) struct ClusterSources {
     pub(crate) races: RaceFinder,
 }
 
-/// Whether this machine's Nix store is a source for a client. It is hidden from the machine's own.
+/// Whether this machine's Nix store is a source for a client. It is hidden from the clients that use that same store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum OwnPaths {
     Hidden,
     Served,
 }
 
-/// A source and its place in the order.
+/// A source, with the rules by which a lookup combines it with the earlier sources.
 struct RankedSource {
     source: Arc<dyn Source>,
-    /// How long the earlier sources may look for a narinfo before this one is asked too.
+    /// How long the earlier sources may look for a narinfo before this one is queried too.
     head_start: Duration,
-    /// Whether it has the cache's own paths, with the frames that every member stores. Such
-    /// sources give the same answer, so the first counts. Any other waits for the earlier ones.
+    /// Whether the source has the cache's own paths, with the frames that every member stores. Such sources return the
+    /// same result, so the first one wins. The result of any other source waits for the earlier sources.
     has_own_paths: bool,
 }
 
-/// How a NAR that was missing can be served.
+/// The way in which a missing NAR can be served to a client.
 pub(crate) enum ResolvedNar<T> {
-    /// The result of `select`, and a reader of the range that it chose.
+    /// The NAR is streamed from a source. The fields are the result of `select`, and a reader of the range it chose.
     Remote(T, Option<NarReader>),
-    /// From the store, where the handle keeps it.
+    /// The NAR is in the store now, and the handle protects it from collection.
     Stored(Handle),
-    /// Not now: a source has it, but other downloads take all memory, room or transfers.
+    /// A source has the NAR, but other downloads take all memory, disk space or transfers.
     Busy,
 }
 
-/// A download that was started before its client asked.
+/// A download that was started before its client requested the NAR.
 pub(crate) struct StartedDownload {
     pub(crate) path: RemotePath,
     pub(crate) download: Ahead,
 }
 
 impl Resolver {
-    /// The sources of a cache, best first.
+    /// Returns the sources of a cache, best first.
     ///
-    /// For a `path` that only Nix stores are known to have, these come before the peers, where it
-    /// would cost a query to each.
+    /// If only Nix stores are known to have `path`, they precede the peers, each of which would cost a query.
     async fn sources(
         &self,
         cache: &Cache,
@@ -166,7 +166,7 @@ impl Resolver {
         find_path(&sources, cache, hash).await
     }
 
-    /// Lets the path's public cache deliver the NAR later, when its holders may be gone.
+    /// Remembers a served narinfo, so that the path's public cache can deliver the NAR after its holders have gone.
     pub(crate) fn narinfo_served(&self, cache: &Cache, path: &RemotePath, own: OwnPaths) {
         if own == OwnPaths::Hidden
             && let Some(cluster) = self.cluster.get()
@@ -175,7 +175,7 @@ impl Resolver {
         }
     }
 
-    /// The members and the public cache of a path, if either may deliver its plain NAR to this client.
+    /// Returns the members and the public cache of a path, if both may deliver its uncompressed NAR to this client.
     pub(crate) async fn sides(
         &self,
         cache: &Arc<Cache>,
@@ -189,7 +189,7 @@ impl Resolver {
         }
     }
 
-    /// Like `path`, among the paths that were published in the cache.
+    /// Finds a path like `resolve_path`, but only among the paths that were published in the cache.
     pub(crate) async fn published_path(
         &self,
         cache: &Arc<Cache>,
@@ -198,8 +198,8 @@ impl Resolver {
         find_path(&self.cache_sources(cache).await, cache, hash).await
     }
 
-    /// Whether the URL of a stored NAR should name its path, so that a source can find it again
-    /// after the NAR was collected.
+    /// Returns whether the URL of a stored NAR should name its path, so that a source can find the NAR again after it
+    /// was collected.
     pub(crate) fn needs_path_in_url(&self, cache: &Cache) -> bool {
         self.upstreams.has_any_for(cache)
     }
@@ -251,7 +251,7 @@ impl Resolver {
                 return Some(resolved);
             }
             for ranked in &sources {
-                // One download asks both the peers and the bucket.
+                // One download uses both the peers and the bucket, so only the first of these sources is tried.
                 if ranked.has_own_paths && has_tried_cache {
                     continue;
                 }
@@ -272,7 +272,7 @@ impl Resolver {
         busy
     }
 
-    /// Whether a download that was started ahead can answer this request.
+    /// Returns whether a prefetched download can serve this request.
     async fn may_use(&self, query: &NarQuery, path: &RemotePath, download: &Ahead) -> bool {
         match (download, self.cluster.get()) {
             (Ahead::Single(handle), _) => handle.spec.len(query.encoding).is_some(),
@@ -306,9 +306,10 @@ impl Resolver {
         }
         let (selected, range) = select(&spec, &path.info);
         let Some(range) = range else {
-            return path
-                .is_confirmed
-                .then(|| ResolvedNar::Remote(selected, None));
+            if !path.is_confirmed {
+                return None;
+            }
+            return Some(ResolvedNar::Remote(selected, None));
         };
         if query.encoding == NarEncoding::Plain
             && let Some(sides) = self.sides(&query.cache, &path, own).await
@@ -357,7 +358,7 @@ impl Resolver {
         stored.ok()?
     }
 
-    /// Like `store_path`, for a path that a client takes to be here because its narinfo was served.
+    /// Finds and stores a path that a client assumes to be here, because its narinfo was served.
     pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<Handle> {
         // Gossip may not have brought the record yet.
         self.published_path(&query.cache, query.path?).await;
@@ -371,8 +372,8 @@ impl Resolver {
         None
     }
 
-    /// Downloads the damaged chunks of a stored NAR again. Only the cache's own sources are asked:
-    /// a response that is under way needs the same frames.
+    /// Downloads the damaged chunks of a stored NAR again. Only the cache's own sources are used, because a response
+    /// that is under way needs the same frames.
     pub(crate) async fn repair(&self, query: &NarQuery, purpose: Purpose) -> Option<Handle> {
         for ranked in self.cache_sources(&query.cache).await {
             if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await {
@@ -401,7 +402,7 @@ impl Resolver {
     }
 }
 
-/// Asks the last source when the earlier ones have missed, or their head start is over.
+/// Looks a path up recursively. The last source is queried once the earlier ones miss, or their head start is over.
 fn find_path<'a>(
     sources: &'a [RankedSource],
     cache: &'a Arc<Cache>,
@@ -424,7 +425,7 @@ fn find_path<'a>(
     })
 }
 
-/// Waits for the first bytes.
+/// Waits for the first bytes of a download. Returns `None` if the caller should try the next source.
 #[instrument(target = TRACED, level = "debug", name = "download", skip_all)]
 async fn read<T>(nar: &dyn RemoteNar, mut reader: Reader, selected: T) -> Option<ResolvedNar<T>> {
     let deadline = Instant::now() + nar.spec().timeout;
@@ -435,13 +436,13 @@ async fn read<T>(nar: &dyn RemoteNar, mut reader: Reader, selected: T) -> Option
         ));
     };
     log_unavailable(nar, &error);
-    // A transfer from Nix stores ends by itself unless it waits behind others.
+    // A transfer from Nix stores fails by itself unless it is queued, so a timeout means that the source is busy.
     let is_queued =
         matches!(error, DownloadError::Timeout) && nar.spec().key.origin == Origin::NixStore;
     is_queued.then_some(ResolvedNar::Busy)
 }
 
-/// Like [`read`], for the `nar` of the members and that of its public cache.
+/// Works like [`start_reading`], for a race between the members' `nar` and that of its public cache.
 async fn read_race<T>(
     nar: &dyn RemoteNar,
     race: Race,
@@ -469,7 +470,7 @@ fn log_unavailable(nar: &dyn RemoteNar, error: &DownloadError) {
 }
 
 const NO_DELAY: Duration = Duration::ZERO;
-/// Members answer within this time, so the bucket and upstreams are not asked for what they have.
+/// Members reply within this time, so the bucket and the upstreams are not queried for paths that members have.
 const LAN_DELAY: Duration = Duration::from_millis(20);
 /// Nix gives a request up after five minutes.
 const WAIT_MAX: Duration = Duration::from_secs(240);

@@ -1,4 +1,4 @@
-//! The places that may have a path that this node lacks.
+//! The sources from which this node can get a path that it does not have.
 //!
 //! | source | finds a path | its bytes are trusted |
 //! |---|---|---|
@@ -9,9 +9,9 @@
 //! | [`nix_stores`] | by the filters of the members' Nix stores | not before the NAR is verified |
 //! | [`upstream`] | by a request to each upstream cache | as far as the upstream's signature |
 //!
-//! Each states its rule and its limits. [`resolve`](crate::resolve) orders them, and
-//! [`download`](crate::download) verifies, serves and keeps their NARs. In a [`race`], an upstream or one
-//! of the [`public_caches`] competes with the members.
+//! Each source's module states its rule of trust and its limits. [`resolve`](crate::resolve) orders the sources, and
+//! [`download`](crate::download) verifies, serves and keeps their NARs. In a [`race`], an upstream or one of the
+//! [`public_caches`] competes with the members.
 
 use std::sync::Arc;
 
@@ -35,8 +35,8 @@ pub(crate) mod race;
 pub(crate) mod samples;
 pub(crate) mod upstream;
 
-/// Both methods return within the source's own deadline, take a failure for a miss, and may be
-/// dropped. Neither downloads a NAR.
+/// One kind of source in which the resolver looks up missing paths. Both methods return within the source's own
+/// deadline, treat a failure as a miss, and are cancel safe. Neither downloads a NAR.
 pub(crate) trait Source: Send + Sync {
     /// Finds a path whose NAR this source can deliver now.
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a>;
@@ -47,14 +47,14 @@ pub(crate) trait Source: Send + Sync {
 
 pub(crate) type Lookup<'a> = BoxFuture<'a, Option<RemotePath>>;
 
-/// A path at a source.
+/// A path that a lookup has found at a source, with the means to download its NAR.
 #[derive(Clone)]
 pub(crate) struct RemotePath {
-    /// With a signature that the source's rule accepts.
+    /// The path's metadata, with a signature that the source's rule of trust accepts.
     pub(crate) info: PathInfo,
     pub(crate) origin: Origin,
     pub(crate) nar: Arc<dyn RemoteNar>,
-    /// False if only a download can show whether the NAR is there.
+    /// This is false if only a download can show whether the source has the NAR.
     pub(crate) is_confirmed: bool,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct NarQuery {
 }
 
 impl NarQuery {
-    /// For the frames of a NAR, whatever its path.
+    /// Creates a query for the compressed frames of a NAR, whatever its path.
     pub(crate) fn frames(cache: &Arc<Cache>, nar: NarHash) -> NarQuery {
         NarQuery {
             cache: Arc::clone(cache),
@@ -79,11 +79,11 @@ impl NarQuery {
     }
 }
 
-/// How hard a source looks for a NAR.
+/// How widely a source searches for a NAR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SearchScope {
-    /// Where it knows or expects the NAR to be.
+    /// The source searches only where it knows or expects the NAR to be.
     Likely,
-    /// Everywhere else. Nix remembers a NAR's URL for a month, and a miss fails its substitution.
+    /// The source searches everywhere else. Nix remembers a NAR's URL for a month, and a miss fails its substitution.
     LastResort,
 }

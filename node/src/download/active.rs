@@ -1,4 +1,4 @@
-//! One download, as its transfer, its handles and its task share it.
+//! One running download of a NAR: the state that its transfer, its handles and its task share.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -17,13 +17,16 @@ use crate::download::spec::{DownloadSpec, Holdback, NarEncoding, Purpose};
 use crate::download::spool::Spool;
 use crate::download::state::DownloadState;
 
+/// The shared state of one download. The transfer adds blocks, while clients and other members read them.
+///
+/// All progress is published through one watch channel. The outcomes of verifying and storing are each set once.
 pub(crate) struct Download {
     pub(crate) spec: DownloadSpec,
     /// Protects the chunks and the NAR from collection while the download is referenced.
     pub(crate) lease: Lease,
-    /// Bytes that have arrived, as they were transferred.
+    /// Counts the bytes that have arrived, as they were transferred (usually compressed).
     pub(crate) received: Arc<AtomicU64>,
-    /// Bytes of the NAR that are here, in whatever order.
+    /// Counts the uncompressed bytes of the NAR that are available, in whatever order.
     pub(crate) yielded: Arc<AtomicU64>,
     pub(super) storage: Arc<BlockStorage>,
     spool: Arc<Spool>,
@@ -32,7 +35,7 @@ pub(crate) struct Download {
     pub(super) state: watch::Sender<DownloadState>,
 }
 
-/// The memory of a pass-through: one permit for each byte.
+/// The memory that a pass-through (a download that is not stored) has reserved, with one permit for each byte.
 pub(super) struct PassThroughWindow(OwnedSemaphorePermit);
 
 impl PassThroughWindow {
@@ -50,14 +53,14 @@ impl PassThroughWindow {
 pub(crate) struct Changes(watch::Receiver<DownloadState>);
 
 impl Changes {
-    /// Cancel safe.
+    /// Waits for the next change. This is cancel safe.
     pub(crate) async fn next(&mut self) {
         // The sender lives as long as the download, which the caller has.
         let _ = self.0.changed().await;
     }
 }
 
-/// For the source's transfer.
+/// The source's transfer calls these methods.
 impl Download {
     pub(crate) fn store(&self) -> &Store {
         &self.storage.store
@@ -67,17 +70,17 @@ impl Download {
         self.window.is_some()
     }
 
-    /// Whether the NAR goes into the store even if nobody waits for that.
+    /// Returns whether the NAR goes into the store even if no caller requests that.
     pub(crate) fn is_kept(&self) -> bool {
         !self.is_pass_through() && self.storage.keeps(&self.spec)
     }
 
-    /// Whether the NAR is too small to be worth the spool, another thread or a delta.
+    /// Returns whether the NAR is too small to be worth the spool, another thread or a delta.
     pub(crate) fn is_tiny(&self) -> bool {
         self.spec.nar_size <= TINY_LEN_MAX
     }
 
-    /// Puts received bytes into the spool, which blocks. A pass-through or a tiny NAR stays in memory.
+    /// Writes received bytes to the spool, which blocks on the disk. A pass-through or a tiny NAR stays in memory.
     pub(crate) fn buffer(&self, received: Received<'_>) -> Result<Block, DownloadError> {
         if self.is_pass_through() || self.is_tiny() {
             Ok(self.storage.in_memory(received))
@@ -96,7 +99,7 @@ impl Download {
         self.update(|state| state.append(block));
     }
 
-    /// Prepares for chunks that arrive in any order. Called once.
+    /// Prepares for chunks that arrive in any order. A transfer calls this once.
     pub(crate) fn set_chunk_map(&self, map: Arc<ChunkMap>) {
         self.update(|state| state.lay_out(&map));
         self.chunk_map.get_or_init(|| map);
@@ -116,13 +119,13 @@ impl Download {
         });
     }
 
-    /// Lets readers begin: every chunk has arrived or has a source.
+    /// Lets readers begin. The transfer calls this when every chunk has arrived or has a source.
     pub(crate) fn set_available(&self) {
         self.state
             .send_if_modified(|state| !std::mem::replace(&mut state.is_available, true));
     }
 
-    /// Says whether a source is sending chunks, to whichever download.
+    /// Records whether a source is sending chunks, to this download or to another one.
     pub(crate) fn set_queued(&self, is_queued: bool) {
         self.state.send_if_modified(|state| {
             std::mem::replace(&mut state.is_queued, is_queued) != is_queued
@@ -147,7 +150,7 @@ impl Download {
         Changes(self.state.subscribe())
     }
 
-    /// The chunk to fetch first.
+    /// Returns the index of the chunk that should be fetched first.
     pub(crate) fn first_needed(&self) -> u32 {
         self.state.borrow().first_needed() as u32
     }
@@ -166,7 +169,7 @@ impl Download {
     }
 }
 
-/// For serving peers, before the NAR is stored.
+/// These methods serve the NAR to peers before it is stored, and let callers wait for it to be stored.
 impl Download {
     pub(crate) fn chunk_map(&self) -> Option<&Arc<ChunkMap>> {
         self.chunk_map.get()
@@ -180,14 +183,14 @@ impl Download {
         }
     }
 
-    /// The frame of a chunk, if it has arrived. Blocks on the disk.
+    /// Returns the compressed frame of a chunk, if it has arrived. This blocks on the disk.
     pub(crate) fn frame(&self, chunk: u32) -> Result<Option<Bytes>, DownloadError> {
         let block = self.state.borrow().block(chunk as usize).cloned();
         let frame = block.map(|block| self.storage.read(&block, NarEncoding::Frames));
         frame.transpose()
     }
 
-    /// Tells the transfer of a peer that may have chunks, as it downloads the same NAR.
+    /// Tells the transfer about a peer that downloads the same NAR, and so may have chunks of it.
     pub(crate) fn add_requester(&self, node: NodeId) {
         self.state
             .send_if_modified(|DownloadState { requesters, .. }| {
@@ -203,12 +206,12 @@ impl Download {
         self.state.borrow().has_client()
     }
 
-    /// Has the NAR stored as soon as it is verified, even while clients are busy.
+    /// Requests that the NAR be stored as soon as it is verified, even while clients are busy.
     pub(crate) fn hurry(&self) {
         self.update(|state| state.is_urgent = true);
     }
 
-    /// Waits until the NAR is stored and its paths are published. Cancel safe.
+    /// Waits until the NAR is stored and its paths are published. This is cancel safe.
     pub(crate) async fn stored(&self) -> Result<(), DownloadError> {
         self.hurry();
         self.verified().await?;
@@ -216,7 +219,7 @@ impl Download {
     }
 }
 
-/// For the table, the task and readers.
+/// The download table, the download's task and the readers call these methods.
 impl Download {
     pub(super) fn new(
         spec: DownloadSpec,
@@ -255,7 +258,7 @@ impl Download {
         result.expect("the closure has run")
     }
 
-    /// Waits until `result` gives one. Cancel safe.
+    /// Waits until `result` returns `Some` for the current state. This is cancel safe.
     pub(super) async fn until<T>(&self, mut result: impl FnMut(&DownloadState) -> Option<T>) -> T {
         let mut changes = self.changes();
         loop {
@@ -266,7 +269,7 @@ impl Download {
         }
     }
 
-    /// Forgets all blocks, unless a reader has got some. Returns whether it did.
+    /// Discards all blocks, unless a reader has already taken some. Returns whether they were discarded.
     pub(super) fn restart(&self) -> bool {
         self.update(|state| {
             if !state.was_read {
@@ -288,12 +291,12 @@ impl Download {
         matches!(self.state.borrow().verified, Some(Ok(())))
     }
 
-    /// The first outcome is final.
+    /// Records the outcome of the verification. Later calls have no effect.
     pub(super) fn set_verified(&self, outcome: Result<(), DownloadError>) {
         self.update(|state| _ = state.verified.get_or_insert(outcome));
     }
 
-    /// The first outcome is final.
+    /// Records the outcome of storing the NAR. Later calls have no effect.
     pub(super) fn set_stored(&self, outcome: Result<(), DownloadError>) {
         self.update(|state| _ = state.stored.get_or_insert(outcome));
     }
@@ -302,13 +305,13 @@ impl Download {
         self.state.borrow().handles_opened
     }
 
-    /// Waits until there is no handle, and returns how many there have been.
+    /// Waits until no handle is open, and returns how many have ever been opened.
     pub(super) async fn unused(&self) -> u64 {
         self.until(|state| state.handles.is_empty().then_some(state.handles_opened))
             .await
     }
 
-    /// Whether a reader that has left may come back for the rest.
+    /// Returns whether a client that has disconnected may reconnect for the rest of the NAR.
     pub(super) fn awaits_reconnect(&self) -> bool {
         let state = self.state.borrow();
         !self.is_pass_through()
@@ -322,8 +325,8 @@ impl Download {
     }
 }
 
-/// Plain bytes that a pass-through receives ahead of its reader.
+/// A pass-through receives at most about this many uncompressed bytes ahead of its reader.
 const WINDOW_LEN: u64 = 4 << 20;
-/// A peer beyond this number asks again later.
+/// Further requesters are not recorded. They repeat their request later.
 const REQUESTERS_MAX: usize = 64;
 const TINY_LEN_MAX: u64 = 4 << 10;

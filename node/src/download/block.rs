@@ -1,4 +1,4 @@
-//! The parts of a NAR that have arrived, and the memory and disk that hold them.
+//! The blocks of a NAR that is being downloaded, and their storage in memory, in the spool or in the store.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -19,15 +19,15 @@ use crate::download::spool::{Extent, Spool};
 use crate::exchange::link::matches_entry;
 use crate::metrics::Origin;
 
-/// A part of a NAR, no longer than a chunk. Cheap to clone.
+/// A part of a NAR that is no longer than a chunk. It is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Block {
     pub(crate) origin: Origin,
     pub(super) plain_len: u32,
     place: BlockPlace,
-    /// The encoding of the bytes at `place`.
+    /// The encoding of the bytes at `location`.
     encoding: NarEncoding,
-    /// The plain bytes, while there is memory for them. Saves reading and decoding them again.
+    /// The uncompressed bytes, while there is memory for them. They save reading and decoding the block again.
     cached: Option<Bytes>,
 }
 
@@ -39,7 +39,7 @@ enum BlockPlace {
 }
 
 impl Block {
-    /// A chunk that is in the store, under the download's lease.
+    /// Creates a block for a chunk that is already in the store. The download's lease must protect that chunk.
     pub(crate) fn stored(entry: &ManifestEntry) -> Block {
         Block {
             origin: Origin::Local,
@@ -58,7 +58,7 @@ impl Block {
         self.cached = None;
     }
 
-    /// The bytes, if they can be had without blocking.
+    /// Returns the bytes if they are in memory in this encoding, so that reading them does not block.
     pub(super) fn in_memory(&self, encoding: NarEncoding) -> Option<Bytes> {
         match (&self.place, encoding) {
             (BlockPlace::Memory(bytes), _) if encoding == self.encoding => Some(bytes.clone()),
@@ -68,15 +68,15 @@ impl Block {
     }
 }
 
-/// The places for blocks, which all downloads share. Its methods block.
+/// The spool, memory cache and store that all downloads share for their blocks. Reads and writes block on the disk.
 pub(super) struct BlockStorage {
     pub(super) store: Store,
     /// Whether this is a CI job's node, whose store takes no NARs that were downloaded for clients.
     pub(super) is_of_job: AtomicBool,
     spool: Arc<Spool>,
-    /// Bytes that blocks may cache.
+    /// Limits the memory cache of uncompressed blocks, with one permit for each byte.
     cache: Arc<Semaphore>,
-    /// When a client last asked for a download, or took bytes of one.
+    /// The time at which a client last requested a download or read bytes of one.
     client_active_at: Mutex<Option<Instant>>,
 }
 
@@ -109,12 +109,12 @@ impl BlockStorage {
             .is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Whether the rest of the cache should be left to blocks that are not checked yet.
+    /// Returns whether the rest of the cache should be left to blocks that are not checked yet.
     pub(super) fn is_cache_low(&self) -> bool {
         self.cache.available_permits() < CACHE_MAX / 4
     }
 
-    /// Whether `len` bytes fit into the spool and, if the NAR is kept, into the store as well.
+    /// Returns whether `len` bytes fit into the spool and, if the NAR is kept, into the store as well.
     pub(super) fn has_room(&self, spec: &DownloadSpec, len: u64) -> Result<bool, StoreError> {
         let free = self.spool.free_bytes();
         let fits_twice = free / 2 >= len;
@@ -144,7 +144,7 @@ impl BlockStorage {
 
     pub(super) fn in_memory(&self, received: Received<'_>) -> Block {
         match received.frame {
-            // A copy, as the frame may share a larger buffer.
+            // The frame is copied, because it may keep a larger buffer alive.
             Some(frame) => self.block(received, BlockPlace::Memory(Bytes::copy_from_slice(frame))),
             None => Block {
                 origin: received.origin,
@@ -172,7 +172,7 @@ impl BlockStorage {
         }
     }
 
-    /// Only a block that arrived as a frame can be read as one.
+    /// Reads a block in the given encoding. Only a block that arrived as a frame can be read as a frame.
     pub(super) fn read(
         &self,
         block: &Block,
@@ -208,7 +208,7 @@ pub(crate) struct Received<'a> {
     pub(crate) frame: Option<&'a [u8]>,
 }
 
-/// Counts against the cache until the last reader, or its socket, has let go of it.
+/// Uncompressed bytes that count against the memory cache until the last reader or socket has dropped them.
 struct Cached {
     plain: Vec<u8>,
     _permit: OwnedSemaphorePermit,
@@ -220,12 +220,12 @@ impl AsRef<[u8]> for Cached {
     }
 }
 
-/// Setting a decoder up costs more than decoding a small NAR, so each thread keeps one.
+/// Decompresses a frame. Each thread keeps one decoder, because creating one costs more than decoding a small NAR.
 pub(crate) fn decode_frame(frame: &[u8], plain_len: u32) -> Result<Vec<u8>, FrameError> {
     thread_local!(static DECODER: RefCell<FrameDecoder> = RefCell::default());
     DECODER.with_borrow_mut(|decoder| decoder.decode(frame, plain_len as usize))
 }
 
 const CACHE_MAX: usize = 64 << 20;
-/// A job's spool takes at most this fraction of the free disk, which a runner needs for Nix.
+/// A CI job's spool takes at most the free disk space divided by this, because the runner needs the rest for Nix.
 const JOB_SHARE: u64 = 32;

@@ -8,13 +8,13 @@ use attic_store::ChunkId;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
 
-/// The manifest and the data derived from it.
+/// The manifest (list of chunks) of a NAR that is being downloaded, with its encoded form and its layout in sections.
 #[derive(Debug)]
 pub(crate) struct ChunkMap {
     pub(crate) manifest: Manifest,
     pub(crate) encoded: Bytes,
     pub(crate) layout: Arc<Layout>,
-    /// All positions of chunks that occur more than once, and are fetched once.
+    /// Lists all positions of each chunk that occurs more than once. Such a chunk is fetched only once.
     pub(crate) duplicates: HashMap<ChunkId, Vec<u32>>,
 }
 
@@ -37,7 +37,7 @@ impl ChunkMap {
         &self.manifest.chunks()[chunk as usize]
     }
 
-    /// All positions of the chunk at `chunk`, including `chunk` itself.
+    /// Returns all positions of the chunk at `chunk`, including `chunk` itself.
     pub(crate) fn places(&self, chunk: u32) -> Vec<u32> {
         let duplicates = self.duplicates.get(&self.entry(chunk).id);
         duplicates.cloned().unwrap_or_else(|| vec![chunk])

@@ -1,4 +1,4 @@
-//! Why a download fails.
+//! The errors with which the download of a NAR fails. They are cloned to every request that shares the download.
 
 use std::io;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use thiserror::Error;
 pub(crate) enum DownloadError {
     #[error("no source delivers the NAR: {0}")]
     Unavailable(Arc<str>),
-    /// The download goes on.
+    /// Only this reader has given up. The download continues.
     #[error("the NAR did not begin to arrive in time")]
     Timeout,
     #[error("the manifest does not match the announcement")]

@@ -1,4 +1,4 @@
-//! A handle to a download.
+//! The handle through which a client, a peer or a background job uses a shared download and keeps it running.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -6,15 +6,15 @@ use std::sync::Arc;
 use crate::download::active::Download;
 use crate::download::spec::Purpose;
 
-/// Keeps a download running. Dropping it does not affect the other handles.
+/// Keeps a download running for one user. Dropping a handle does not affect the other handles.
 pub(crate) struct Handle {
     pub(super) download: Arc<Download>,
     pub(super) purpose: Purpose,
 }
 
 impl Handle {
-    /// Call only beside another handle, or under the lock of the table, which guards the end of
-    /// unused downloads.
+    /// Opens a handle. The caller must have another handle or hold the table's lock, because a download without handles
+    /// may otherwise end at the same time.
     pub(super) fn new(download: Arc<Download>, purpose: Purpose) -> Handle {
         if purpose.is_for_client() {
             download.storage.note_client();
@@ -27,7 +27,7 @@ impl Handle {
         Handle { download, purpose }
     }
 
-    /// Another handle, for a client that has asked for the NAR.
+    /// Opens another handle, for a client that has requested the NAR.
     pub(crate) fn for_client(&self) -> Handle {
         Handle::new(self.download(), Purpose::Client)
     }
@@ -37,7 +37,7 @@ impl Handle {
         self.update(|state| state.readers_given_up = state.readers_opened);
     }
 
-    /// The download, which this does not keep running.
+    /// Returns the download. Unlike the handle, the returned reference does not keep it running.
     pub(crate) fn download(&self) -> Arc<Download> {
         Arc::clone(&self.download)
     }

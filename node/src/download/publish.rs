@@ -1,4 +1,4 @@
-//! Publishes the path of a NAR that was downloaded and stored.
+//! Adds the path of a downloaded and stored NAR to its cache, and tells the cluster that this node has it.
 
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use crate::cluster::requests::finder::Finder;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
+/// A path that is to be added to a cache. Its source describes it, and the download's task publishes it.
 pub(crate) struct Publication {
     pub(crate) cache: Arc<Cache>,
     pub(crate) info: PathInfo,
@@ -29,7 +30,7 @@ pub(crate) enum PublicationKind {
     /// The cluster has a record of the path, and this node becomes one more holder.
     Replica {
         record: Arc<PathRecord>,
-        /// The last use of the path, which a copy in the background is not.
+        /// The time of the path's last use. A copy in the background does not count as a use.
         used_at: u64,
         planner: Arc<Planner>,
         finder: Arc<Finder>,
@@ -37,15 +38,17 @@ pub(crate) enum PublicationKind {
 }
 
 impl Publication {
-    /// A failure is only logged: the NAR was served, and can be downloaded again.
+    /// Publishes the path. A failure is only logged, because the NAR was served and can be downloaded again.
     pub(super) async fn publish(self) {
         let Publication { cache, info, kind } = self;
         let path = info.path.clone();
         let name = cache.name.clone();
         let published = match kind {
             PublicationKind::New(publisher, arrival) => {
-                let publish = move || publisher.publish(&cache, vec![info], arrival);
-                blocking(publish).await.into_iter().collect()
+                blocking(move || publisher.publish(&cache, vec![info], arrival))
+                    .await
+                    .into_iter()
+                    .collect()
             }
             PublicationKind::Replica {
                 record,
@@ -53,10 +56,11 @@ impl Publication {
                 planner,
                 finder,
             } => {
-                let add = move |planner: &Planner| {
-                    add_replica(planner, &finder, &cache, &record, info, used_at)
-                };
-                planner.blocking(add).await
+                planner
+                    .blocking(move |planner: &Planner| {
+                        add_replica(planner, &finder, &cache, &record, info, used_at)
+                    })
+                    .await
             }
         };
         let Err(error) = published else { return };
@@ -70,7 +74,8 @@ impl Publication {
     }
 }
 
-/// Does nothing if the path was removed meanwhile, or the node has left. Blocks on the disk.
+/// Makes this node a holder of a path, unless the path was removed meanwhile or the node has left its cluster.
+/// This blocks on the disk.
 fn add_replica(
     planner: &Planner,
     finder: &Finder,
@@ -93,7 +98,7 @@ fn add_replica(
         return Ok(());
     }
     if !is_announced {
-        // In this order, so that a removal ends the expectation whenever it arrives.
+        // The path is marked as expected before the check, so that a removal clears the mark whenever it arrives.
         planner.expected.add((id, *hash));
         let standing = view.standing((id, *hash), nar, record.pushed_at());
         if !matches!(standing, Standing::Unrecorded | Standing::Expired) {
@@ -120,7 +125,7 @@ fn add_replica(
                 .pass_on(cache, replaced, Build::of(&record.info))?;
         }
     }
-    // A removal or new signatures that arrived meanwhile found no row to change.
+    // A removal or new signatures that arrived during the download found no row to change, so they are applied now.
     planner.follow(id, &[*hash]);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Reads a NAR while it is downloaded.
 //!
-//! The end of a NAR is held back until it is verified. So whatever the source, a client that
-//! receives a whole NAR has the signed bytes. Each source says how much more waits: [`Holdback`].
+//! The end of a NAR is withheld until the NAR is verified. So whatever the source, a client that receives a complete
+//! NAR has the signed bytes. Each source decides how much more is withheld, with [`WithheldBytes`].
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -19,7 +19,8 @@ use crate::download::state::DownloadState;
 use crate::metrics::Origin;
 use crate::sys::task::blocking;
 
-/// A range of a NAR. A slow reader's backlog stays in the spool, or slows a pass-through down.
+/// Reads a range of a NAR for one client or peer. A slow reader's backlog stays in the spool, or slows down a
+/// pass-through (a download that is not stored).
 pub(crate) struct Reader {
     handle: Handle,
     id: u64,
@@ -32,7 +33,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// `range` is clipped to the NAR. It is empty if the source does not have the NAR in this encoding.
+    /// Creates a reader. `range` is clipped to the NAR, and becomes empty if the source does not have this encoding.
     pub(crate) fn new(handle: Handle, encoding: NarEncoding, range: Range<u64>) -> Reader {
         let len = handle.spec.len(encoding).unwrap_or(0);
         let range = range.start.min(len)..range.end.min(len);
@@ -55,10 +56,10 @@ impl Reader {
         &self.handle
     }
 
-    /// Waits for the first bytes, so that most failures come before a status line.
+    /// Waits for the first bytes, so that most failures occur before the HTTP status line is sent.
     ///
-    /// After [`STATUS_AFTER`], succeeds without them if every chunk has a source and only waits for its
-    /// turn. An older Nix builds after a 404, but fails after a body that breaks off.
+    /// After [`STATUS_AFTER`], this succeeds without bytes if every chunk has a source and only waits for its turn.
+    /// The early check matters because an older Nix builds after a 404, but fails after a body that breaks off.
     pub(crate) async fn start(&mut self, deadline: Instant) -> Result<(), DownloadError> {
         let download = self.handle.download();
         let has_sources = async {
@@ -73,18 +74,18 @@ impl Reader {
         }
     }
 
-    /// The next bytes and their origin; `None` at the end of the range. Cancel safe.
+    /// Returns the next bytes and their origin, or `None` at the end of the range. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
         self.fill().await?;
         Ok(self.ready.pop_front())
     }
 
-    /// Whether `next` would have to wait for the source.
+    /// Returns whether `next` would have to wait for the source.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.ready.is_empty() && self.readable(&self.handle.state.borrow()).next().is_none()
     }
 
-    /// The blocks that may be read now, each with its range.
+    /// Returns the blocks that may be read now, each with its range in the NAR.
     fn readable<'a>(
         &self,
         state: &'a DownloadState,
@@ -123,13 +124,14 @@ impl Reader {
         Ok(())
     }
 
-    /// Waits for readable blocks. Returns none if the download has just restarted.
+    /// Waits for readable blocks. The result is empty if the download has just restarted.
     async fn take(&self) -> Result<Vec<(Range<u64>, Block)>, DownloadError> {
-        let has_blocks = |state: &DownloadState| match &state.verified {
-            Some(Err(error)) => Some(Err(error.clone())),
-            _ => self.readable(state).next().map(|_| Ok(())),
-        };
-        self.handle.until(has_blocks).await?;
+        self.handle
+            .until(|state| match &state.verified {
+                Some(Err(error)) => Some(Err(error.clone())),
+                _ => self.readable(state).next().map(|_| Ok(())),
+            })
+            .await?;
         Ok(self.handle.update_silently(|state| {
             let blocks: Vec<_> = self
                 .readable(state)
@@ -150,10 +152,10 @@ impl Reader {
             .iter()
             .all(|(_, block)| block.in_memory(encoding).is_some());
         let read_all = move || {
-            let read = |(range, block): (_, Block)| {
-                Ok((range, block.origin, storage.read(&block, encoding)?))
-            };
-            blocks.into_iter().map(read).collect()
+            blocks
+                .into_iter()
+                .map(|(range, block)| Ok((range, block.origin, storage.read(&block, encoding)?)))
+                .collect()
         };
         if is_in_memory {
             read_all()
@@ -184,7 +186,7 @@ impl Drop for Reader {
     }
 }
 
-/// Bytes read at a time, rounded up to whole blocks.
+/// A reader takes this many bytes at a time, rounded up to the end of a block.
 const READ_LEN: u64 = 1 << 20;
-/// Below the time-outs of common proxies.
+/// This is shorter than the timeouts of common proxies.
 const STATUS_AFTER: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! What a source implements so that its NARs can be downloaded.
+//! The traits that a source implements so that its NARs can be downloaded.
 
 use std::sync::Arc;
 
@@ -10,52 +10,52 @@ use crate::download::error::DownloadError;
 use crate::download::publish::Publication;
 use crate::download::spec::DownloadSpec;
 
-/// The NAR of a path at a source.
+/// The NAR of one path at one source. A lookup returns it, and `Downloads` uses it to fetch and publish the path.
 pub(crate) trait RemoteNar: Send + Sync {
-    /// The same at every call.
+    /// Describes the download. Every call must return the same value.
     fn spec(&self) -> DownloadSpec;
 
-    /// Called once, on the first of the NARs that share a download.
+    /// Creates the transfer. This is called once, on the first of the NARs that share a download.
     fn transfer(self: Arc<Self>) -> Box<dyn Transfer>;
 
-    /// The members that would send it.
+    /// Returns the members that would send the NAR.
     fn members(&self) -> Vec<NodeId> {
         Vec::new()
     }
 
-    /// Whether the frames that its file hash names may be served by every cache. Blocks.
+    /// Returns whether every cache may serve the frames that the NAR's file hash names. This blocks the thread.
     fn has_trusted_frames(&self) -> bool {
         false
     }
 
-    /// Whether the transfer checks each block against a manifest that a writer of the cache has
-    /// signed. Clients then need not wait for the NAR's hash. Blocks.
+    /// Returns whether the transfer checks each block against a manifest that a writer of the cache has signed.
+    /// Clients then need not wait for the NAR's hash. This blocks the thread.
     fn is_vouched_for(&self) -> bool {
         false
     }
 
-    /// How the path enters its cache. Called when the NAR is stored.
+    /// Describes how the path enters its cache. This is called when the NAR is stored.
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
         Box::pin(async { None })
     }
 
-    /// Called when a client waited for the first bytes in vain.
+    /// Tells the source that a client has waited in vain for the first bytes.
     fn report_unavailable(&self) {}
 }
 
-/// Brings the bytes of one NAR.
+/// Fetches the bytes of one NAR from its source.
 pub(crate) trait Transfer: Send {
-    /// Hands all blocks to the download, which checks the NAR's hash. May be dropped at any time.
+    /// Passes all blocks to the download, which checks the NAR's hash. The future may be dropped at any time.
     fn run<'a>(
         &'a mut self,
         download: &'a Arc<Download>,
     ) -> BoxFuture<'a, Result<(), DownloadError>>;
 
-    /// Called when the hash was right.
+    /// Tells the transfer that the NAR has passed its verification.
     fn verified(&mut self) {}
 
-    /// Called when `run` has failed or the hash was wrong. Returns whether another run could
-    /// succeed. There is one only if no reader has got any bytes.
+    /// Tells the transfer that `run` has failed or the hash was wrong. Returns whether another run could succeed.
+    /// The download starts another run only if no reader has taken any bytes.
     fn failed(&mut self, _error: &DownloadError) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! What a source states about a NAR before it is downloaded.
+//! The description of a download: what a source states about a NAR before it is fetched.
 
 use std::time::Duration;
 
@@ -9,13 +9,14 @@ use attic_store::{FileHash, NarHash, StorePathHash};
 
 use crate::metrics::Origin;
 
+/// Describes one download. The source creates it from the path's metadata, and it does not change afterwards.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DownloadSpec {
     pub(crate) key: Key,
     pub(crate) nar_size: u64,
-    /// Hash and length of the `.nar.zst`, if the source sends the frames that stores hold.
+    /// The hash and length of the `.nar.zst`, if the source sends the same zstd frames that a node stores.
     pub(crate) file: Option<(FileHash, u64)>,
-    /// The cache's local id and the path that the NAR is kept for. `None` if it is only served.
+    /// The local id of the cache and the path that the NAR is kept for. It is `None` if the NAR is only served.
     pub(crate) keep_as: Option<(u32, StorePathHash)>,
     pub(crate) holdback: Holdback,
     /// How long a client waits for the first bytes.
@@ -32,7 +33,7 @@ impl DownloadSpec {
         }
     }
 
-    /// An upper bound of the bytes that the NAR takes in the store.
+    /// Returns an upper bound of the bytes that the NAR takes in the store.
     pub(super) fn stored_len(&self) -> u64 {
         self.len(NarEncoding::Frames).unwrap_or(self.nar_size)
     }
@@ -42,12 +43,12 @@ impl DownloadSpec {
     }
 }
 
-/// Requests with the same key share a download.
+/// Identifies a download. Requests with the same key share one download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Key {
     pub(crate) origin: Origin,
     pub(crate) nar: NarHash,
-    /// Set where a cache may get only the bytes that were supplied for it.
+    /// This is set if a cache may get only the bytes that were supplied for that cache.
     pub(crate) cache: Option<CacheId>,
     /// The local id of the private cache that an upstream supplies the bytes for.
     pub(crate) private_cache: Option<u32>,
@@ -65,7 +66,7 @@ impl Key {
         }
     }
 
-    /// The key of a NAR of the cluster's caches.
+    /// Returns the key for a NAR of the cluster's caches.
     pub(crate) fn of_object(object: &Object) -> Key {
         Key {
             cache: object.cache,
@@ -78,20 +79,20 @@ impl Key {
 /// The bytes that no reader gets before the NAR is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Holdback {
-    /// The last block of the NAR.
+    /// The last block of the NAR is withheld.
     NarEnd,
-    /// Also the last block of a range that ends earlier.
+    /// The last block of the NAR is withheld, and so is the last block of a range that ends earlier.
     RangeEnd,
-    /// All of them, so that wrong bytes can be replaced unseen.
+    /// All bytes are withheld, so that wrong bytes can be replaced before a client sees them.
     Everything,
 }
 
-/// Who holds a handle.
+/// The reason for which a handle keeps a download running. It determines the download's urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// A client of this node is waiting.
     Client,
-    /// A client will ask for the NAR soon.
+    /// The NAR is prefetched, because a client will request it soon.
     Ahead,
     /// Another member reads the NAR through this node.
     Peer,
@@ -113,10 +114,10 @@ impl Purpose {
     }
 }
 
-/// How the bytes of a NAR are sent.
+/// The encoding in which the bytes of a NAR are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NarEncoding {
-    /// As `.nar.zst`: the frames of its chunks, one after the other.
+    /// The NAR is sent as `.nar.zst`: the zstd frames of its chunks, one after the other.
     Frames,
     Plain,
 }

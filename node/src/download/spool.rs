@@ -1,4 +1,4 @@
-//! Holds downloaded blocks on disk until their NAR is stored or served.
+//! Buffers downloaded blocks on disk until their NAR is stored or served.
 //!
 //! Blocks are appended to files without a name. A file disappears with its last block, or with the
 //! process, so nothing needs to be cleaned up. Small NARs share files.
@@ -13,6 +13,7 @@ use attic_store::frame::check;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+/// Appends blocks to unnamed temporary files. The spool has only a weak reference to a file; its extents keep it open.
 pub(super) struct Spool {
     dir: PathBuf,
     file_len: u64,
@@ -20,7 +21,7 @@ pub(super) struct Spool {
     current: Mutex<(Weak<File>, u64)>,
 }
 
-/// Bytes in the spool.
+/// The location and checksum of one block in a spool file.
 #[derive(Clone)]
 pub(super) struct Extent {
     file: Arc<File>,
@@ -38,7 +39,7 @@ impl Spool {
         }
     }
 
-    /// A spool for one large NAR, whose space is then free as soon as it is done with.
+    /// Creates a separate spool if the NAR is large, so that its disk space is freed as soon as its download ends.
     pub(super) fn own_for(&self, len: u64) -> Option<Spool> {
         (len >= SHARED_FILE_LEN).then(|| Spool {
             file_len: OWN_FILE_LEN,
@@ -46,7 +47,7 @@ impl Spool {
         })
     }
 
-    /// Blocks on the disk.
+    /// Appends a block. This blocks on the disk.
     pub(super) fn write(&self, bytes: &[u8]) -> io::Result<Extent> {
         let (file, offset) = self.reserve(bytes.len() as u64)?;
         file.write_all_at(bytes, offset)?;
@@ -75,7 +76,7 @@ impl Spool {
 }
 
 impl Extent {
-    /// Blocks on the disk. Fails if the bytes have changed, since they may be verified already.
+    /// Reads the block from the disk. Changed bytes are an error, because they may already count as verified.
     pub(super) fn read(&self) -> io::Result<Bytes> {
         let mut bytes = vec![0; self.len as usize];
         self.file.read_exact_at(&mut bytes, self.offset.into())?;
@@ -86,9 +87,9 @@ impl Extent {
     }
 }
 
-/// One block keeps its whole file, and each file takes a descriptor.
+/// This is a compromise: one remaining block keeps its entire file alive, but each file takes a descriptor.
 const SHARED_FILE_LEN: u64 = 16 << 20;
-/// Offsets have 32 bits.
+/// The offsets of extents must fit into 32 bits.
 const OWN_FILE_LEN: u64 = 1 << 30;
 
 #[cfg(test)]

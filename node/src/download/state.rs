@@ -1,4 +1,4 @@
-//! The progress of one download: its blocks, handles and readers. Pure.
+//! The progress of one download: its blocks, handles and readers. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,6 +11,10 @@ use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::spec::{Holdback, NarEncoding, Purpose};
 
+/// The mutable state of a download, which `Download` shares through a watch channel.
+///
+/// The slots are in the order of the NAR. Blocks may arrive in any order, but are checked and released from the front.
+/// A *pass-through* is a download that is not stored, so releasing a block discards it.
 pub(super) struct DownloadState {
     slots: Vec<Slot>,
     /// The sections whose chunks have all arrived, once the manifest is known.
@@ -21,31 +25,30 @@ pub(super) struct DownloadState {
     pub(super) is_available: bool,
     /// Whether a source is sending chunks, so that this download only waits for its turn.
     pub(super) is_queued: bool,
-    /// The number of blocks that are checked.
+    /// The number of leading blocks that are checked.
     pub(super) checked: usize,
-    /// Set if a pass-through skips the chunks before its reader. The others are then checked only
-    /// against the manifest.
+    /// Whether a pass-through skips the chunks before its reader. The rest is then checked only against the manifest.
     pub(super) is_partial: bool,
-    /// The number of blocks that no longer take memory.
+    /// The number of leading blocks that no longer take memory.
     released: usize,
     pub(super) handles: Vec<Purpose>,
     pub(super) handles_opened: u64,
-    /// The next byte of each reader.
+    /// Maps the id of each reader to its encoding and the offset of its next byte.
     pub(super) readers: BTreeMap<u64, (NarEncoding, u64)>,
     pub(super) readers_opened: u64,
-    /// The first readers, which will not come back.
+    /// The number of earliest readers that are known not to reconnect.
     pub(super) readers_given_up: u64,
     /// Whether a reader has taken a block, which cannot be undone.
     pub(super) was_read: bool,
-    /// Peers that asked for this NAR, and so download it too.
+    /// The peers that requested this NAR from this node, and so download it too.
     pub(super) requesters: Vec<NodeId>,
-    /// Whether somebody waits for the NAR to be stored.
+    /// Whether a caller waits for the NAR to be stored.
     pub(super) is_urgent: bool,
     pub(super) verified: Option<Result<(), DownloadError>>,
     pub(super) stored: Option<Result<(), DownloadError>>,
 }
 
-/// The place of a block in the NAR.
+/// The end offsets of a block in the NAR, in both encodings, and the block itself once it has arrived.
 struct Slot {
     plain_end: u64,
     frames_end: u64,
@@ -131,18 +134,19 @@ impl DownloadState {
         self.is_available = true;
     }
 
-    /// The next `count` blocks are checked.
+    /// Marks the next `count` blocks as checked. With `uncache`, it also drops their uncompressed bytes from memory.
     pub(super) fn set_checked(&mut self, count: usize, uncache: bool) {
         if uncache {
-            let slots = self.slots.iter_mut().skip(self.checked).take(count);
-            slots
-                .flat_map(|slot| &mut slot.block)
-                .for_each(Block::uncache);
+            for slot in self.slots.iter_mut().skip(self.checked).take(count) {
+                if let Some(block) = &mut slot.block {
+                    block.uncache();
+                }
+            }
         }
         self.checked += count;
     }
 
-    /// Forgets all blocks.
+    /// Discards all blocks.
     pub(super) fn restart(&mut self, holdback: Holdback) {
         self.slots.clear();
         self.checked = 0;
@@ -158,7 +162,7 @@ impl DownloadState {
         self.slots.iter().map(|slot| slot.block.clone()).collect()
     }
 
-    /// The blocks from `index` up to the first gap, each with its range in the NAR.
+    /// Returns the blocks from `index` up to the first gap, each with its range in the NAR.
     pub(super) fn run(
         &self,
         index: usize,
@@ -173,7 +177,7 @@ impl DownloadState {
         })
     }
 
-    /// The block that has a byte; the number of blocks if none has it yet.
+    /// Returns the index of the block that contains a byte, or the number of blocks if none contains it yet.
     pub(super) fn index_at(&self, encoding: NarEncoding, position: u64) -> usize {
         self.slots
             .partition_point(|slot| slot.end(encoding) <= position)
@@ -184,21 +188,22 @@ impl DownloadState {
         before.map_or(0, |before| self.slots[before].end(encoding))
     }
 
-    /// The plain bytes that were appended and are not released.
+    /// Returns the number of uncompressed bytes that were appended and are not released.
     pub(super) fn buffered(&self) -> u64 {
         self.start(self.slots.len(), NarEncoding::Plain)
             - self.start(self.released, NarEncoding::Plain)
     }
 
-    /// The first chunk that a reader waits for, or else the number of chunks. A pass-through goes
-    /// at its reader's pace, so there it is the first chunk that is still held.
+    /// Returns the first chunk that a reader waits for, or else the number of chunks. A pass-through advances at its
+    /// reader's pace, so it returns the first chunk that is not released.
     pub(super) fn first_needed(&self) -> usize {
         if self.is_pass_through {
             return self.released;
         }
-        let gap = |from: usize| (from.max(self.checked)..).find(|at| self.block(*at).is_none());
         let positions = self.positions().chain(self.awaits_reader().then_some(0));
-        let first = positions.filter_map(gap).min();
+        let first = positions
+            .filter_map(|from| (from.max(self.checked)..).find(|at| self.block(*at).is_none()))
+            .min();
         first.unwrap_or(self.slots.len())
     }
 

@@ -1,9 +1,9 @@
-//! Puts verified NARs into the store.
+//! Puts downloaded and verified NARs into the store.
 //!
 //! Frames are stored as they came if [their source is trusted](RemoteNar::has_trusted_frames). All
 //! other chunks are compressed here, which takes more processor time than their download.
 //!
-//! Storing pauses while clients read downloads, unless somebody waits for it or the queue grows long.
+//! Storing pauses while clients read downloads, unless a caller waits for the NAR to be stored or the queue grows long.
 
 use std::collections::HashSet;
 use std::io::{self, Read};
@@ -25,10 +25,11 @@ use crate::download::spec::NarEncoding;
 use crate::download::verify::{NarHasher, Verified};
 use crate::sys::task::blocking;
 
+/// Limits how many NARs are stored at once. Each download's task calls it after the verification.
 pub(super) struct StoreQueue {
-    /// One permit for each NAR that is stored although nobody waits for it.
+    /// Limits the NARs that are being stored although no caller waits for them.
     permits: Semaphore,
-    /// One for each that somebody waits for.
+    /// Limits the further NARs that are being stored because a caller waits for them.
     urgent_permits: Semaphore,
     is_queue_long: Arc<AtomicBool>,
     stop: CancellationToken,
@@ -45,10 +46,11 @@ impl StoreQueue {
     }
 
     pub(super) fn set_queue_len(&self, len: usize) {
-        (self.is_queue_long).store(len >= QUEUE_LONG, Ordering::Relaxed);
+        self.is_queue_long
+            .store(len >= QUEUE_LONG, Ordering::Relaxed);
     }
 
-    /// Must not be dropped: its thread would go on writing to the store.
+    /// Stores a NAR. The future must not be dropped, because its thread would continue to write to the store.
     pub(super) async fn store(
         &self,
         download: &Arc<Download>,
@@ -73,7 +75,7 @@ impl StoreQueue {
             && download.is_kept()
         {
             let task = self.task(download, Instant::now());
-            // They can be fetched again.
+            // A failure is harmless, because the chunks can be fetched again.
             let _ = blocking(move || task.store_chunks(&map)).await;
         }
     }
@@ -88,10 +90,10 @@ impl StoreQueue {
     }
 }
 
-/// Stores one NAR. Its methods block.
+/// Stores one NAR. It runs on a blocking thread.
 struct StoreTask {
     download: Arc<Download>,
-    /// From then on it does not pause.
+    /// After this time, the task no longer pauses for clients.
     due: Instant,
     is_queue_long: Arc<AtomicBool>,
     stop: CancellationToken,
@@ -207,7 +209,7 @@ impl StoreTask {
     }
 }
 
-/// The blocks of a verified download as one stream.
+/// Reads the blocks of a verified download as one uncompressed stream.
 struct PlainNar<'a> {
     task: &'a StoreTask,
     next: usize,
@@ -215,14 +217,16 @@ struct PlainNar<'a> {
 }
 
 impl PlainNar<'_> {
-    /// Empty at the end.
+    /// Returns the next block, or no bytes at the end of the NAR.
     fn next_block(&mut self) -> Result<Bytes, DownloadError> {
         self.task.yield_to_clients()?;
         let download = &self.task.download;
         let block = download.state.borrow().block(self.next).cloned();
         self.next += 1;
-        let read = |block| download.storage.read(&block, NarEncoding::Plain);
-        block.map_or(Ok(Bytes::new()), read)
+        match block {
+            Some(block) => download.storage.read(&block, NarEncoding::Plain),
+            None => Ok(Bytes::new()),
+        }
     }
 }
 
@@ -239,11 +243,11 @@ impl Read for PlainNar<'_> {
 
 const UNHURRIED_MAX: usize = 4;
 const URGENT_MAX: usize = 16;
-/// Longer than Nix takes to finish one large NAR and ask for the next.
+/// This is longer than Nix takes to finish one large NAR and request the next.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 const POLL_EVERY: Duration = Duration::from_millis(20);
 /// Under steady load, a NAR is stored after this long.
 const DEFERRED_MAX: Duration = Duration::from_secs(60);
 const QUEUE_LONG: usize = 4096;
-/// Frames per call of the store: twice its parallelism.
+/// Each call of the store gets this many frames, which is twice its parallelism.
 const BATCH_MAX: usize = 32;

@@ -1,4 +1,4 @@
-//! The table of downloads, with its limits and totals.
+//! The table of a node's running downloads, with their limits and statistics.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -9,6 +9,9 @@ use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadSpec, Key, Purpose};
 use crate::metrics::Origin;
 
+/// Finds running downloads by key, and enforces the limits on transfers. `Downloads` keeps it behind one lock.
+///
+/// A pass-through (a download that is not stored) counts as a transfer but has no entry, so nobody can join it.
 #[derive(Default)]
 pub(super) struct Table {
     /// The downloads in the spool, until they are published, have failed or are abandoned.
@@ -27,10 +30,10 @@ struct DownloadEntry {
     paths: VecDeque<Arc<dyn RemoteNar>>,
 }
 
-/// The downloads from one kind of source since startup.
+/// Counts the downloads from one kind of source since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stats {
-    /// Not published or failed yet.
+    /// The downloads whose task has not ended yet.
     pub(crate) running: u64,
     pub(crate) completed: u64,
     pub(crate) failed: u64,
@@ -57,20 +60,18 @@ impl Table {
         &self,
         is_wanted: impl Fn(&DownloadSpec) -> bool,
     ) -> Vec<Arc<Download>> {
-        let has_wanted = |entry: &&DownloadEntry| {
-            is_wanted(&entry.download.spec) || entry.paths.iter().any(|nar| is_wanted(&nar.spec()))
-        };
-        let verified = self
-            .entries
+        self.entries
             .values()
-            .filter(|entry| entry.download.is_verified());
-        verified
-            .filter(has_wanted)
+            .filter(|entry| entry.download.is_verified())
+            .filter(|entry| {
+                is_wanted(&entry.download.spec)
+                    || entry.paths.iter().any(|nar| is_wanted(&nar.spec()))
+            })
             .map(|entry| Arc::clone(&entry.download))
             .collect()
     }
 
-    /// Whether a client can join a download with this key, or start one.
+    /// Returns whether a client can join a download with this key, or start one.
     pub(super) fn may_start(&self, key: &Key) -> bool {
         self.entries.contains_key(key) || self.transfers_from(key.origin).count() < TRANSFERS_MAX
     }
@@ -80,7 +81,7 @@ impl Table {
         transfers.filter(move |download| download.spec.key.origin == origin)
     }
 
-    /// Each kind of source has its own limits, so that a stalled one does not block the others.
+    /// Adds a download. Each kind of source has its own limits, so that a stalled one does not block the others.
     pub(super) fn insert(
         &mut self,
         download: &Arc<Download>,
@@ -155,16 +156,16 @@ impl Table {
         }
     }
 
-    /// `None` also if a later download has the same key.
+    /// Returns the entry of this very download, or `None` if it has left or a later download has taken its key.
     fn entry(&mut self, download: &Arc<Download>) -> Option<&mut DownloadEntry> {
         let entry = self.entries.get_mut(&download.spec.key);
         entry.filter(|entry| Arc::ptr_eq(&entry.download, download))
     }
 }
 
-/// Running transfers from one kind of source. Further clients wait, and all else is refused.
+/// Limits the running transfers from one kind of source. Further clients wait, and other requests are refused.
 const TRANSFERS_MAX: usize = 256;
-/// Of these, the ones that no client or peer waits for.
+/// Limits those of the transfers that no client or peer waits for.
 pub(crate) const COPIES_MAX: usize = 32;
-/// Paths that one download publishes. Further ones are served, and kept by a later request.
+/// Limits the paths that one download publishes. Further paths are served, and a later request keeps them.
 const PATHS_MAX: usize = 1024;

@@ -1,7 +1,7 @@
-//! Runs a transfer, and hashes and parses its blocks as they arrive.
+//! Runs the transfer of a download, and hashes and parses its blocks as they arrive.
 //!
-//! For a NAR that is [vouched for](RemoteNar::is_vouched_for), that waits until it is stored. Its
-//! manifest already finds a lying sender, and Nix computes the hash itself.
+//! If a NAR is [vouched for](RemoteNar::is_vouched_for), hashing is postponed until it is stored. Its signed manifest
+//! already exposes a sender of wrong bytes, and Nix computes the hash itself.
 
 use std::sync::Arc;
 
@@ -19,13 +19,13 @@ use crate::sys::task::blocking;
 
 /// The check that a downloaded NAR has passed.
 pub(super) enum Verified {
-    /// With its listing, if the store will need that and the NAR is well-formed.
+    /// The NAR's hash is right. The listing is present if the store will need it and the NAR is well-formed.
     ByHash(Option<Listing>),
-    /// Enough for readers. The store is shared by all caches, and needs the hash.
+    /// Each chunk matches the manifest. That suffices for readers, but the store of all caches needs the hash.
     ByManifest,
 }
 
-/// Succeeds when the whole NAR has arrived and is verified.
+/// Runs the transfer, again if it can recover from a failure. Succeeds when the complete NAR is verified.
 pub(super) async fn transfer_and_verify(
     download: &Arc<Download>,
     source: &Arc<dyn RemoteNar>,
@@ -67,7 +67,7 @@ impl NarHasher {
         self.digest.update(plain);
         self.len += plain.len() as u64;
         if let Some(parser) = &mut self.parser {
-            // It repeats its error at the end.
+            // The parser returns its error again from `finish`.
             let _ = parser.push(plain);
         }
     }
@@ -80,7 +80,7 @@ impl NarHasher {
     }
 }
 
-/// `None` if the NAR is wrong.
+/// Checks the blocks in order as they arrive. Returns `None` if the NAR is wrong.
 async fn check(
     download: &Download,
     source: &Arc<dyn RemoteNar>,
@@ -128,7 +128,8 @@ async fn check(
     })
 }
 
-/// Hashing later costs a look into the logs and one more decoding, so it must save a client time.
+/// Decides whether to postpone the hash. That costs a lookup in the logs and a second decoding, so it is done only if
+/// it saves a client time.
 async fn may_hash_later(download: &Download, source: &Arc<dyn RemoteNar>) -> bool {
     let spec = &download.spec;
     if spec.key.manifest.is_none() || spec.nar_size <= QUICK_LEN_MAX || !download.has_client() {
@@ -142,7 +143,7 @@ fn plain_len(blocks: &[Block]) -> u64 {
     blocks.iter().map(|block| u64::from(block.plain_len)).sum()
 }
 
-/// The next blocks to check, once there are any. `Some(None)` if the NAR cannot be hashed.
+/// Returns the next blocks to check, or `None` while there are none. `Some(None)` means that the NAR cannot be hashed.
 fn unchecked(state: &DownloadState) -> Option<Option<Vec<Block>>> {
     if state.is_partial {
         return Some(None);

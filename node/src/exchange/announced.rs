@@ -1,4 +1,4 @@
-//! Names a NAR in requests for its chunks.
+//! The hashes and sizes by which a signed path record identifies its NAR. Requests for chunks name a NAR by them.
 
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::record::PathRecord;
@@ -13,7 +13,7 @@ pub(crate) struct AnnouncedNar {
     pub(crate) nar: NarHash,
     pub(crate) manifest: ManifestId,
     pub(crate) nar_size: u64,
-    /// Hash and length of its `.nar.zst`.
+    /// The hash and length of the NAR's `.nar.zst`.
     pub(crate) file: (FileHash, u64),
 }
 

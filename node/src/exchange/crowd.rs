@@ -1,6 +1,7 @@
-//! The neighbours that fetch publicly signed paths from this node, and could use the site's line instead.
+//! A queue of the neighbours that fetch publicly signed paths from this node, and could use a public cache instead.
 //!
-//! They keep asking for their place, by which they take turns to try that line.
+//! The neighbours share one internet line, so they take turns to test the public cache's speed (see `source::race`).
+//! Each of them repeatedly queries its position in this queue, which tells it when its turn comes.
 
 use std::time::{Duration, Instant};
 
@@ -12,16 +13,16 @@ use serde::{Deserialize, Serialize};
 #[derive(Default)]
 pub(crate) struct Crowd(Mutex<Vec<(NodeId, Instant)>>);
 
-/// One neighbour's place in a crowd. By default it is alone.
+/// One neighbour's position in a [`SpeedTestQueue`]. The default means that the neighbour is alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CrowdPlace {
     pub(crate) others: u32,
-    /// How many of the others came before it.
+    /// The number of other neighbours that entered the queue earlier.
     pub(crate) ahead: u32,
 }
 
 impl Crowd {
-    /// Adds a neighbour, or keeps its place.
+    /// Adds a neighbour or renews its entry, and returns its position. Neighbours that stopped querying are dropped.
     pub(crate) fn enter(&self, node: NodeId, now: Instant) -> CrowdPlace {
         let mut nodes = self.0.lock();
         nodes.retain(|(other, asked_at)| {
@@ -40,7 +41,7 @@ impl Crowd {
     }
 }
 
-/// Longer than the pause between two queries on a crowded link.
+/// This is longer than the pause between two queries on a congested link.
 const PLACE_KEPT_FOR: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

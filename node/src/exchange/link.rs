@@ -1,12 +1,12 @@
-//! A bulk stream carrying this node's requests to one peer.
+//! A bulk stream that carries this node's chunk requests to one peer.
 //!
-//! A link numbers its requests and routes each answer to the caller. It never retries: when it
-//! ends, waiting callers receive [`ResponseBody::Gone`] and retry on another link or peer.
+//! A link numbers its requests and routes each reply to its caller. It never retries: when it ends, waiting callers
+//! receive [`ReplyBody::Gone`] and retry on another link or peer.
 //!
-//! A peer cannot make a link buffer more than was requested. Unsolicited answers, excess answers
-//! and bytes beyond its credit are [`Violation`]s and end the link. Credit is returned when a chunk's
-//! [`ReceivedFrame`] is dropped, which bounds memory whatever the peer does. A link stops reading when
-//! the memory budget shared by all links is exhausted.
+//! A peer cannot make a link buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
+//! peer's credit are [`ProtocolViolation`]s and end the link. Credit is returned when a chunk's [`ReceivedFrame`] is
+//! dropped, which bounds memory whatever the peer does. A link stops reading when the memory budget that all links
+//! share is exhausted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,14 +32,14 @@ use tokio::time::sleep;
 use crate::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, Violation, greeting, send};
 use crate::exchange::traffic::Traffic;
 
-/// A request to a peer.
+/// A request to a peer about one NAR. A *section* is a run of consecutive chunks.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    /// The sections that the peer holds, with later updates.
+    /// Requests the sections that the peer has, with later updates.
     Have(Object),
-    /// The encoded manifest.
+    /// Requests the encoded manifest.
     Manifest(Object),
-    /// The manifest of a small NAR, and then all its chunks.
+    /// Requests the manifest of a small NAR, followed by all its chunks.
     Whole(Object),
     Chunks {
         object: Object,
@@ -54,7 +54,7 @@ pub(crate) enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CallId(u64);
 
-/// The destination of the answers to one request.
+/// The destination of the replies to one request.
 #[derive(Clone)]
 pub(crate) struct Caller {
     node: NodeId,
@@ -77,12 +77,12 @@ impl Caller {
     pub(crate) async fn send(&self, body: ResponseBody) {
         let node = self.node;
         let call = self.call;
-        // A caller that stopped listening has dropped its `Call` or is about to.
+        // A caller that stopped listening has dropped its `PendingCall` or is about to.
         let _ = self.listener.send(Response { node, call, body }).await;
     }
 }
 
-/// A response, or a part of one.
+/// One of the replies to a request, with the peer and the request that it belongs to.
 pub(crate) struct Response {
     pub(crate) node: NodeId,
     pub(crate) call: CallId,
@@ -91,11 +91,11 @@ pub(crate) struct Response {
 
 pub(crate) enum ResponseBody {
     Have(Have),
-    /// More sections.
+    /// The peer has gained these sections.
     Gained(Vec<u32>),
-    /// Sections that the peer is fetching from a far source.
+    /// The peer is fetching these sections from a far source.
     Intent(Vec<u32>),
-    /// Other nodes fetching the object.
+    /// These other nodes are fetching the NAR too.
     Others(Vec<NodeId>),
     /// A requested frame, not yet verified.
     Chunk {
@@ -127,7 +127,7 @@ pub(crate) struct ReceivedFrame {
 }
 
 impl ReceivedFrame {
-    /// A frame read from the bucket, which needs no credit.
+    /// Wraps a frame that was read from the bucket, which needs no credit.
     pub(crate) fn of_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> ReceivedFrame {
         ReceivedFrame {
             bytes,
@@ -146,7 +146,7 @@ impl Drop for ReceivedFrame {
     }
 }
 
-/// Whether a frame matches its manifest entry.
+/// Returns whether a frame has the length and checksum that its manifest entry states.
 pub(crate) fn matches_entry(frame: &[u8], entry: &ManifestEntry) -> bool {
     frame.len() == entry.frame_len as usize && check(frame) == entry.frame_check
 }
@@ -158,20 +158,20 @@ struct Consumed {
     changed: Notify,
 }
 
-/// A request in flight. Dropping it cancels the request; queued answers remain readable.
+/// A request in flight. Dropping it cancels the request, but queued replies remain readable.
 pub(crate) struct Call {
     pub(crate) id: CallId,
     of: Callee,
 }
 
-/// The source of the answers.
+/// The link or local task that produces the replies to a request.
 enum Callee {
     Link(Arc<Link>, RequestNumber),
     Task(AbortHandle),
 }
 
 impl Call {
-    /// A request that a task answers.
+    /// Wraps a request to which a local task replies, as it does for the bucket.
     pub(crate) fn of_task(id: CallId, task: AbortHandle) -> Call {
         let of = Callee::Task(task);
         Call { id, of }
@@ -187,25 +187,26 @@ impl Drop for Call {
     }
 }
 
-/// The channel for answers. Its receiver must be drained, or links block.
+/// The channel for replies. Its receiver must be drained, or links block.
 pub(crate) type Listener = mpsc::Sender<Response>;
 
-/// A stream to one peer, open or being opened.
+/// A stream to one peer, which is open or being opened. The `ChunkExchange` creates it and runs its task.
 pub(crate) struct Link {
     node: NodeId,
     parts: Arc<LinkParts>,
     outbox: mpsc::Sender<Encoded>,
     routes: Mutex<Routes>,
     consumed: Arc<Consumed>,
-    /// Credit given since the stream opened.
+    /// The credit in bytes that the peer has got since the stream opened.
     granted: AtomicU64,
     closing: Notify,
 }
 
+/// The open requests of a link, by which it routes replies and detects unsolicited ones.
 struct Routes {
     open: BTreeMap<RequestNumber, Route>,
     next: RequestNumber,
-    /// Answers still allowed for cancelled requests.
+    /// The number of replies that may still arrive for cancelled requests.
     late: u64,
     closed: bool,
     used: Instant,
@@ -214,7 +215,6 @@ struct Routes {
 struct Route {
     caller: Caller,
     request: Request,
-    /// Answers that may still come.
     left: u32,
 }
 
@@ -222,7 +222,7 @@ struct Route {
 pub(crate) struct LinkParts {
     pub(crate) network: Network,
     pub(crate) cluster: ClusterId,
-    /// In units of [`MEMORY_UNIT`].
+    /// The memory budget for received chunks, in units of [`MEMORY_UNIT`].
     pub(crate) memory: Arc<Semaphore>,
     pub(crate) traffic: Traffic,
 }
@@ -250,8 +250,7 @@ impl Link {
         (Arc::new(link), queue)
     }
 
-    /// Sends a request without blocking. `None` if the link is closed, or closes now because its send
-    /// queue is full.
+    /// Sends a request without blocking. Returns `None` if the link is closed, or closes because its queue is full.
     pub(crate) fn request(self: &Arc<Link>, request: Request, listener: &Listener) -> Option<Call> {
         let mut routes = self.routes.lock();
         if routes.closed {
@@ -346,7 +345,7 @@ impl Link {
         }
     }
 
-    /// Routes answers to their callers until the stream fails.
+    /// Routes replies to their callers until the stream fails.
     async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
         let parts = &self.parts;
         let mut frames = FrameReader::new(receiver, parts.cluster);
@@ -426,7 +425,7 @@ impl Routes {
         }
     }
 
-    /// Finds the caller for an answer. `None` if the request was cancelled.
+    /// Finds the recipient of a reply. Returns `None` if the request was cancelled.
     fn route(
         &mut self,
         number: RequestNumber,
@@ -458,8 +457,7 @@ impl Routes {
     }
 }
 
-/// Splits a response into request number, content and whether it is final. `None` for request
-/// frames, which are ignored.
+/// Splits a frame into its request number, its reply and whether that is final. Returns `None` for other frames.
 fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, ResponseBody, bool)> {
     let is_delta = matches!(frame, Frame::Delta { .. });
     Some(match frame {
@@ -513,14 +511,13 @@ impl Request {
         let has_base = matches!(self, Request::Chunks { base: Some(_), .. });
         match *answer {
             ResponseBody::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
-            ResponseBody::Chunk { chunk, .. } | ResponseBody::NotFound(Some(chunk)) => {
-                let has = |of: &ChunkRange| chunk >= of.first && chunk - of.first < of.count;
-                match self {
-                    Request::Chunks { ranges, .. } => ranges.iter().any(has),
-                    Request::Whole(_) => true,
-                    Request::Have(_) | Request::Manifest(_) => false,
-                }
-            }
+            ResponseBody::Chunk { chunk, .. } | ResponseBody::NotFound(Some(chunk)) => match self {
+                Request::Chunks { ranges, .. } => ranges
+                    .iter()
+                    .any(|range| chunk >= range.first && chunk - range.first < range.count),
+                Request::Whole(_) => true,
+                Request::Have(_) | Request::Manifest(_) => false,
+            },
             ResponseBody::Have(_)
             | ResponseBody::Gained(_)
             | ResponseBody::Intent(_)
@@ -572,21 +569,21 @@ impl Request {
     }
 }
 
-/// Bytes that one permit of the shared memory stands for.
+/// One permit of the shared memory budget stands for this many bytes.
 pub(crate) const MEMORY_UNIT: usize = 1024;
-/// The silence after which a stream that has not been greeted is given up.
+/// A stream is given up if the peer is silent for this long before its greeting.
 const OPEN_PATIENCE: Duration = Duration::from_secs(10);
 /// A stream without requests is closed after this long.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Maximum queued requests. Beyond this the peer counts as stuck.
+/// With more queued requests than this, the peer counts as stuck.
 const OUTBOX_MAX: usize = 4096;
-/// Maximum answers to one `Have` query. Each section is reported once.
+/// Limits the replies to one `Have` query. Each section is reported once.
 const HAVES_MAX: u32 = 1 << 16;
-/// The shortest part of a manifest, except for its last. Tiny parts would pass for progress.
+/// Only the last part of a manifest may be shorter than this. Tiny parts would otherwise count as progress.
 pub(crate) const MANIFEST_PART_LEN_MIN: usize = 64 << 10;
 const MANIFEST_PARTS_MAX: u32 = (MANIFEST_LEN_MAX / MANIFEST_PART_LEN_MIN) as u32;
-/// More than the chunks that the manifest of a small NAR may have.
+/// This exceeds the number of chunks that the manifest of a small NAR may have.
 const WHOLE_ANSWERS_MAX: u32 = 128;
-/// Late answers tolerated in total, and per cancelled `Have` query.
+/// These limit the late replies that are tolerated in total, and for each cancelled `Have` query.
 const LATE_MAX: u64 = 1 << 20;
 const DELTAS_LATE_MAX: u32 = 1024;

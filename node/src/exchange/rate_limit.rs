@@ -6,10 +6,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// Senders reserve time slices in arrival order. Unused time accumulates up to [`BURST`].
+/// A bandwidth limit. Senders reserve time slices in arrival order, and unused time accumulates up to [`BURST`].
 pub(super) struct RateLimit {
     rate: Option<NonZeroU64>,
-    /// When the next bytes may leave.
+    /// The time at which the next bytes may be sent.
     free_at: Mutex<Instant>,
 }
 
@@ -20,17 +20,17 @@ impl RateLimit {
         RateLimit { rate, free_at }
     }
 
-    /// The limit in bytes per second.
+    /// Returns the limit in bytes per second.
     pub(super) fn per_second(&self) -> u64 {
         self.rate.map_or(u64::MAX, NonZeroU64::get)
     }
 
-    /// The bytes to send at a time: those of 20 ms, and a packet at least.
+    /// Returns how many bytes to send at a time: as many as the limit allows in 20 ms, but at least a packet.
     pub(super) fn slice_len(&self) -> u64 {
         (self.per_second() / 50).max(1024)
     }
 
-    /// The time that the next call of [`RateLimit::wait`] would take.
+    /// Returns the time that the next call of [`RateLimit::wait`] would take.
     pub(super) fn backlog(&self) -> Duration {
         self.free_at.lock().duration_since(Instant::now())
     }
@@ -52,7 +52,7 @@ impl RateLimit {
     }
 }
 
-/// Maximum accumulated idle time.
+/// At most this much idle time accumulates.
 const BURST: Duration = Duration::from_millis(50);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The frames of a bulk stream, in either direction.
+//! Reads and writes the protocol frames of a bulk stream. Both the requesting and the serving side use this.
 
 use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, OpenError};
 use attic_p2p::ids::ClusterId;
@@ -9,7 +9,7 @@ use thiserror::Error;
 /// Frames that are queued share one write of about this length, as each write costs a packet.
 pub(crate) const BATCH_LEN_MAX: usize = 16 << 10;
 
-/// The first frame that each side sends.
+/// Returns the first frame that each side sends.
 pub(crate) fn greeting(cluster: ClusterId) -> Frame {
     Frame::Hello(Hello {
         protocol: PROTOCOL,
@@ -19,7 +19,7 @@ pub(crate) fn greeting(cluster: ClusterId) -> Frame {
     })
 }
 
-/// The frames of a stream after its greeting, which must come first and only once.
+/// Reads the frames of a stream after its greeting, which must come first and only once.
 pub(crate) struct FrameReader {
     receiver: BulkReceiver,
     decoder: Decoder,
@@ -37,7 +37,7 @@ impl FrameReader {
         }
     }
 
-    /// Waits for the greeting, unless it has come.
+    /// Waits for the peer's greeting, unless it has already arrived.
     pub(crate) async fn greeting(&mut self) -> Result<(), LinkError> {
         if self.greeted {
             return Ok(());
@@ -96,7 +96,7 @@ pub(crate) enum LinkError {
     Violation(#[from] Violation),
 }
 
-/// A protocol violation.
+/// A violation of the stream protocol, for which the peer is banned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum Violation {
     #[error(transparent)]

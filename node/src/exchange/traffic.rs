@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use attic_p2p::ids::NodeId;
 use parking_lot::Mutex;
 
-/// Bytes of chunks, by peer, since the start.
+/// Counts the bytes of chunks for each peer since startup.
 #[derive(Default)]
 pub(crate) struct Traffic(Mutex<BTreeMap<NodeId, Transferred>>);
 
-/// Bytes of chunks sent to a peer and received from it.
+/// The bytes of chunks that were sent to a peer and received from it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Transferred {
     pub(crate) sent: u64,
@@ -30,13 +30,14 @@ impl Traffic {
         by_peer.get(node).copied().unwrap_or_default()
     }
 
-    /// Totals over all peers.
+    /// Returns the sums over all peers.
     pub(crate) fn all(&self) -> Transferred {
-        let add = |sum: Transferred, peer: &Transferred| Transferred {
-            sent: sum.sent + peer.sent,
-            received: sum.received + peer.received,
-        };
-        self.0.lock().values().fold(Transferred::default(), add)
+        let mut sum = Transferred::default();
+        for peer in self.0.lock().values() {
+            sum.sent += peer.sent;
+            sum.received += peer.received;
+        }
+        sum
     }
 
     fn update(&self, node: NodeId, update: impl FnOnce(&mut Transferred)) {
@@ -47,5 +48,5 @@ impl Traffic {
     }
 }
 
-/// Peers whose bytes are counted.
+/// The bytes of further peers are not counted.
 const TRAFFIC_PEERS_MAX: usize = 4096;

@@ -1,27 +1,28 @@
-//! The one door through which the bytes of NARs leave for other members.
+//! Applies `mesh.upload-rate-max` to all bytes of NARs that this node sends to other members.
 //!
-//! A reply goes through [`Uploads::admit`], and a stream through [`Uploads::admit_slice`]. Both apply
-//! `mesh.upload-rate-max`. Messages without such bytes, like narinfos and logs, never wait here.
+//! A reply goes through [`UploadLimiter::admit`], and a stream through [`UploadLimiter::admit_slice`]. Messages without
+//! NAR bytes, such as narinfos and logs, never wait here.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::exchange::rate_limit::RateLimit;
 
+/// The node's one upload limit, which all providers share.
 pub(crate) struct Uploads(RateLimit);
 
-/// The limit is used up for now. The peer is told to ask again.
+/// The upload limit is used up for now. The peer is told to repeat its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Busy;
 
 impl Uploads {
-    /// `rate` is in bytes a second, and `None` for no limit.
+    /// `rate` is in bytes per second, or `None` for no limit.
     pub(crate) fn new(rate: Option<NonZeroU64>) -> Uploads {
         Uploads(RateLimit::new(rate))
     }
 
-    /// Prepares a reply, and waits until its `nar_bytes` may leave. A reply that would wait long is
-    /// refused and takes nothing of the limit: after its deadline, the network would drop it.
+    /// Prepares a reply, and waits until its `nar_bytes` may be sent. A reply that would wait long is refused and uses
+    /// none of the limit, because the network would drop it after its deadline.
     pub(crate) async fn admit<T>(
         &self,
         prepare: impl Future<Output = T>,
@@ -37,15 +38,15 @@ impl Uploads {
         Ok(reply)
     }
 
-    /// Waits until the start of `bytes` may leave, and returns that part. A low limit thus makes a
-    /// stream slow, and not silent.
+    /// Waits until the start of `bytes` may be sent, and returns that part. A low limit thus slows a stream down
+    /// without making it silent.
     pub(crate) async fn admit_slice<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         let len = self.0.slice_len().min(bytes.len() as u64);
         self.0.wait(len).await;
         &bytes[..len as usize]
     }
 
-    /// The bytes that one reply should have at most: those of a second.
+    /// Returns the most bytes that one reply should have: as many as the limit allows in a second.
     pub(crate) fn reply_len_max(&self) -> u64 {
         self.0.per_second()
     }
@@ -62,7 +63,7 @@ impl Uploads {
     }
 }
 
-/// Longer than the pause after which a peer asks again, so that the line does not stand idle.
+/// This is longer than the pause after which a peer repeats its request, so that the line does not go idle.
 const WAIT_MAX: Duration = Duration::from_millis(250);
 
 #[cfg(test)]
@@ -71,7 +72,7 @@ mod tests {
 
     use super::*;
 
-    /// Four pulls at once used to wait past their deadlines, and spent the limit on replies that were dropped.
+    /// Four concurrent pulls must not wait past their deadlines, or the limit is spent on replies that are dropped.
     #[tokio::test(start_paused = true)]
     async fn a_reply_leaves_soon_or_is_refused_without_spending_the_limit() {
         let uploads = Uploads::new(NonZeroU64::new(64_000));

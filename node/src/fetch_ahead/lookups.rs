@@ -1,5 +1,5 @@
-//! The paths that clients looked up and did not fetch, as in a dry run or a build that was stopped.
-//! Nix remembers their narinfos, so its next run asks for the NARs alone. Pure: time is an argument.
+//! Remembers the paths that clients looked up but did not fetch, as in a dry run or an interrupted build. Nix caches
+//! their narinfos, so its next run requests only the NARs. This module is pure: time is an argument.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 use crate::sys::recent::{Recent, recent};
 
-/// A cache, and the address of a client.
+/// Identifies a client by the local id of the cache and its IP address.
 pub(super) type Asker = (u32, Option<IpAddr>);
 
-/// Leads from each NAR to all paths of its run.
+/// Maps each unfetched NAR of a client to all paths that the same run of Nix left unfetched.
 pub(super) struct Lookups(Recent<(Asker, NarHash), Arc<Mutex<Vec<StorePathHash>>>>);
 
 impl Lookups {
@@ -21,7 +21,7 @@ impl Lookups {
         Lookups(recent(REMEMBERED_FOR, PATHS_MAX))
     }
 
-    /// A run has ended without fetching these paths.
+    /// Records that a run of Nix has ended without fetching these paths.
     pub(super) fn remember(
         &mut self,
         asker: Asker,
@@ -34,7 +34,7 @@ impl Lookups {
         }
     }
 
-    /// The paths that were looked up together with a NAR. Each run is returned once.
+    /// Returns the paths that were looked up together with a NAR. The paths of each run are returned only once.
     pub(super) fn take(&self, asker: Asker, nar: NarHash, now: Instant) -> Vec<StorePathHash> {
         let run = self.0.find(&(asker, nar), now);
         run.map(|run| std::mem::take(&mut *run.lock()))
@@ -43,7 +43,7 @@ impl Lookups {
 }
 
 const REMEMBERED_FOR: Duration = Duration::from_secs(2 * 3600);
-/// About as many as all plans hold, in 5 MiB.
+/// This is about as many paths as all plans can contain. They take 5 MiB.
 const PATHS_MAX: usize = 16 << 10;
 
 #[cfg(test)]

@@ -1,19 +1,20 @@
-//! Which NARs one client is expected to ask for, and in which order. Pure: time is an argument.
+//! Predicts which NARs one client will request, and in which order. This module is pure: time is an argument.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
 
-/// The paths whose narinfo a client has got and whose NAR it has not asked for, each with a `T`.
+/// The paths whose narinfo a client has received and whose NAR it has not requested yet, each with a `T`.
+/// A prefetch session owns the plan. No path starts before the client has requested a NAR.
 pub(super) struct Plan<T> {
     paths: HashMap<StorePathHash, Expected<T>>,
     by_nar: HashMap<NarHash, StorePathHash>,
-    /// Added since the last request for a NAR. They are not fetched before the next one.
+    /// The paths that were added since the last request for a NAR. They are not fetched before the next request.
     unsorted: Vec<StorePathHash>,
-    /// May name paths that are gone.
+    /// The order in which paths are started. It may name paths that have left the plan.
     queue: VecDeque<StorePathHash>,
-    /// Bytes of the NARs that are started and not asked for, and their limit.
+    /// The bytes of the NARs that are started but not requested yet, and their limit.
     ahead: u64,
     ahead_max: u64,
 }
@@ -60,8 +61,8 @@ impl<T> Plan<T> {
         self.unsorted.push(hash);
     }
 
-    /// The client asks for a NAR, which ends its place in the plan. So does that of its references:
-    /// Nix has them by now, from wherever.
+    /// Removes a NAR that the client requests from the plan, and returns its value. Its references are removed too,
+    /// because Nix has got them from somewhere by now.
     pub(super) fn requested(&mut self, nar: NarHash, path: Option<StorePathHash>) -> Option<T> {
         let hash = path.or_else(|| self.by_nar.get(&nar).copied());
         let hash = hash.filter(|hash| {
@@ -88,7 +89,7 @@ impl<T> Plan<T> {
         Some(requested.value)
     }
 
-    /// The path to fetch next, unless the plan is far enough ahead of the client.
+    /// Marks the next path as started and returns it, unless the plan is far enough ahead of the client.
     pub(super) fn start_next(&mut self, now: Instant) -> Option<(StorePathHash, &T)> {
         loop {
             let hash = *self.queue.front()?;
@@ -115,7 +116,6 @@ impl<T> Plan<T> {
         Some(&mut self.paths.get_mut(hash)?.value)
     }
 
-    /// The paths that the client has not asked for.
     pub(super) fn left(&self) -> Vec<(StorePathHash, NarHash)> {
         self.paths
             .iter()
@@ -123,12 +123,12 @@ impl<T> Plan<T> {
             .collect()
     }
 
-    /// Starts none of the paths that are queued now.
+    /// Empties the queue, so that none of the paths in it is started.
     pub(super) fn cancel_queue(&mut self) {
         self.queue.clear();
     }
 
-    /// Clients of one machine share a plan, which may therefore outlive each of them.
+    /// Removes the expired paths. The clients of one machine share a plan, which may therefore outlive each of them.
     pub(super) fn expire(&mut self, now: Instant) {
         let expired: Vec<_> = self
             .paths
@@ -192,7 +192,7 @@ impl<T> Plan<T> {
 const AHEAD_AT_FIRST: u64 = 16 << 20;
 const AHEAD_PER_BYTE: u64 = 4;
 const AHEAD_MAX: u64 = 1 << 30;
-/// How long a path waits for its request. One that is started takes disk and counts as ahead.
+/// A path expires after these times. A started one expires sooner, because it takes disk space and counts as ahead.
 const QUEUED_MAX: Duration = Duration::from_secs(2 * 3600);
 const STARTED_MAX: Duration = Duration::from_secs(20 * 60);
 
@@ -200,7 +200,7 @@ const STARTED_MAX: Duration = Duration::from_secs(20 * 60);
 mod tests {
     use super::*;
 
-    /// A path is named by a letter.
+    /// Returns a store path whose name is one letter.
     fn path(name: char) -> StorePath {
         let text = format!("{:032}-{name}", 200 - name as u32);
         text.parse().unwrap()
@@ -210,7 +210,7 @@ mod tests {
         NarHash::of(&[name as u8])
     }
 
-    /// Each path with its size in MiB and its references.
+    /// Creates a plan from paths that are given as name, size in MiB and references.
     fn plan(paths: &[(char, u64, &str)], now: Instant) -> Plan<char> {
         let mut plan = Plan::new();
         for &(name, mib, references) in paths {

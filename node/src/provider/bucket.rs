@@ -1,8 +1,8 @@
 //! Decides which NARs this node reads from its bucket for members that cannot.
 //!
-//! Requests to the bucket are billed, so a NAR is offered only after a member has asked for that. The server of
-//! [`chunks`](super::chunks) then sends it as if it were stored, and checks each peer's rights. Nothing is written
-//! to the disk, so the NAR may be larger than the size cap.
+//! Requests to the bucket are billed, so a NAR is offered only after a member has requested that. The server in
+//! [`chunks`](super::chunks) then sends it as if it were stored, and checks each peer's rights. Nothing is written to
+//! the disk, so the NAR may be larger than the size cap.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,6 +21,7 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::blocking;
 
+/// Remembers the NARs in the bucket that members have requested, so that the chunk server may read them.
 pub(crate) struct BucketProvider {
     bucket: Arc<SharedBucket>,
     chunks: Arc<BucketChunks>,
@@ -45,7 +46,7 @@ impl BucketProvider {
         })
     }
 
-    /// Returns whether the NAR is offered now.
+    /// Offers a NAR if the member may read it and the bucket can deliver it. Returns whether the NAR is offered now.
     pub(crate) async fn offer(self: &Arc<Self>, from: NodeId, request: FromBucket) -> bool {
         let provider = Arc::clone(self);
         let Some(nar) = blocking(move || provider.readable_by(from, request)).await else {
@@ -64,7 +65,7 @@ impl BucketProvider {
         true
     }
 
-    /// The source of an offered NAR. Each use extends the offer.
+    /// Returns the reader for a NAR that is offered. Each use extends the offer.
     pub(super) fn source_of(&self, object: Object) -> Option<Arc<BucketChunks>> {
         let now = Instant::now();
         let mut offered = self.offered.lock();
@@ -76,7 +77,8 @@ impl BucketProvider {
         Some(Arc::clone(&self.chunks))
     }
 
-    /// Knowing a NAR's hashes grants no access: the bucket has those of all caches. Blocks.
+    /// Returns the NAR if the peer may read it. Knowing its hashes grants no access, because the bucket has the NARs of
+    /// all caches. This blocks the thread.
     fn readable_by(&self, peer: NodeId, request: FromBucket) -> Option<AnnouncedNar> {
         let FromBucket {
             cache,
@@ -102,6 +104,6 @@ impl BucketProvider {
     }
 }
 
-/// A peer whose offer has lapsed or was displaced asks again.
+/// A peer whose offer has expired or was displaced repeats its request.
 const OFFERED_FOR: Duration = Duration::from_secs(60);
 const OFFERED_MAX: usize = 1 << 14;

@@ -4,9 +4,9 @@
 //! task; lookups and reads run on blocking threads. NARs of the store and the bucket are read ahead in
 //! large runs, and those that are being downloaded chunk by chunk.
 //!
-//! Memory per peer is limited to [`QUEUE_MAX`] short frames plus the provider's allowance of unsent
-//! data. A peer that does not read its answers loses its stream. No frames are accepted while
-//! [`TASKS_MAX`] lookups and reads are in flight.
+//! The memory for each peer is limited to [`QUEUE_MAX`] short frames plus the provider's allowance of unsent data. A
+//! peer that does not read its replies loses its stream. No frames are accepted while [`TASKS_MAX`] lookups and reads
+//! are in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -39,22 +39,23 @@ use crate::sys::task::{joined, spawn};
 mod reads;
 mod stream;
 
+/// The dependencies of a [`ChunkProvider`].
 pub(crate) struct ChunkProviderParts {
     pub(crate) cluster: ClusterId,
     pub(crate) store: Store,
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) bucket: Option<Arc<BucketProvider>>,
-    /// Used to ban peers that violate the protocol.
+    /// The server bans peers that violate the protocol through this.
     pub(crate) exchange: Exchange,
     pub(crate) permission: Arc<dyn Permission>,
     pub(crate) deltas: Arc<DeltaEncoder>,
-    /// The start of each download of chunks, and its new sections.
+    /// Reports the start of each download of chunks, and the sections (runs of chunks) that it gains.
     pub(crate) gained: mpsc::Receiver<Event>,
     /// The streams that peers open. Each replaces any earlier stream of the same peer.
     pub(crate) streams: mpsc::Receiver<BulkStream>,
 }
 
-/// The running chunk server.
+/// The handle to the running chunk server. The node starts one when it enters its cluster.
 pub(crate) struct ChunkProvider {
     stats: watch::Receiver<ProviderStats>,
 }
@@ -83,13 +84,13 @@ impl ChunkProvider {
         ChunkProvider { stats }
     }
 
-    /// Load statistics, at most a second old.
+    /// Returns the load statistics, which are at most a second old.
     pub(crate) fn stats(&self) -> ProviderStats {
         *self.stats.borrow()
     }
 }
 
-/// A peer's stream.
+/// The queue of outgoing frames and the task of one peer's stream. Dropping it ends the stream.
 struct Client {
     id: StreamId,
     queue: mpsc::Sender<Frame>,
@@ -108,9 +109,9 @@ struct Server {
     tasks: JoinSet<Done>,
     /// Limits the tasks running on blocking threads.
     threads: Arc<Semaphore>,
-    /// Recently opened objects and their last use.
+    /// The recently opened NARs, each with the time of its last use.
     open_nars: BTreeMap<Object, (OpenNar, Instant)>,
-    /// Tasks completed without a thread and not yet reported to the provider.
+    /// The results of reads that the provider has not been given yet.
     ready: VecDeque<Event>,
     ahead: ReadAhead,
     /// The reads whose chunk may be sent as a delta.
@@ -244,7 +245,7 @@ impl Server {
         });
     }
 
-    /// Reads a chunk: it may have been read ahead, or be about to be.
+    /// Reads a chunk, unless it has been read ahead or is being read already.
     fn read(&mut self, task: TaskId, object: Object, chunk: u32) {
         let Some((nar, used)) = self.open_nars.get_mut(&object) else {
             return self.finish_read(task, None);
@@ -260,7 +261,7 @@ impl Server {
         }
     }
 
-    /// Answers a read with the chunk's frame, or with a delta if the peer takes one.
+    /// Completes a read with the chunk's frame, or with a delta if the peer accepts one.
     fn finish_read(&mut self, task: TaskId, bytes: Option<Bytes>) {
         let offered = self.offers.remove(&task);
         let (Some((cache, offer)), Some(frame)) = (offered, bytes.clone()) else {
@@ -317,19 +318,18 @@ impl Server {
     }
 }
 
-/// Maximum messages queued for the task. Streams wait when the queue is full.
+/// Limits the messages that are queued for the server task. Streams wait when the queue is full.
 const INBOX_MAX: usize = 256;
-/// Lookups and reads in flight at which input pauses.
+/// The server stops taking messages while this many lookups and reads are in flight.
 const TASKS_MAX: usize = 512;
-/// Maximum frames queued per stream, above the provider's allowance of unsent chunks. Overflow
-/// closes the stream.
+/// A stream with more queued frames is closed. The limit is above the provider's allowance of unsent chunks.
 const QUEUE_MAX: usize = 64 << 10;
-/// Maximum open NARs and total manifest bytes. A NAR with queued requests stays open beyond them,
-/// since its peer would take it for lost.
+/// These limit the open NARs and the total bytes of their manifests. A NAR with queued requests stays open beyond the
+/// limits, because its peer would otherwise consider it lost.
 const SERVED_MAX: usize = 256;
 const SERVED_LEN_MAX: usize = 128 << 20;
-/// Idle time after which a NAR is closed. It is short, since an open NAR cannot be collected.
+/// An idle NAR is closed after this time. The time is short, because an open NAR cannot be garbage-collected.
 const KEPT_FOR: Duration = Duration::from_secs(2);
-/// Blocking threads at work for peers.
+/// At most this many blocking threads work for peers.
 const THREADS: usize = 8;
 const TICK: Duration = Duration::from_millis(250);

@@ -1,4 +1,4 @@
-//! Makes the deltas for all members, on [`THREADS`] threads with under 4 MiB each.
+//! Encodes chunks and pieces as deltas against a *base*: a similar NAR that the requesting member already has.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,11 +16,12 @@ use crate::local::base::{Base, NoBase, STORED_LEN_MAX};
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::blocking;
 
+/// Encodes the deltas for the chunk server and the Nix store provider, on [`THREADS`] threads with under 4 MiB each.
 pub(crate) struct DeltaEncoder {
     source: Arc<dyn BaseSource>,
-    /// Saves a check of the rights for each chunk. `None` stands for an unusable base.
+    /// Caches the opened bases, which saves a check of the rights for each chunk. `None` marks an unusable base.
     open_bases: Mutex<Recent<Grant, Option<Arc<Base>>>>,
-    /// A permit for each delta that is being made or waits for a thread.
+    /// Limits the deltas that are being encoded or wait for a thread.
     queue: Arc<Semaphore>,
     threads: Arc<Semaphore>,
 }
@@ -37,8 +38,8 @@ impl DeltaEncoder {
         })
     }
 
-    /// The delta of the bytes that `read` returns. `Ok(None)` if too many deltas wait, or if this one
-    /// is not shorter than `len_to_beat`.
+    /// Encodes the bytes that `read` returns as a delta. Returns `Ok(None)` if too many deltas wait, or if this one is
+    /// not shorter than `len_to_beat`.
     pub(crate) async fn encode(
         self: Arc<Self>,
         cache: CacheId,
@@ -61,12 +62,12 @@ impl DeltaEncoder {
         .await
     }
 
-    /// Lets the bases that nobody uses be collected.
+    /// Closes the bases that were opened a while ago, so that they can be garbage-collected.
     pub(super) fn close_idle(&self) {
         self.open_bases.lock().drop_expired(Instant::now());
     }
 
-    /// Blocks.
+    /// Opens a base if the member may use it. This blocks the thread.
     pub(super) fn open(&self, grant: Grant) -> Result<Arc<Base>, NoBase> {
         if let Some(known) = self.open_bases.lock().find(&grant, Instant::now()) {
             return known.clone().ok_or(NoBase::Unusable);

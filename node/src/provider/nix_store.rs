@@ -1,4 +1,5 @@
-//! Offers this machine's Nix store to the members, and answers their queries.
+//! Offers this machine's Nix store to the members, and replies to their queries. An *offer* summarises the filters that
+//! list the paths which a member may fetch. A NAR is sent in *pieces* of 512 KiB.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -36,10 +37,10 @@ use crate::sys::worker::Worker;
 mod compression;
 mod narinfos;
 
-/// Follows the changes of the Nix store.
+/// A background worker that refreshes the node's view of this machine's Nix store.
 pub(crate) struct StoreWatcher {
     local: Arc<Local>,
-    /// Set while the store is not shared: when it was last looked at.
+    /// While the store needs no refresh, as when it is not shared, this is the time of the last one.
     idle_since: Option<Instant>,
 }
 
@@ -74,7 +75,7 @@ impl Worker for StoreWatcher {
     }
 }
 
-/// The owner's side of store sharing.
+/// Replies to the members' queries for offers, narinfos and pieces. A slow reply becomes [`StoreReply::Later`].
 pub(crate) struct NixStoreProvider {
     local: Arc<Local>,
     context: ClusterContext,
@@ -302,7 +303,7 @@ impl NixStoreProvider {
         }
     }
 
-    /// The error is the reply. Blocks.
+    /// Checks that the member may have the NAR and that it passes `check`. The error is the reply. This blocks.
     fn open(&self, grant: Grant, nar: NarHash, check: Check) -> Result<Arc<Checked>, StoreReply> {
         let info = self.narinfos.granted(grant);
         let Some(info) = info.filter(|info| info.nar_hash == nar) else {
@@ -315,7 +316,7 @@ impl NixStoreProvider {
         }
     }
 
-    /// The error is the reply. Blocks.
+    /// Reads a piece from the Nix store. The error is the reply to send. This blocks on the disk.
     fn read_piece(&self, request: &PieceRequest) -> Result<Piece, StoreReply> {
         let checked = self.open(request.grant, request.nar, request.check)?;
         let (member, cache, _) = request.grant;
@@ -339,7 +340,7 @@ impl NixStoreProvider {
         })
     }
 
-    /// Blocks.
+    /// Compresses a piece at the level that suits the member's link, and returns the reply. This blocks the thread.
     fn compressed(&self, piece: Piece, asked_at: Instant) -> StoreReply {
         let is_slow = self.exchange.is_slow(&piece.member);
         let first = if is_slow {
@@ -369,7 +370,7 @@ impl NixStoreProvider {
         }
     }
 
-    /// Answers the queries that never get [`StoreReply::Later`]. Blocks.
+    /// Replies to the queries that never get [`StoreReply::Later`]. This blocks the thread.
     fn read(&self, from: NodeId, query: StoreQuery) -> Option<StoreReply> {
         Some(match query {
             StoreQuery::Changed
@@ -414,8 +415,10 @@ impl NixStoreProvider {
     }
 
     fn summaries(&self, member: NodeId) -> Vec<(Scope, Summary)> {
-        let summary = |(scope, set): (_, PathSet)| (scope, set.summary().clone());
-        self.sets_for(member).into_iter().map(summary).collect()
+        self.sets_for(member)
+            .into_iter()
+            .map(|(scope, set)| (scope, set.summary().clone()))
+            .collect()
     }
 
     fn sets_for(&self, member: NodeId) -> Vec<(Scope, PathSet)> {
@@ -428,14 +431,14 @@ impl NixStoreProvider {
     }
 }
 
-/// Long work goes on in its thread, while the member sees that this node is awake.
+/// Replies `Later` if `reply` takes long. The work continues on its thread, and the member sees that this node is up.
 async fn or_later(reply: impl Future<Output = StoreReply>) -> StoreReply {
     timeout(ANSWER_WITHIN, reply)
         .await
         .unwrap_or(StoreReply::Later)
 }
 
-/// Makes up for a lost notification.
+/// An unchanged offer is announced again after this time, in case a notification was lost.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const ANSWER_WITHIN: Duration = Duration::from_millis(250);
 /// On a fast link, small NARs wait for round trips rather than for the link.

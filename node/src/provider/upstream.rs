@@ -28,7 +28,7 @@ use crate::source::upstream::Upstreams;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// Answers [`Pull`] requests.
+/// Replies to [`Pull`] requests, each of which reads the next chunks of a NAR from an offset.
 pub(crate) struct UpstreamProvider {
     pub(crate) local: Arc<Local>,
     pub(crate) view: DirectoryView,
@@ -39,12 +39,12 @@ pub(crate) struct UpstreamProvider {
 }
 
 impl UpstreamProvider {
-    /// The chunks that are stored or arrive within [`WAIT_MAX`]. Starts the download if needed.
+    /// Returns the chunks that are stored or arrive within [`WAIT_MAX`]. Starts the download if necessary.
     pub(crate) async fn respond(&self, from: NodeId, pull: Pull) -> Pulled {
         let prepare = async { self.chunks(from, pull).await.unwrap_or(Pulled::Nothing) };
         let pulled = match self.exchange.uploads().admit(prepare, Pulled::bytes).await {
             Ok(pulled) => pulled,
-            // A signer has no other source, and goes on waiting after this reply.
+            // A signer has no other source for the NAR, and continues to wait after this reply.
             Err(Busy) if self.signings.is_granted(from, &pull.nar) => Pulled::AllSoFar(Vec::new()),
             Err(Busy) => Pulled::Chunks(Vec::new()),
         };
@@ -60,7 +60,7 @@ impl UpstreamProvider {
         if self.signings.is_granted(from, &pull.nar) {
             return logged(blocking(move || from_store(&store, pull, room)).await)?;
         }
-        // The peer has the upstream too.
+        // A paused node may refuse, because the peer can use the upstream itself.
         if self.local.nix_store.switch.is_paused() {
             return None;
         }
@@ -99,7 +99,7 @@ impl UpstreamProvider {
     }
 }
 
-/// The chunks of a download that arrive by `deadline`. `None` if it fails.
+/// Returns the chunks of a download that arrive by `deadline`, or `None` if the download fails.
 async fn from_download(handle: Handle, from: u64, room: u64, deadline: Instant) -> Option<Pulled> {
     let received = |handle: &Handle| handle.received.load(Ordering::Relaxed);
     let received_before = received(&handle);
@@ -121,7 +121,7 @@ async fn from_download(handle: Handle, from: u64, room: u64, deadline: Instant) 
     })
 }
 
-/// `None` if the NAR is not stored. Blocks.
+/// Returns the next chunks of a stored NAR, or `None` if it is not stored. This blocks on the disk.
 fn from_store(store: &Store, pull: Pull, room: u64) -> Result<Option<Pulled>, StoreError> {
     let Some(nar) = store.open_nar(&pull.nar)? else {
         return Ok(None);
@@ -136,7 +136,7 @@ fn from_store(store: &Store, pull: Pull, room: u64) -> Result<Option<Pulled>, St
         }
         let chunk = store.frame(&id)?.and_then(|frame| match skipped {
             0 => Some(PulledChunk { raw_len, frame }),
-            // The peer began while the NAR was downloaded, in blocks that are no chunks.
+            // The peer began to pull during the download, whose blocks do not end at chunk boundaries.
             _ => compressed(&decode_frame(&frame, raw_len).ok()?[skipped as usize..]),
         });
         let Some(chunk) = chunk else {
@@ -156,11 +156,12 @@ fn compressed(plain: &[u8]) -> Option<PulledChunk> {
 }
 
 fn logged<T>(outcome: Result<T, StoreError>) -> Option<T> {
-    let log = |error: &StoreError| tracing::error!(cause = chain(error), "read NAR for a peer");
-    outcome.inspect_err(log).ok()
+    outcome
+        .inspect_err(|error| tracing::error!(cause = chain(error), "read NAR for a peer"))
+        .ok()
 }
 
-/// The chunks of one reply.
+/// Collects the chunks of one reply, up to a limit of bytes.
 struct Chunks {
     chunks: Vec<PulledChunk>,
     room: u64,
@@ -172,7 +173,7 @@ impl Chunks {
         Chunks { chunks, room }
     }
 
-    /// Returns whether the chunk fits. The first always does.
+    /// Adds the chunk if it fits, and returns whether it did. The first chunk always fits.
     fn push(&mut self, chunk: PulledChunk) -> bool {
         let left = self.room.checked_sub(chunk.frame.len() as u64);
         let fits = self.chunks.is_empty() || (left.is_some() && self.chunks.len() < CHUNKS_MAX);
@@ -186,7 +187,7 @@ impl Chunks {
 
 /// How long a reply waits for chunks.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// Maximum frame bytes and frames per reply. Any single frame fits.
+/// These limit the bytes and the number of frames in one reply. Any single frame fits.
 const CHUNKS_LEN_MAX: usize = frame_len_max(CHUNK_LEN_MAX);
 const CHUNKS_MAX: usize = 512;
 

@@ -1,4 +1,4 @@
-//! A NAR on its way to a client, from one source or from a race of two.
+//! Lets the resolver and its callers treat a download from one source and a race between two sources alike.
 
 use std::sync::Arc;
 
@@ -16,14 +16,14 @@ use crate::source::race::reader::RaceReader;
 use crate::source::race::running::Race;
 use crate::source::race::sides::Sides;
 
-/// Keeps a NAR coming that its client has not asked for yet.
+/// Keeps the download of a NAR running that its client has not requested yet.
 pub(crate) enum Ahead {
     Single(Handle),
     Race(Race),
 }
 
 impl Ahead {
-    /// The caller checks for room in the spool.
+    /// Starts a race if there are two sides, or else a download. The caller must have checked that the spool has space.
     pub(crate) fn start(
         downloads: &Arc<Downloads>,
         nar: Arc<dyn RemoteNar>,
@@ -35,7 +35,7 @@ impl Ahead {
         })
     }
 
-    /// Waits for the whole NAR, but does not keep it coming.
+    /// Waits until the NAR is verified. The returned future does not keep the download running.
     pub(crate) fn verified(&self) -> BoxFuture<'static, Result<(), DownloadError>> {
         match self {
             Ahead::Single(handle) => {
@@ -53,7 +53,7 @@ impl Ahead {
         }
     }
 
-    /// `None` while a race is open.
+    /// Returns the kind of source that delivers the NAR, or `None` while a race is undecided.
     pub(crate) fn origin(&self) -> Option<Origin> {
         match self {
             Ahead::Single(handle) => Some(handle.spec.key.origin),
@@ -62,13 +62,14 @@ impl Ahead {
     }
 }
 
+/// Reads the body of a response from a download or a race.
 pub(crate) enum NarReader {
     Single(Reader),
     Race(Box<RaceReader>),
 }
 
 impl NarReader {
-    /// The next bytes and their origin; `None` at the end of the range. Cancel safe.
+    /// Returns the next bytes and their origin, or `None` at the end of the range. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
         match self {
             NarReader::Single(reader) => reader.next().await,

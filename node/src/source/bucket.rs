@@ -1,17 +1,17 @@
-//! The cluster's bucket.
+//! The cluster's S3 bucket as a source of paths.
 //!
-//! **Trust**: as for [`peers`](crate::source::peers). The bucket is never banned: after a wrong
-//! chunk, another copy is read and the pack is checked.
+//! **Trust**: the rules of [`peers`](crate::source::peers) apply, but the bucket is never banned. After a wrong chunk,
+//! another copy is read and the pack is checked.
 //!
-//! **Limits**: a lookup reads the local index, and after a miss waits `mesh.deadline` at most for a
-//! refresh. An unreachable bucket is not asked. Requests to it are billed, so a download takes from
-//! it only the chunks that no peer delivers ([`chunks`](crate::source::chunks)).
+//! **Limits**: a lookup reads the local index, and after a miss waits at most `mesh.deadline` for a refresh. An
+//! unreachable bucket gets no requests. Requests are billed, so a download takes from the bucket only the chunks that
+//! no peer delivers ([`chunks`](crate::source::chunks)).
 //!
-//! The bucket has no transfer of its own. It joins that of the peers as one more holder,
-//! [`BUCKET`](crate::bucket::chunks::BUCKET), which answers the same requests from its packs.
+//! The bucket has no transfer of its own. It joins the peers' transfer as one more holder,
+//! [`BUCKET`](crate::bucket::chunks::BUCKET), which replies to the same requests from its packs.
 //!
-//! A node that has no bucket, or cannot reach it, asks a [delegate](crate::cluster::requests::bucket_delegate). It
-//! does so only for an announced path, so a plain miss costs no request.
+//! A node that has no bucket, or cannot reach it, uses a [delegate](crate::cluster::requests::bucket_delegate). It does
+//! so only for an announced path, so an ordinary miss costs no request.
 
 use std::sync::Arc;
 
@@ -26,6 +26,7 @@ use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;
 use crate::source::{Lookup, NarQuery, SearchScope, Source};
 
+/// Finds the announced paths whose NAR the bucket can deliver, directly or through another member.
 pub(crate) struct BucketSource {
     pub(crate) bucket: Option<Arc<SharedBucket>>,
     pub(crate) finder: Arc<Finder>,

@@ -1,11 +1,11 @@
 //! Fetches the chunks of an announced NAR from all peers that have some, and from the bucket.
 //!
-//! A transfer gets the manifest, takes the chunks that are here if the cache is entitled to them
-//! ([`provenance`](crate::cluster::directory::provenance)), and has the [`scheduler`] request the others.
+//! A transfer gets the NAR's manifest, reuses local chunks if the cache is entitled to them
+//! ([`provenance`](crate::cluster::directory::provenance)), and lets the [`scheduler`] request the others.
 //!
-//! Nodes that download the same NAR exchange chunks. They find each other through its holders: a
-//! holder's reply lists the other requesters, the node queries them, and they query it back. This
-//! needs no broadcast or expiry, and only a NAR's readers can see which nodes fetch it.
+//! Nodes that download the same NAR exchange chunks. They find each other through the NAR's holders: a holder's reply
+//! lists the other requesters, this node queries them, and they query it back. This needs no broadcast or expiry, and
+//! only a NAR's readers can see which nodes fetch it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,11 +39,11 @@ mod peer;
 mod scheduler;
 mod transfer;
 
-/// Starts transfers of chunks, and ends them when the node leaves its cluster.
+/// Creates the chunk transfers for the cluster's paths, and ends them all when the node leaves its cluster.
 pub(crate) struct ChunkFetcher(Arc<ChunkContext>);
 
 impl ChunkFetcher {
-    /// The receiver gets each transfer's start, new sections and intents, to pass on to the peers that wait for them.
+    /// Also returns a receiver of each transfer's progress, which the chunk server passes on to the waiting peers.
     pub(crate) fn new(
         exchange: Exchange,
         bucket: Option<Arc<SharedBucket>>,
@@ -91,5 +91,5 @@ impl ChunkFetcher {
 }
 
 const LINGER: Duration = Duration::from_secs(2);
-/// Queued progress events. Further ones wait in their transfers.
+/// Limits the queued progress events. Further events wait in their transfers.
 const PROGRESS_MAX: usize = 1024;

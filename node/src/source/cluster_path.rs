@@ -1,4 +1,4 @@
-//! A path of the cluster's caches, whether peers or the bucket have its NAR.
+//! Turns a path record of the cluster into a NAR that can be downloaded, from peers or from the bucket.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::source::RemotePath;
 use crate::source::chunks::ChunkFetcher;
 use crate::sys::clock::unix_now;
 
-/// Downloads the paths that records announce.
+/// Downloads the paths that records announce. The peer source, the bucket source and the copy jobs share it.
 pub(crate) struct ClusterPaths {
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) chunks: Arc<ChunkFetcher>,
@@ -31,12 +31,12 @@ pub(crate) struct ClusterPaths {
     pub(crate) finder: Arc<Finder>,
     pub(crate) provenance: Arc<Provenance>,
     pub(crate) context: ClusterContext,
-    /// One permit for each copy that a member asked for, until it is stored.
+    /// Limits the copies that members have requested from this node. Each keeps its permit until it is stored.
     pub(crate) copies: Arc<Semaphore>,
 }
 
 impl ClusterPaths {
-    /// The path as a narinfo shows it: with a signature of the cache's newest key, if possible.
+    /// Returns the path as a narinfo shows it: with a signature of the cache's newest key, if possible.
     pub(super) async fn remote(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
@@ -67,7 +67,7 @@ impl ClusterPaths {
         }
     }
 
-    /// The NAR for a copy in the background, which is no use of the path.
+    /// Returns the NAR for a copy in the background, which does not count as a use of the path.
     pub(crate) fn nar(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
@@ -77,7 +77,7 @@ impl ClusterPaths {
             paths: Arc::clone(self),
             cache: Arc::clone(cache),
             used_at: match record.used_at.0 {
-                // The first version did not say.
+                // Records of the first attic-node version have no time of use.
                 0 => unix_now(),
                 at => at.min(unix_now()),
             },
@@ -85,8 +85,7 @@ impl ClusterPaths {
         })
     }
 
-    /// Makes this node a holder of a path, whether or not there seems to be room. Returns whether
-    /// the NAR is stored.
+    /// Makes this node a holder of a path, without checking for disk space. Returns whether the NAR is stored.
     pub(crate) async fn copy(self: &Arc<Self>, record: Arc<PathRecord>) -> bool {
         let Some(cache) = self.context.local.caches.find_shared(&record.cache) else {
             return false;

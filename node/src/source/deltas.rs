@@ -1,4 +1,4 @@
-//! Decodes the deltas of one download.
+//! Decodes deltas: chunks or pieces that a member has encoded against a *base*, a similar NAR that this node has.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,15 +12,16 @@ use crate::cluster::requests::bases::Candidate;
 use crate::local::Local;
 use crate::local::base::Base;
 
+/// Decodes the deltas of one download. After the first failure, the base is no longer offered to any member.
 pub(crate) struct DeltaDecoder {
     pub(super) base: Base,
-    /// The members that hold the base, and may be told of it.
+    /// The members that have the base, and may be told that this node has it too.
     members: Vec<NodeId>,
     saved_bytes: Counter,
     has_failed: AtomicBool,
 }
 
-/// What a delta stood for.
+/// The bytes that a delta decodes to.
 pub(super) struct Decoded {
     pub(super) plain: Vec<u8>,
     /// The frame of `plain`, as a store would make it.
@@ -43,13 +44,13 @@ impl DeltaDecoder {
         Some(DeltaDecoder::new(base, chosen.members, saved_bytes))
     }
 
-    /// Whether the next request to a member may name the base.
+    /// Returns whether the next request to a member may name the base.
     pub(super) fn is_for(&self, member: &NodeId) -> bool {
         !self.has_failed.load(Ordering::Relaxed) && self.members.contains(member)
     }
 
-    /// `None` if the delta is wrong, or the base here is damaged or gone. There is no telling which,
-    /// so nobody is blamed, and the rest of the NAR is asked for without the base. Blocks.
+    /// Decodes a delta, which blocks. Returns `None` if the delta is wrong, or the local base is damaged or gone. These
+    /// cases look the same, so nobody is blamed, and the rest of the NAR is requested without the base.
     pub(super) fn decode(
         &self,
         region: Region,

@@ -1,14 +1,14 @@
-//! The Nix stores of the other members.
+//! The Nix stores that other members share, as a source of paths. A member's *offer* consists of *filters*, which list
+//! its paths compactly but may have false positives.
 //!
-//! **Trust**: a path must pass the rules of [`nix_store`](crate::nix_store) for signatures. Its bytes
-//! have no checksum but the NAR's hash, so a NAR of up to [`VERIFIED_FIRST_MAX`] is verified before
-//! its first byte is served, unless that takes over a minute. A larger one is hashed by its
-//! owner first, unless it is publicly signed: after wrong bytes, Nix fetches that from the public
-//! cache. A member that has hashed a path, and alone has sent a wrong NAR of it, is banned.
+//! **Trust**: a path must pass the signature rules of [`nix_store`](crate::nix_store). Its bytes have no checksum but
+//! the NAR's hash, so a NAR of up to [`VERIFIED_FIRST_MAX`] is verified before its first byte is served, unless that
+//! takes over a minute. The sharing member hashes a larger NAR first, unless it is publicly signed: after wrong bytes,
+//! Nix fetches that from the public cache. A member that has hashed a path, and alone has sent a wrong NAR of it, is
+//! banned.
 //!
-//! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A
-//! lookup asks at most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with
-//! `nix-store.keep-copies`.
+//! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A lookup queries at
+//! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -59,6 +59,7 @@ mod transfer;
 mod unhashed;
 mod window;
 
+/// Keeps the members' filters, and finds paths in their Nix stores for the resolver.
 pub(crate) struct NixStores {
     local: Arc<Local>,
     context: ClusterContext,
@@ -66,23 +67,25 @@ pub(crate) struct NixStores {
     tasks: ClusterTasks,
     bases: Arc<PieceBases>,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
-    /// Ends when the members have been asked for their offers.
+    /// Ends when the members' offers have been fetched for the first time, or the deadline for that has passed.
     sync: StartupSync,
     late_pieces: Arc<AtomicUsize>,
-    /// Paths that a member has just built, and that its filter may still lack.
+    /// The paths that a member has just built, and that may still be missing from its filter.
     expected: Mutex<Recent<StorePathHash, NodeId>>,
-    /// The members asked for each narinfo that was served. A large cluster may disconnect them before
-    /// Nix asks for the NAR.
+    /// The members that were queried for each served narinfo. A large cluster may disconnect them before Nix requests
+    /// the NAR.
     offered_by: Mutex<Recent<StorePathHash, Vec<NodeId>>>,
 }
 
 impl Source for NixStores {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
-        let look = move || self.find(cache, hash, None, SearchScope::Likely);
-        Box::pin(self.sync.look_up(look))
+        Box::pin(
+            self.sync
+                .look_up(move || self.find(cache, hash, None, SearchScope::Likely)),
+        )
     }
 
-    /// As a last resort all members are asked: just after a start, no filter has arrived yet.
+    /// As a last resort all members are queried, because just after a start no filter has arrived yet.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain {
@@ -140,8 +143,8 @@ impl NixStores {
         end.send_replace(true);
     }
 
-    /// Asks all connected members, which take up to a second to announce their offers to a new peer.
-    /// Cancel safe.
+    /// Fetches the offers of all connected members, which would take up to a second to announce them to a new peer.
+    /// This is cancel safe.
     pub(crate) async fn fetch_offers(&self) {
         if !self.local.config.nix_store.take {
             return;
@@ -165,13 +168,13 @@ impl NixStores {
         }
     }
 
-    /// Has the next lookups of a path ask this member, whatever its filter says.
+    /// Makes the next lookups of a path query this member, whatever its filter says.
     pub(crate) fn expect(&self, node: NodeId, hash: StorePathHash) {
         self.expected.lock().keep(hash, node, 1, Instant::now());
     }
 
-    /// `Some` if a member's filter has a path that nobody has announced: the time for which its
-    /// answer is worth waiting for before all peers are asked.
+    /// Returns how long a member's reply is worth waiting for before all peers are queried. Returns `None` unless a
+    /// member's filter has the path and nobody has announced it.
     pub(crate) fn head_start(&self, cache: CacheId, hash: &StorePathHash) -> Option<Duration> {
         let owner = self
             .members
@@ -182,17 +185,17 @@ impl NixStores {
         if self.context.view.is_announced(cache, hash) {
             return None;
         }
-        // The peers' deadline then ends with the wait for an owner that sleeps.
+        // With this head start, the peers' deadline ends together with the timeout for a sharer that is asleep.
         Some(owner.link.patience() * 2 / 3)
     }
 
-    /// Whether the last offer of a member had any paths.
+    /// Returns whether the last offer of a member had any paths.
     pub(crate) fn has_offer_of(&self, node: &NodeId) -> bool {
         let members = self.members.lock();
         members.get(node).is_some_and(|member| member.offers())
     }
 
-    /// The number of connected members that offer paths, and the bytes of all filters.
+    /// Returns the number of connected members that offer paths, and the bytes of all their filters.
     pub(crate) fn sizes(&self) -> (u64, u64) {
         let members = self.connected();
         let offering = members.iter().filter(|member| member.offers()).count() as u64;
@@ -254,7 +257,7 @@ impl NixStores {
         })
     }
 
-    /// The member may know less of private caches than this node, or run an older version.
+    /// Checks the path's privacy here too, because the member may know less of private caches, or run an older version.
     async fn is_hidden(&self, cache: CacheId, info: &Arc<PathInfo>) -> bool {
         let local = Arc::clone(&self.local);
         let info = Arc::clone(info);
@@ -262,7 +265,7 @@ impl NixStores {
             .await
     }
 
-    /// Only private caches make such a check read the disk, and a thread costs more than the rest.
+    /// Runs `check`, on a blocking thread only if private caches make it read the disk. Otherwise a thread costs more.
     async fn check_privacy<T: Send + 'static>(
         &self,
         check: impl FnOnce() -> T + Send + 'static,
@@ -274,7 +277,7 @@ impl NixStores {
         }
     }
 
-    /// Nearest first. Among equals the order differs from path to path, which spreads small NARs.
+    /// Returns the members to query, nearest first. Among equals the order differs by path, which spreads the load.
     async fn candidates(
         &self,
         cache: CacheId,
@@ -325,7 +328,7 @@ impl NixStores {
     }
 }
 
-/// Forgets members that are gone, and finds out when a sleeping one is back.
+/// A background worker that forgets members that are gone, and finds out when a sleeping member is back.
 pub(crate) struct MemberStoreWatcher(pub(crate) Arc<NixStores>);
 
 impl Worker for MemberStoreWatcher {
@@ -416,8 +419,8 @@ pub(super) fn holdback(nar_size: u64) -> Holdback {
     }
 }
 
-/// The owner's check before it sends a NAR. Wrong bytes from Nix's last substituter fail a build, so
-/// one of the two ends hashes the NAR before Nix gets any.
+/// Returns the check that the sharer must make before it sends a NAR. Wrong bytes from Nix's last substituter fail a
+/// build, so either the sharer or this node hashes the NAR before Nix gets any.
 pub(super) fn first_check(nar_size: u64) -> Check {
     match holdback(nar_size) {
         Holdback::Everything => Check::Size,
@@ -427,7 +430,7 @@ pub(super) fn first_check(nar_size: u64) -> Check {
 
 /// Up to this size, a wrong NAR is a clean miss, and another member can be tried.
 const VERIFIED_FIRST_MAX: u64 = 64 << 20;
-/// Each of them may read the whole NAR to check it.
+/// This is low because each queried member may read the complete NAR to check it.
 const MEMBERS_MAX: usize = 4;
 /// A member checks a large path before it sends it. Nix gives up after five minutes.
 pub(super) const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);

@@ -1,7 +1,7 @@
-//! This machine's Nix store, for clients that have another one: containers and virtual machines.
+//! This machine's Nix store as a source of paths, for clients that use another store: containers and virtual machines.
 //!
-//! **Trust**: the paths are those that members are offered, and each is checked against its NarHash
-//! before a client gets it. A damaged one is a miss, so the next source supplies it.
+//! **Trust**: clients get only the paths that members are offered, and each is checked against its NarHash first. A
+//! damaged path is a miss, so the next source supplies it.
 //!
 //! **Limits**: NARs are never kept.
 
@@ -28,10 +28,11 @@ use crate::source::nix_stores::{FIRST_BYTES_MAX, first_check, holdback};
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::task::blocking;
 
+/// Finds paths in this machine's Nix store. The resolver creates one for each lookup that may use that store.
 #[derive(Clone)]
 pub(crate) struct OwnStore {
     pub(crate) local: Arc<Local>,
-    /// `None` outside a cluster.
+    /// This is `None` outside a cluster.
     pub(crate) view: Option<DirectoryView>,
 }
 
@@ -59,7 +60,7 @@ impl Source for OwnStore {
 }
 
 impl OwnStore {
-    /// Blocks.
+    /// Returns the path if it is offered and was not removed from the cache. This blocks the thread.
     fn find(&self, cache: &Cache, hash: &StorePathHash) -> Option<RemotePath> {
         let local = &self.local;
         let info = local.nix_store.offered(&local.caches, cache, hash)?;
@@ -137,7 +138,7 @@ impl Transfer for OwnTransfer {
         })
     }
 
-    /// A second run has the Nix store hash the path, and so note the damage.
+    /// Requests a second run after a wrong NAR, so that the Nix store hashes the path and records the damage.
     fn failed(&mut self, error: &DownloadError) -> bool {
         let check = std::mem::replace(&mut self.check, Check::Hash);
         check == Check::Size && matches!(error, DownloadError::WrongNar)
@@ -145,7 +146,7 @@ impl Transfer for OwnTransfer {
 }
 
 impl OwnTransfer {
-    /// `None` while other threads check paths. Blocks.
+    /// Reads one piece of the NAR, which blocks. Returns `None` while other threads are busy checking paths.
     fn read(&self, number: u64, download: &Download) -> Result<Option<Block>, DownloadError> {
         let nix_store = &self.nar.local.nix_store;
         let plain = match nix_store.check(&self.nar.info, self.check) {

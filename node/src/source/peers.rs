@@ -1,9 +1,9 @@
-//! The caches of the other members.
+//! The caches of the other members, as a source of paths.
 //!
-//! **Trust**: a path's record must be signed by a key of its cache. It names the NAR's manifest,
-//! and every chunk is checked against that as it arrives. A peer that sends a wrong one is banned.
+//! **Trust**: a path's record must be signed by a key of its cache. The record names the NAR's manifest, and every
+//! chunk is checked against the manifest as it arrives. A peer that sends a wrong chunk is banned.
 //!
-//! **Limits**: a lookup takes `mesh.deadline` at most, after a large cluster has dialed a holder. The
+//! **Limits**: a lookup takes at most `mesh.deadline`, plus the time that a large cluster takes to dial a holder. The
 //! NAR comes from all connected holders at once ([`chunks`](crate::source::chunks)).
 
 use std::slice;
@@ -21,13 +21,14 @@ use crate::source::cluster_path::ClusterPaths;
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::task::blocking;
 
+/// Finds the paths that other members have in their caches, for the resolver.
 pub(crate) struct PeerSource {
     pub(crate) finder: Arc<Finder>,
     pub(crate) paths: Arc<ClusterPaths>,
 }
 
 impl PeerSource {
-    /// Connects to a holder of one of these builds of a path.
+    /// Connects to a holder of one of these versions of a path.
     async fn reach_holder(&self, cache: &Cache, builds: &[PathRecord]) {
         let context = &self.finder.context;
         let holders: Vec<_> = builds
@@ -41,7 +42,7 @@ impl PeerSource {
         if timeout(self.finder.deadline, reach()).await.is_ok() {
             return;
         }
-        // Nix must not wait for a member that is off if the path is elsewhere too.
+        // If an upstream or the bucket has the path too, Nix must not wait for a member that is turned off.
         let is_elsewhere = |record: &PathRecord| {
             is_upstream(&context.local, cache, &record.info)
                 || (context.local.bucket.get().is_some()
@@ -77,8 +78,7 @@ impl Source for PeerSource {
         })
     }
 
-    /// As a last resort the download waits a few seconds for a holder to connect, once for
-    /// each absence.
+    /// As a last resort, the download waits a few seconds for a holder to connect, but only once for each absence.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
             let id = query.cache.settings.shared_as?;

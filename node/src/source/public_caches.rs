@@ -1,8 +1,7 @@
 //! The public caches that this machine's Nix uses, such as cache.nixos.org.
 //!
-//! Each is read like an upstream, but only in a [`race`](crate::source::race) with the members, and
-//! nothing of it is stored. A key belongs to the substituter after whose host it is named, as
-//! `cache.nixos.org-1` is.
+//! Each is read like an upstream, but only in a [`race`](crate::source::race) with the members, and its NARs are never
+//! stored. A key belongs to the substituter after whose host it is named, as `cache.nixos.org-1` is.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,12 +18,13 @@ use crate::nix_conf::{self, Assignment, KEY_SETTINGS, words};
 use crate::source::upstream::Upstreams;
 use crate::sys::task::blocking;
 
+/// Finds the public cache that has signed a path, for the `RaceFinder`. It returns only caches that Nix itself uses.
 pub(super) struct PublicCaches {
     local: Arc<Local>,
     upstreams: Arc<Upstreams>,
-    /// Empty if public caches are turned off.
+    /// The trusted public keys. The list is empty if public caches are turned off.
     keys: Vec<Arc<PublicKey>>,
-    /// By URL, and by the serial number of the node's cache.
+    /// The public caches that are in use, by URL and by the serial number of the node's cache.
     opened: Mutex<HashMap<(Url, u32), Arc<Upstreams>>>,
 }
 
@@ -50,7 +50,7 @@ impl PublicCaches {
         }
     }
 
-    /// The keys of public caches that have signed a path.
+    /// Returns the keys of the public caches that have signed a path.
     pub(super) fn keys_of(&self, info: &PathInfo) -> Vec<Arc<PublicKey>> {
         self.keys
             .iter()
@@ -59,8 +59,7 @@ impl PublicCaches {
             .collect()
     }
 
-    /// The public cache of one of `keys`, if Nix uses and trusts it. Reads nix.conf anew, and sends
-    /// no request.
+    /// Returns the public cache of one of `keys`, if Nix uses and trusts it. This reads nix.conf, and sends no request.
     pub(super) async fn with_key(
         &self,
         cache: &Cache,
@@ -86,7 +85,7 @@ impl PublicCaches {
     }
 }
 
-/// The root of the substituter of `key`, if a Nix with these settings uses and trusts it. Pure.
+/// Returns the root URL of the substituter of `key`, if a Nix with these settings uses and trusts it.
 fn substituter_of(key: &PublicKey, lines: &[Assignment]) -> Option<Url> {
     if !matches!(
         words(lines, &SWITCH_SETTINGS, "true")[..],
@@ -106,7 +105,7 @@ fn substituter_of(key: &PublicKey, lines: &[Assignment]) -> Option<Url> {
     Some(url)
 }
 
-/// Nix keeps only the first key of each name.
+/// Returns whether Nix trusts the key. Nix keeps only the first key of each name.
 fn is_trusted(key: &PublicKey, trusted: &[&str]) -> bool {
     let first = trusted
         .iter()
@@ -122,7 +121,7 @@ fn is_named_after(key: &PublicKey, url: &Url) -> bool {
     url.host_str() == Some(host)
 }
 
-/// Whether the node's request shows what Nix would get: a login or a parameter may change that.
+/// Returns whether the node would get the same response as Nix. A login or a URL parameter may change the response.
 fn is_plain_http(url: &Url) -> bool {
     is_http(url) && !has_credentials(url) && url.query_pairs().all(|(name, _)| name == "priority")
 }

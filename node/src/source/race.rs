@@ -1,11 +1,11 @@
-//! A path that members or the bucket have may also come from the upstream or the
-//! [public cache](crate::source::public_caches) that has signed it. Whichever is faster delivers.
+//! Lets two *sides* race for a NAR: the members or the bucket on one side, and the upstream or the [public
+//! cache](crate::source::public_caches) that has signed the path on the other. The faster side delivers.
 //!
-//! [`choice`] measures both sides and decides. A [`Race`](running::Race) follows that with an ordinary
-//! download for each side, and its [`reader`] makes one response of them. This works only for the
-//! plain NAR, since the public cache does not have the members' frames.
+//! [`choice`] measures both sides and decides. A [`DownloadRace`](running::DownloadRace) follows that decision with an
+//! ordinary download for each side, and its [`reader`] joins them into one response. This works only for the
+//! uncompressed NAR, because the public cache does not have the members' frames.
 //!
-//! A public cache hears of a path only if its key has signed it, and only when it is to fetch the NAR.
+//! A public cache learns of a path only if its key has signed the path, and only when it is to deliver the NAR.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,21 +37,21 @@ pub(crate) mod running;
 pub(crate) mod sides;
 mod splice;
 
-/// Finds the public caches of the members' paths.
+/// Decides for the resolver whether a path of the cluster can race, and against which public cache or upstream.
 pub(crate) struct RaceFinder {
     finder: Arc<Finder>,
     upstreams: Arc<Upstreams>,
     public_caches: PublicCaches,
     meters: Mutex<HashMap<MeterKey, Arc<Mutex<Meter>>>>,
-    /// The publicly signed narinfos that this machine has got, by cache. Nix remembers them after
-    /// their holders have gone.
+    /// The keys of each publicly signed narinfo that this machine's Nix has got. Nix remembers such a narinfo after its
+    /// holders have gone.
     served: Mutex<Recent<ServedBuild, Vec<Arc<PublicKey>>>>,
 }
 
-/// The serial number of a cache, a path, and its contents.
+/// The serial number of a cache, a path, and the hash of its NAR.
 type ServedBuild = (u32, StorePathHash, NarHash);
 
-/// A public cache, or `None` for the upstreams.
+/// The URL of a public cache (`None` for the configured upstreams), and the distance of the members that it races.
 type MeterKey = (Option<Url>, Distance);
 
 impl RaceFinder {
@@ -66,7 +66,7 @@ impl RaceFinder {
         }
     }
 
-    /// Both sides of a path for a client on this machine, if it has two. Sends no request.
+    /// Returns both sides of a path for a client on this machine, if the path has two. This sends no request.
     pub(crate) async fn sides_for_own(
         &self,
         cache: &Arc<Cache>,
@@ -84,8 +84,8 @@ impl RaceFinder {
         self.sides(cache, path, public_cache).await
     }
 
-    /// Like `sides_for_own`, for a client whose nix.conf is unknown. A neighbour's frames are better
-    /// for it than a plain NAR.
+    /// Returns both sides for a client whose nix.conf is unknown, so only upstreams can race. There is no race if a
+    /// neighbour has compressed frames, which are better for that client than an uncompressed NAR.
     pub(crate) async fn sides_for_other(
         &self,
         cache: &Arc<Cache>,
@@ -137,7 +137,7 @@ impl RaceFinder {
         })
     }
 
-    /// An absent holder counts as paused. The bucket is far, also if a neighbour reads it for this node.
+    /// Returns the nearest holder's tier, or `Paused` if all are absent. The bucket is far, even through a neighbour.
     fn nearest(&self, path: &RemotePath) -> Tier {
         if path.origin == Origin::S3 {
             return Tier::Origin;
@@ -154,7 +154,7 @@ impl RaceFinder {
         self.upstreams.has_any_for(cache) && is_upstream(&self.finder.context.local, cache, info)
     }
 
-    /// A client on this machine has got the narinfo of a path.
+    /// Records that a client on this machine has got the narinfo of a path.
     pub(crate) fn narinfo_served(&self, cache: &Cache, path: &RemotePath) {
         if !is_in_cluster(path) {
             return;
@@ -205,7 +205,7 @@ impl RaceFinder {
         Some(path)
     }
 
-    /// Like `is_barred`, as far as the hash tells. It keeps a request from naming the path.
+    /// Works like `is_barred`, as far as the hash alone tells. It runs before a request would reveal the path.
     async fn is_hash_barred(&self, cache: &Cache, hash: StorePathHash) -> bool {
         let Some(id) = cache.settings.shared_as else {
             return true;
@@ -214,7 +214,7 @@ impl RaceFinder {
         blocking(move || is_withdrawn(&finder, id, &hash)).await
     }
 
-    /// Whether the path is removed, quarantined or private. Its public cache knows nothing of that.
+    /// Returns whether the path is removed, quarantined or private. Its public cache knows nothing of that.
     pub(crate) async fn is_barred(&self, cache: &Cache, info: &PathInfo) -> bool {
         let Some(id) = cache.settings.shared_as else {
             return true;
@@ -235,7 +235,7 @@ impl RaceFinder {
     }
 }
 
-/// Whether the path is removed or quarantined. Blocks.
+/// Returns whether the path is removed or quarantined. This blocks the thread.
 fn is_withdrawn(finder: &Finder, cache: CacheId, hash: &StorePathHash) -> bool {
     finder.is_hidden(cache, hash) || is_barred_from_stores(&finder.context.view, cache, hash)
 }
@@ -244,7 +244,7 @@ fn is_in_cluster(path: &RemotePath) -> bool {
     matches!(path.origin, Origin::Peer | Origin::NixStore | Origin::S3)
 }
 
-/// Nix's `narinfo-cache-positive-ttl`.
+/// This is the default of Nix's `narinfo-cache-positive-ttl`.
 const SERVED_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Beyond this, the oldest need a holder again.
+/// Beyond this number the oldest narinfos are forgotten, and their NARs need a holder again.
 const SERVED_MAX: usize = 16 << 10;

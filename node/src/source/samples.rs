@@ -1,6 +1,6 @@
-//! The sample paths with which `doctor` proves that Nix uses this node.
+//! A source for the sample paths with which the `doctor` command proves that Nix uses this node.
 //!
-//! **Trust**: this node made them. **Limits**: a few hundred bytes each, never stored.
+//! **Trust**: this node has made the samples. **Limits**: each has a few hundred bytes, and is never stored.
 
 use std::sync::Arc;
 use std::time::Duration;

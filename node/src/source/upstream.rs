@@ -1,12 +1,12 @@
-//! External binary caches, such as cache.nixos.org.
+//! External binary caches, such as cache.nixos.org, as a source of paths.
 //!
-//! **Trust**: a narinfo must be signed by a key that is configured for its upstream, and is served
-//! with its original signatures. The upstream's bytes are served as they arrive. Those that come
-//! through another member ([`delegate`]) are held back until the NAR is verified.
+//! **Trust**: a narinfo must be signed by a key that is configured for its upstream, and is served with its original
+//! signatures. The upstream's bytes are served as they arrive. Bytes that come through another member ([`delegate`])
+//! are withheld until the NAR is verified.
 //!
-//! **Limits**: a [`lookup`] takes `pull-through.deadline` at most, and a failing upstream is paused
-//! ([`health`]). `pull-through.downloads-max` NARs are read at once, with [`failover`] between
-//! upstreams. Narinfos offer the plain NAR, as its frames are unknown until it is stored.
+//! **Limits**: a [`lookup`] takes at most `pull-through.deadline`, and a failing upstream is paused ([`health`]). At
+//! most `pull-through.downloads-max` NARs are read at once, with [`failover`] between upstreams. Narinfos offer the
+//! uncompressed NAR, because its frames are unknown until it is stored.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -42,11 +42,11 @@ mod narinfo;
 mod server;
 pub(super) mod transfer;
 
-/// All upstreams of a node, or one public cache. Dropping this stops their lookups.
+/// Finds paths at all upstreams for the resolver, or at one public cache for a race. Dropping it stops its lookups.
 pub(crate) struct Upstreams {
     lookups: Arc<Lookups>,
     context: Arc<UpstreamContext>,
-    /// One permit for each byte that the blobs on their way may take.
+    /// Limits the memory of the blobs (build logs and realisations) in flight, with one permit for each byte.
     blob_memory: Semaphore,
     _stop: DropGuard,
 }
@@ -72,7 +72,7 @@ impl Source for Upstreams {
     }
 }
 
-/// An upstream that does not answer shows in its own status, and is no failure of this job.
+/// A background worker that fetches the upstreams' priorities. A failure shows in that upstream's status, not here.
 pub(crate) struct PriorityFetcher(Arc<Lookups>);
 
 impl Worker for PriorityFetcher {
@@ -94,7 +94,7 @@ impl Worker for PriorityFetcher {
 }
 
 impl Upstreams {
-    /// `metrics` are in the order of the configured upstreams. Sends no request before `start`.
+    /// `metrics` are in the order of the configured upstreams. This sends no request.
     pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> Upstreams {
         let lookups = Arc::new(Lookups::new(
             &local.config,
@@ -116,7 +116,7 @@ impl Upstreams {
         }
     }
 
-    /// A source for `cache` whose NARs are served and not kept. They count against the same limit of downloads.
+    /// Creates a source for `cache` whose NARs are served but not kept. They count against the same limit of downloads.
     pub(super) fn public_cache(
         &self,
         local: &Local,
@@ -138,7 +138,7 @@ impl Upstreams {
             timeout: PUBLIC_TIMEOUT,
         };
         let mut lookups = Lookups::new(&local.config, [(config, UpstreamMetrics::default())]);
-        // No narinfo waits for these lookups, so a slow answer is no reason for a pause.
+        // No client waits for these lookups to get a narinfo, so a slow response is no reason for a pause.
         lookups.deadline = PUBLIC_TIMEOUT;
         for upstream in &mut lookups.upstreams {
             upstream.delays_lookups = false;
@@ -160,7 +160,7 @@ impl Upstreams {
         }
     }
 
-    /// `None` for the configured upstreams.
+    /// Returns the URL if this source is a public cache, or `None` for the configured upstreams.
     pub(crate) fn public_url(&self) -> Option<&Url> {
         if self.context.keeps {
             return None;
@@ -168,13 +168,13 @@ impl Upstreams {
         Some(&self.lookups.upstreams.first()?.root)
     }
 
-    /// Whether the last request to one of the upstreams has failed, so that a miss proves nothing.
+    /// Returns whether the last request to one of the upstreams has failed, so that a miss proves nothing.
     pub(super) fn is_failing(&self) -> bool {
         let mut upstreams = self.lookups.upstreams.iter();
         upstreams.any(|upstream| upstream.health().is_failing())
     }
 
-    /// Why the last request to a public cache has failed, if it has.
+    /// Returns why the last request to a public cache has failed, if it has.
     pub(crate) fn public_fault(&self) -> Option<String> {
         self.public_url()?;
         let health = self.lookups.upstreams.first()?.health();
@@ -189,13 +189,13 @@ impl Upstreams {
         self.context.delegates.set(delegates);
     }
 
-    /// The very path that the query names, if an upstream has it with that NAR.
+    /// Finds the path that the query names, if an upstream has it with that NAR.
     pub(crate) async fn path_with_nar(&self, query: &NarQuery) -> Option<RemotePath> {
         self.build(&query.cache, query.path?, &query.nar, Delegation::Allowed)
             .await
     }
 
-    /// The path with this NAR, if an upstream has it.
+    /// Finds a path with exactly this NAR, if an upstream has it.
     pub(super) async fn build(
         &self,
         cache: &Arc<Cache>,
@@ -210,7 +210,7 @@ impl Upstreams {
         Some(self.remote(cache, narinfo, delegation))
     }
 
-    /// A small object from the first of the cache's upstreams that has it, by priority.
+    /// Fetches a small object from the first of the cache's upstreams that has it, by priority.
     pub(crate) async fn blob(&self, cache: &Cache, key: &str, len_max: usize) -> Option<Bytes> {
         let all = &self.lookups.upstreams;
         let mut upstreams: Vec<&Upstream> = self
@@ -246,15 +246,17 @@ impl Upstreams {
         }
     }
 
-    /// Whether the cache has any upstream.
     pub(crate) fn has_any_for(&self, cache: &Cache) -> bool {
         !self.lookups.of(cache).is_empty()
     }
 
-    /// The status of each upstream, in configuration order.
+    /// Returns the status of each upstream, in configuration order.
     pub(crate) fn status(&self, caches: &Caches) -> Vec<UpstreamStatus> {
-        let status = |upstream: &Upstream| upstream.status(caches);
-        self.lookups.upstreams.iter().map(status).collect()
+        self.lookups
+            .upstreams
+            .iter()
+            .map(|upstream| upstream.status(caches))
+            .collect()
     }
 
     /// Logs configured caches that do not exist. They may be created later, or be typos.
@@ -267,7 +269,7 @@ impl Upstreams {
         }
     }
 
-    /// Sets the gauges and labels.
+    /// Sets the gauges and labels of the upstreams' metrics.
     pub(crate) fn measure(&self, caches: &Caches) {
         let all = &self.lookups.upstreams;
         for upstream in all {
@@ -292,8 +294,8 @@ impl Upstreams {
     }
 }
 
-/// The defaults of an upstream.
+/// A public cache has the default timeouts of an upstream.
 const PUBLIC_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const PUBLIC_TIMEOUT: Duration = Duration::from_secs(15);
-/// Room for one build log, beside many realisations.
+/// This is enough for one build log and many realisations at the same time.
 const BLOB_MEMORY_MAX: usize = 96 << 20;

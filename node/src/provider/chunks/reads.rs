@@ -1,4 +1,5 @@
-//! Looks up and reads NARs for peers.
+//! Opens and reads NARs for the chunk server, from the store, a running download or the bucket. Consecutive chunks are
+//! read together as a *run*, and cached for the requests that follow.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -34,24 +35,24 @@ enum NarPlace {
     Bucket(Arc<BucketChunks>),
 }
 
-/// The result of a task.
+/// The result of a lookup, a read or a delta encoding that the chunk server has spawned.
 pub(super) enum Done {
     LookUp(TaskId, Object, Option<OpenNar>),
     /// The peer may not read the object.
     Refused(TaskId),
     Run(Run),
-    /// The answer to a read for which a delta was tried.
+    /// An attempt to encode a delta has ended, with the delta or else with the chunk's frame.
     Encoded(Event),
 }
 
-/// The chunk in a frame of this node. All of them state their length.
+/// Decompresses a frame of this node. All such frames state their uncompressed length.
 pub(super) fn plain_chunk(frame: &[u8]) -> Option<Bytes> {
     let len = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
     let len = len.min(CHUNK_LEN_MAX as u64) as u32;
     Some(decode_frame(frame, len).ok()?.into())
 }
 
-/// Opens a stored NAR if it is complete and its manifest matches the object. Blocks.
+/// Opens a stored NAR if it is complete and its manifest matches the object. This blocks on the disk.
 pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) -> Option<OpenNar> {
     if let Some(known) = known.filter(|known| matches!(known.place, NarPlace::Store(_))) {
         return Some(known);
@@ -70,7 +71,7 @@ pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) ->
     (ManifestId::of(&holding.manifest) == object.manifest).then_some(OpenNar { holding, place })
 }
 
-/// Does something on a blocking thread, when one of `threads` is free.
+/// Runs `work` on a blocking thread, once a permit of `threads` is free.
 pub(super) async fn on_thread<T: Send + 'static>(
     threads: &Semaphore,
     work: impl FnOnce() -> T + Send + 'static,
@@ -81,7 +82,7 @@ pub(super) async fn on_thread<T: Send + 'static>(
 }
 
 impl OpenNar {
-    /// `None` if the bucket lacks the manifest, or fails.
+    /// Opens a NAR in the bucket. Returns `None` if the manifest is missing there, or the request fails.
     pub(super) async fn in_bucket(
         bucket: Arc<BucketChunks>,
         object: Object,
@@ -98,7 +99,7 @@ impl OpenNar {
         Some(OpenNar { holding, place })
     }
 
-    /// `None` until the manifest is known.
+    /// Opens a NAR that is being downloaded. Returns `None` until its manifest is known.
     pub(super) fn downloading(download: Arc<Download>) -> Option<OpenNar> {
         let map = download.chunk_map()?;
         let holding = LocalCopy {
@@ -111,7 +112,7 @@ impl OpenNar {
         Some(OpenNar { holding, place })
     }
 
-    /// The run that begins at `first`: a block of a whole NAR, a single chunk of a download.
+    /// Returns the run that begins at `first`: up to `BLOCK_LEN` bytes of a complete NAR, or one chunk of a download.
     fn chunks_from(&self, first: u32) -> Range<u32> {
         let layout = &self.holding.layout;
         let limit = match self.place {
@@ -153,7 +154,7 @@ impl OpenNar {
 pub(super) struct Run {
     object: Object,
     chunks: Range<u32>,
-    /// The frames read, up to the first unreadable chunk.
+    /// The frames that were read, up to the first unreadable chunk.
     frames: Vec<Bytes>,
 }
 
@@ -189,17 +190,17 @@ impl Run {
     }
 }
 
-/// The read-ahead cache.
+/// Caches the runs that were read lately, and lets concurrent requests share the runs that are being read.
 #[derive(Default)]
 pub(super) struct ReadAhead {
-    /// Runs being read, each with the tasks that wait for one of its chunks.
+    /// The runs that are being read, each with the tasks that wait for one of its chunks.
     reading: Vec<(Run, Vec<(TaskId, u32)>)>,
-    /// The most recently read last.
+    /// The runs that were read, from oldest to newest.
     read: VecDeque<(Run, Instant)>,
 }
 
 impl ReadAhead {
-    /// A chunk that was read already.
+    /// Returns the frame of a chunk if it was read already.
     pub(super) fn take(&self, object: &Object, chunk: u32) -> Option<Bytes> {
         let (run, _) = self.read.iter().rfind(|(run, _)| run.has(object, chunk))?;
         run.frame(chunk)
@@ -227,7 +228,7 @@ impl ReadAhead {
         Some(run)
     }
 
-    /// Takes a run that was read; returns the chunks that tasks wait for.
+    /// Caches a run that was read, and returns the frame for each task that waits for it.
     pub(super) fn finish(&mut self, run: Run) -> Vec<(TaskId, Option<Bytes>)> {
         let answers: Vec<_> = self
             .reading
@@ -251,6 +252,6 @@ impl ReadAhead {
     }
 }
 
-/// Runs kept, of a little more than a block each: 64 MiB.
+/// The cache keeps this many runs. Each is about `BLOCK_LEN` long, which makes 64 MiB.
 const RUNS_MAX: usize = 64;
 const AHEAD_FOR: Duration = Duration::from_secs(2);

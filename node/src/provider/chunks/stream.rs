@@ -1,4 +1,4 @@
-//! Serves one peer's request stream.
+//! Serves one peer's stream of chunk requests: passes its frames to the chunk server, and writes the replies.
 
 use std::mem::take;
 
@@ -26,7 +26,7 @@ pub(super) struct StreamId {
     pub(super) number: u64,
 }
 
-/// The dependencies of a stream.
+/// The task that reads and writes one peer's stream.
 pub(super) struct StreamParts {
     pub(super) id: StreamId,
     pub(super) cluster: ClusterId,
@@ -78,8 +78,7 @@ impl StreamParts {
         Ok(())
     }
 
-    /// Adds a short frame to the batch. A body that is long, or has to keep to the upload limit, is
-    /// sent at once, behind the batch.
+    /// Adds a short frame to the batch. A long or rate-limited body is sent at once, after the batch.
     async fn add(
         &self,
         to: &mut BulkSender,

@@ -1,4 +1,4 @@
-//! Compresses pieces as hard as the link to their receiver leaves time for.
+//! Compresses the pieces of NARs from the Nix store. The slower a member's link is, the higher the zstd level.
 
 use std::cell::RefCell;
 use std::io;
@@ -6,16 +6,15 @@ use std::time::{Duration, Instant};
 
 use zstd::bulk::Compressor;
 
-/// Chooses one member's level by which of link and processor is waiting. Pure: time is an argument.
+/// Chooses the zstd level for one member, by whether the link or the processor is the bottleneck. It reads no clock.
 ///
-/// The load is the share of the time in which one of the member's pieces is here, running or waiting
-/// for a processor. Under a high load the link waits for them, and under a low one the processor
-/// waits for the link.
+/// The *load* is the share of the time in which one of the member's pieces is being prepared or waits for a processor.
+/// Under a high load the link waits for the processor, and under a low load the processor waits for the link.
 #[derive(Clone, Copy)]
 pub(super) struct LevelTuner {
     /// An index into [`LEVELS`].
     step: usize,
-    /// The sample that is being taken.
+    /// The start of the current sample of the load. `busy_time` and `pieces` count from then.
     since: Instant,
     busy: Duration,
     pieces: u32,
@@ -27,7 +26,7 @@ impl LevelTuner {
         LevelTuner::at_step(0, now)
     }
 
-    /// On a slow link the pieces may be too far apart to make a sample.
+    /// Starts at the highest level, because on a slow link the pieces may be too far apart to make a sample.
     pub(super) fn for_slow_link(now: Instant) -> LevelTuner {
         LevelTuner::at_step(LEVELS.len() - 1, now)
     }
@@ -46,7 +45,7 @@ impl LevelTuner {
         LEVELS[self.step].0
     }
 
-    /// A piece is ready to be sent.
+    /// Records that a piece is ready to be sent, and adjusts the level at the end of a sample.
     pub(super) fn prepared(&mut self, asked_at: Instant, now: Instant) {
         if asked_at.saturating_duration_since(self.prepared_at) > PAUSE_MIN {
             *self = LevelTuner::at_step(self.step, asked_at);
@@ -62,7 +61,7 @@ impl LevelTuner {
         }
     }
 
-    /// Goes down as far as the load needs, and up by one step.
+    /// Returns the next step: one step higher if the load allows that, or else as far down as the load requires.
     fn step_for(&self, load: f64) -> usize {
         let load_at = |step: usize| load * LEVELS[step].1 / LEVELS[self.step].1;
         let harder = self.step + 1;
@@ -74,7 +73,7 @@ impl LevelTuner {
     }
 }
 
-/// Setting a compressor up costs as much as a small piece, so each thread keeps one.
+/// Compresses a piece. Each thread keeps one compressor, because creating one costs as much as a small piece.
 pub(super) fn compress(piece: &[u8], level: i32) -> io::Result<Vec<u8>> {
     thread_local!(static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default());
     COMPRESSOR.with_borrow_mut(|compressor| {
@@ -83,11 +82,11 @@ pub(super) fn compress(piece: &[u8], level: i32) -> io::Result<Vec<u8>> {
     })
 }
 
-/// zstd's levels, each with about the time that reading and compressing take at it. Lower levels
-/// send up to half as many bytes again, which other machines on the line pay for too.
+/// Lists the zstd levels, each with the relative time that reading and compressing take at it. Lower levels would send
+/// up to 50 % more bytes, which also slows down other machines on the line.
 const LEVELS: [(i32, f64); 3] = [(1, 1.0), (3, 1.4), (6, 3.5)];
 const LOAD_MAX: f64 = 0.75;
-/// Well below [`LOAD_MAX`], since the owner's processor time is not free.
+/// This is well below [`LOAD_MAX`], because the sharer's processor time is not free.
 const LOAD_TO_RISE: f64 = 0.4;
 const SAMPLE_PIECES: u32 = 8;
 const SAMPLE_TIME: Duration = Duration::from_millis(250);
@@ -98,8 +97,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 mod tests {
     use super::*;
 
-    /// The level after 200 pieces. Each takes the link `link_ms`, and at level 1 the
-    /// processor `work_ms`.
+    /// Returns the level after 200 pieces. Each takes the link `link_ms`, and at level 1 the processor `work_ms`.
     fn level_after(pace: &mut LevelTuner, now: &mut Instant, link_ms: f64, work_ms: f64) -> i32 {
         for _ in 0..200 {
             let work = Duration::from_secs_f64(work_ms * LEVELS[pace.step].1 / 1e3);

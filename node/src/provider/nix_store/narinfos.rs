@@ -16,11 +16,12 @@ use crate::cluster::requests::nix_store_request::offered_to;
 use crate::sys::recent::{Bounds, Recent, recent};
 use crate::sys::task::blocking;
 
+/// Replies to the narinfo queries for the `NixStoreProvider`. It returns only paths that are offered to the member.
 pub(super) struct Narinfos {
     context: ClusterContext,
-    /// Paths that members were allowed a moment ago. Saves a query and a signature check per piece.
+    /// Caches the paths that members were allowed to read, which saves a query and a signature check for each piece.
     grants: Mutex<Recent<Grant, Arc<PathInfo>>>,
-    /// These are not sent again unless they are asked for.
+    /// The narinfos that were sent lately. They are not sent again unless they are requested explicitly.
     sent: Mutex<Recent<Grant, ()>>,
     /// The replies that are being prepared.
     pending: Mutex<Recent<PathsRequest, Shared<BoxFuture<'static, StoreReply>>>>,
@@ -45,12 +46,12 @@ impl Narinfos {
         }
     }
 
-    /// Blocks.
+    /// Returns the path's narinfo if the member may have it. This blocks the thread.
     pub(super) fn granted(&self, (member, cache, hash): Grant) -> Option<Arc<PathInfo>> {
         self.all_granted(member, cache, &[hash]).pop()
     }
 
-    /// If this is dropped the work goes on, and the same request takes it up again.
+    /// Replies with the narinfos. If the future is dropped, the work continues and a repeated request joins it.
     pub(super) async fn reply(self: &Arc<Self>, request: PathsRequest) -> StoreReply {
         let start = || {
             let narinfos = Arc::clone(self);
@@ -68,7 +69,7 @@ impl Narinfos {
         reply
     }
 
-    /// Blocks.
+    /// Reads and encodes the requested narinfos, and some of their references. This blocks the thread.
     fn read(&self, request: &PathsRequest) -> StoreReply {
         let mut paths = self.all_granted(request.member, request.cache, &request.hashes);
         self.add_references(request, &mut paths);
@@ -81,8 +82,8 @@ impl Narinfos {
         encode_paths(&paths).map_or(StoreReply::Nothing, StoreReply::Bytes)
     }
 
-    /// Adds the paths that Nix asks for next, nearest first. Each is checked as if it had been asked
-    /// for, and nothing is reached through a path that is withheld. Blocks.
+    /// Adds the references that Nix will request next, breadth first. Each is checked as if it had been requested, and
+    /// the references of a withheld path are not followed. This blocks the thread.
     fn add_references(&self, request: &PathsRequest, paths: &mut Vec<Arc<PathInfo>>) {
         let PathsRequest { member, cache, .. } = *request;
         let now = Instant::now();
@@ -111,7 +112,7 @@ impl Narinfos {
         }
     }
 
-    /// Blocks.
+    /// Returns the narinfos of those paths that the member may have. This blocks the thread.
     fn all_granted(
         &self,
         member: NodeId,
@@ -150,7 +151,7 @@ const GRANTS: Bounds = Bounds {
 const SENT_FOR: Duration = Duration::from_secs(10);
 const PENDING_FOR: Duration = Duration::from_secs(3);
 const PENDING_MAX: usize = 256;
-/// The member's Nix may have the references already. Compressed, they then waste about 10 KiB.
+/// The member's Nix may have the references already. This limit then wastes about 10 KiB after compression.
 const REFERENCES_WEIGHT_MAX: usize = 32 << 10;
 const REFERENCES_MAX: usize = 64;
 const DEPTH_MAX: usize = 8;

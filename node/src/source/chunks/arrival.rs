@@ -20,7 +20,7 @@ use crate::metrics::Origin;
 use crate::source::chunks::base::ChunkBase;
 use crate::sys::task::blocking;
 
-/// A frame that is not checked yet.
+/// A received frame that is not checked yet, with its sender and the request that it belongs to.
 pub(super) struct UncheckedFrame {
     pub(super) node: NodeId,
     pub(super) request: RequestId,
@@ -28,8 +28,8 @@ pub(super) struct UncheckedFrame {
     pub(super) frame: ReceivedFrame,
 }
 
-/// Hands the right frames to the download, and returns the scheduler's events for all. The frames of
-/// `delegates` count as the bucket's, from which those members read them.
+/// Passes the valid frames to the download, and returns the scheduler's events for all frames. Frames from `delegates`
+/// count as coming from the bucket, because those members read them there.
 pub(super) async fn accept(
     download: Arc<Download>,
     map: Arc<ChunkMap>,
@@ -74,7 +74,7 @@ fn accept_blocking(
         let block = if frame.is_delta {
             let Some(decoded) = base.and_then(|base| base.decode(chunk, entry, &frame.bytes))
             else {
-                // The delta did not give the chunk. `Busy` has the request repeated without a penalty for the peer.
+                // The delta did not decode to the chunk. `Busy` repeats the request without a penalty for the peer.
                 let retry = Duration::ZERO;
                 events.push(Event::Busy {
                     node,
@@ -116,7 +116,7 @@ fn accept_blocking(
     Ok(events)
 }
 
-/// A frame is right if it is the very frame that the manifest names, and holds the chunk it names.
+/// Returns the decompressed chunk if both the frame and the chunk match the manifest entry.
 fn checked(frame: &[u8], entry: &ManifestEntry) -> Option<Vec<u8>> {
     if !matches_entry(frame, entry) {
         return None;

@@ -1,4 +1,5 @@
-//! The *base* is a similar NAR that is here. A peer may send a chunk as a delta to a *region* of it.
+//! Lets a chunk transfer receive deltas. The *base* is a similar NAR that this node already has, and a peer may send a
+//! chunk as a delta against a *region* (byte range) of it.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::{BaseRegions, ChunkRange, REGIONS_MAX};
@@ -10,19 +11,20 @@ use crate::download::chunk_map::ChunkMap;
 use crate::exchange::link::matches_entry;
 use crate::source::deltas::{Decoded, DeltaDecoder};
 
+/// The base of one transfer, with the region that each chunk of the new NAR is compared against.
 pub(super) struct ChunkBase {
     decoder: DeltaDecoder,
     regions: Vec<Region>,
 }
 
 impl ChunkBase {
-    /// Blocks.
+    /// Chooses a region for each chunk. This blocks the thread.
     pub(super) fn new(decoder: DeltaDecoder, map: &ChunkMap) -> ChunkBase {
         let regions = decoder.base.regions(map.manifest.chunks());
         ChunkBase { decoder, regions }
     }
 
-    /// What a request for these chunks tells a peer about the base.
+    /// Returns the base and regions to name in a request for these chunks, or `None` if this peer may not use the base.
     pub(super) fn offer(&self, peer: &NodeId, ranges: &[ChunkRange]) -> Option<BaseRegions> {
         if !self.decoder.is_for(peer) {
             return None;
@@ -37,19 +39,17 @@ impl ChunkBase {
         })
     }
 
-    /// A delta is right if it gives the chunk that the manifest names, and that gives its frame.
-    /// Blocks.
+    /// Decodes a delta. Returns `None` unless the chunk and its compressed frame match the manifest entry. This blocks.
     pub(super) fn decode(
         &self,
         chunk: u32,
         entry: &ManifestEntry,
         delta: &[u8],
     ) -> Option<Decoded> {
-        let is_right = |decoded: &Decoded| {
-            ChunkId::of(&decoded.plain) == entry.id && matches_entry(&decoded.frame, entry)
-        };
         let region = self.regions[chunk as usize];
         self.decoder
-            .decode(region, delta, entry.raw_len as usize, is_right)
+            .decode(region, delta, entry.raw_len as usize, |decoded| {
+                ChunkId::of(&decoded.plain) == entry.id && matches_entry(&decoded.frame, entry)
+            })
     }
 }

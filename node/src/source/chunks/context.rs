@@ -1,4 +1,4 @@
-//! What all transfers of chunks share: the ways to peers and to the bucket.
+//! The state that all chunk transfers of a node share, including their connections to peers and to the bucket.
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use crate::exchange::link::{Call, Listener, Request};
 use crate::source::chunks::crowd::Crowds;
 use crate::source::chunks::holders::Holders;
 
+/// The `ChunkFetcher` creates this once, and every transfer sends its requests through it.
 pub(super) struct ChunkContext {
     pub(super) exchange: Exchange,
     pub(super) bucket: Option<Arc<BucketChunks>>,
@@ -23,23 +24,23 @@ pub(super) struct ChunkContext {
     pub(super) crowds: Crowds,
     /// Tells the provider, which serves other members, which sections a transfer has or is fetching.
     pub(super) progress: mpsc::Sender<provider::Event>,
-    /// Wakes a transfer that has no request open, when a peer may have room for one.
+    /// Wakes a transfer that has no open request, when a peer may have capacity for one.
     pub(super) room: Notify,
     pub(super) totals: Mutex<ChunkTotals>,
     pub(super) stop: CancellationToken,
 }
 
-/// Bytes since the node entered its cluster.
+/// Counts the bytes of all chunk transfers since the node entered its cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ChunkTotals {
-    /// Of chunks that arrived and were needed.
+    /// The bytes of chunks that arrived and were needed.
     pub(crate) arrived: u64,
-    /// Requested from a second peer because the first was late.
+    /// The bytes that were requested from a second peer because the first was late.
     pub(crate) hedged: u64,
 }
 
 impl ChunkContext {
-    /// Never blocks. `None` if the node cannot be asked now.
+    /// Sends a request to a peer or the bucket without blocking. Returns `None` if the node cannot take requests now.
     pub(super) fn send(&self, node: NodeId, request: Request, to: &Listener) -> Option<Call> {
         if node == BUCKET {
             return Some(self.bucket.as_ref()?.send(request, to));

@@ -1,8 +1,8 @@
-//! Finds the holders whose cable is shared by a *crowd*: many nodes that fetch the same NAR.
+//! Remembers the holders whose network link is shared by a *crowd*: many nodes that fetch the same NAR at once.
 //!
-//! A crowd divides the sections of a large NAR. A small one is on its way before its fetchers have
-//! met. So a holder that had a crowd lately counts as far for small NARs: the node asks its
-//! neighbours first, and waits for their intents.
+//! The nodes of a crowd divide the sections of a large NAR among themselves. A small NAR is already on its way before
+//! they have found each other. So for small NARs, a holder that lately had a crowd counts as far: this node first
+//! queries its neighbours, and waits to hear which sections they intend to fetch.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ impl Crowds {
     }
 }
 
-/// Compressed bytes. For a shorter NAR, asking the neighbours costs much of what it saves.
+/// The compressed length of a *small* NAR. For a shorter NAR, querying the neighbours costs much of what it saves.
 pub(super) const SMALL_LEN: Range<u64> = 32 << 10..4 << 20;
 const CROWDED_FOR: Duration = Duration::from_secs(5);
 const CROWDED_MAX: usize = 64;

@@ -1,4 +1,4 @@
-//! Tells a transfer where the chunks of a NAR may be.
+//! Tells a chunk transfer which peers may have the chunks of a NAR, and which local data it may reuse.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,38 +24,38 @@ use crate::local::Local;
 use crate::source::deltas::DeltaDecoder;
 use crate::sys::task::blocking;
 
-/// Methods are called often, and do not block unless they say so.
+/// A chunk transfer's view of the cluster. Its methods are called often, and do not block unless they say so.
 pub(crate) trait Holders: Send + Sync + 'static {
-    /// The connected peers that hold the NAR, and the bucket. A large cluster dials more until it has two.
+    /// Returns the connected holders of the NAR, and the bucket. A large cluster dials more holders until it has two.
     fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)>;
 
-    /// The peers that may be downloading the NAR or have just done so, and that `holders` may not name.
+    /// Returns the peers that may be downloading the NAR or have just done so, and that `holders` may not name.
     fn readers(&self, _nar: &AnnouncedNar, _holders: &[(NodeId, Tier)]) -> Vec<NodeId> {
         Vec::new()
     }
 
-    /// A peer that has agreed to read the NAR from the bucket, if this node cannot.
+    /// Finds a peer that agrees to read the NAR from the bucket, if this node cannot reach the bucket.
     fn delegate(self: Arc<Self>, _nar: AnnouncedNar) -> BoxFuture<'static, Option<NodeId>> {
         Box::pin(async { None })
     }
 
-    /// How near a node is; `None` if it is not connected.
+    /// Returns how near a node is, or `None` if it is not connected.
     fn tier(&self, node: &NodeId) -> Option<Tier>;
 
-    /// Whether the NAR may use local chunks and those of the bucket. Blocks.
+    /// Returns whether the NAR may use local chunks and those of the bucket. This blocks the thread.
     fn may_reuse(&self, _nar: &AnnouncedNar) -> bool {
         true
     }
 
-    /// Whether `may_reuse` holds for every NAR. Never blocks.
+    /// Returns whether `may_reuse` is true for every NAR.
     fn may_reuse_all(&self) -> bool {
         false
     }
 
-    /// Copies into the store those of `chunks` that it finds in this machine's Nix store. Blocks.
+    /// Copies those of `chunks` that it finds in this machine's Nix store into the store. This blocks on the disk.
     fn seed(&self, _nar: &AnnouncedNar, _lease: &Lease, _chunks: &[ChunkId]) {}
 
-    /// An older version of the NAR that this node and one of `peers` have.
+    /// Finds an older version of the NAR that both this node and one of `peers` have, as a base for deltas.
     fn base(
         self: Arc<Self>,
         _nar: AnnouncedNar,
@@ -65,11 +65,11 @@ pub(crate) trait Holders: Send + Sync + 'static {
         Box::pin(async { None })
     }
 
-    /// Signals when the result of `of` may have changed.
+    /// Returns a subscription that signals when the result of `holders_of` may have changed.
     fn changes(&self) -> Subscription;
 }
 
-/// The holders according to the cluster's directory.
+/// Looks up the holders of a NAR in the cluster's directory.
 pub(crate) struct ClusterHolders {
     pub(crate) local: Arc<Local>,
     pub(crate) context: ClusterContext,
@@ -86,8 +86,8 @@ impl ClusterHolders {
             .is_some_and(|bucket| bucket.is_reachable())
     }
 
-    /// Puts a wired holder below 16 Mbit/s behind the wireless ones, if those are four times as fast or untried. They
-    /// share the air, so the speed of any wireless member stands for theirs.
+    /// Ranks a wired holder below 16 Mbit/s after the wireless ones, if those are four times as fast or untried.
+    /// Wireless members share one radio channel, so the speed of any of them represents that of the wireless holders.
     fn rank_by_speed(&self, holders: &mut [(NodeId, Tier)]) {
         if holders.iter().all(|(_, tier)| *tier != Tier::Wireless) {
             return;
@@ -108,7 +108,7 @@ impl ClusterHolders {
         }
     }
 
-    /// A path that has the NAR. Blocks.
+    /// Returns a store path that has the NAR. This blocks the thread.
     fn path_of(&self, nar: &AnnouncedNar) -> Option<StorePath> {
         match self.finder.nar_found_by_query(nar.cache, nar.nar) {
             Some(record) => Some(record.info.path.clone()),
@@ -116,7 +116,7 @@ impl ClusterHolders {
         }
     }
 
-    /// Blocks.
+    /// Chooses the base for deltas, by the chunks that it shares with the new NAR. This blocks the thread.
     fn choose_base(
         &self,
         nar: &AnnouncedNar,
@@ -158,8 +158,8 @@ impl Holders for ClusterHolders {
         sources
     }
 
-    /// The bucket cannot name the others that ask it, and a far holder names them too late. So the
-    /// nodes find each other by a ranking that all of them share.
+    /// The bucket cannot name the other nodes that read from it, and a far holder names them too late. So the nodes
+    /// find each other by a ranking that all of them share.
     fn readers(&self, nar: &AnnouncedNar, holders: &[(NodeId, Tier)]) -> Vec<NodeId> {
         let farthest = match holders.iter().map(|(_, tier)| *tier).min() {
             _ if self.bucket.is_some() => Tier::Wan,
@@ -226,5 +226,5 @@ impl Holders for ClusterHolders {
     }
 }
 
-/// Peers that are asked whether they read the same NAR.
+/// At most this many peers are queried in case they download the same NAR.
 const READERS_MAX: usize = 32;

@@ -1,4 +1,4 @@
-//! Reassembles a manifest from its parts. Does no I/O.
+//! Reassembles a NAR's manifest (its list of chunks) from the parts that a peer sends. This module does no I/O.
 
 use attic_p2p::ids::ManifestId;
 use attic_p2p::wire::{Layout, MANIFEST_LEN_MAX};
@@ -9,7 +9,7 @@ use crate::download::chunk_map::ChunkMap;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::MANIFEST_PART_LEN_MIN;
 
-/// A manifest being received from one peer.
+/// Collects the parts of a manifest from one peer, and checks the result against the announced manifest id.
 #[derive(Debug, Default)]
 pub(super) struct Parts {
     bytes: BytesMut,
@@ -20,7 +20,7 @@ pub(super) struct Parts {
 pub(super) enum Joined {
     More,
     Whole(Bytes),
-    /// The part violates the protocol.
+    /// The part violates the protocol, or the manifest is not the announced one.
     Bad,
 }
 
@@ -55,13 +55,13 @@ impl Parts {
         }
     }
 
-    /// The bytes received so far.
+    /// Returns the number of bytes received so far.
     pub(super) fn len(&self) -> usize {
         self.bytes.len()
     }
 }
 
-/// Decodes a manifest. `None` if it does not describe the announced NAR.
+/// Decodes a manifest. Returns `None` if it does not describe the announced NAR.
 ///
 /// The bytes match the announced id, so a mismatch is the announcer's fault.
 pub(super) fn chunk_map(announced: &AnnouncedNar, encoded: Bytes) -> Option<ChunkMap> {
@@ -77,17 +77,17 @@ pub(super) fn chunk_map(announced: &AnnouncedNar, encoded: Bytes) -> Option<Chun
     Some(ChunkMap::new(manifest, encoded, layout))
 }
 
-/// Upper bound on the manifest length for a NAR of this size, under any chunking.
+/// Returns an upper bound on the manifest's length for a NAR of this size, under any chunking.
 fn len_max(announced: &AnnouncedNar) -> usize {
     let chunks = announced.nar_size / CHUNK_LEN_MEAN_MIN + CHUNKS_EXTRA;
     usize::try_from(chunks.saturating_mul(ENTRY_LEN))
         .map_or(MANIFEST_LEN_MAX, |len| len.min(MANIFEST_LEN_MAX))
 }
 
-/// Half the minimum chunk length of any chunking, since a manifest lists the chunks of both the NAR
-/// and its listing, which is at most slightly longer.
+/// This is half the minimum chunk length of any chunking, because a manifest lists the chunks of both the NAR and its
+/// listing, which is at most slightly longer.
 const CHUNK_LEN_MEAN_MIN: u64 = 8 << 10;
-/// Allowance for headers and short final chunks.
+/// This allows for headers and short final chunks.
 const CHUNKS_EXTRA: u64 = 16;
 const ENTRY_LEN: u64 = 48;
 

@@ -1,4 +1,4 @@
-//! Decides when to ask one more peer for a NAR's manifest (list of chunks), and when to give up.
+//! Decides when to request a NAR's manifest (list of chunks) from one more peer, and when to give up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,16 +12,16 @@ use tokio::time::Instant;
 use crate::exchange::link::{Call, Response, ResponseBody};
 use crate::source::chunks::manifest::Parts;
 
-/// Open and refused requests for one manifest.
+/// Tracks the open and refused requests for one manifest. The transfer sends the requests, at most one to each peer.
 pub(super) struct ManifestRequests {
     links: Links,
-    /// When a peer last sent more of the manifest than it had before; at first, the start.
+    /// The time at which a peer last sent more of the manifest than it had before. At first it is the start time.
     progressed_at: Instant,
-    /// The last reason to keep waiting, from which `have_failed` counts. There are three: progress as above, a "busy"
-    /// from a peer that has sent no part yet, and a call of `defer`.
+    /// The time of the last reason to keep waiting, from which `has_failed` counts. The reasons are progress as above,
+    /// a "busy" from a peer that has sent no part yet, and a call of `defer`.
     deferred_at: Instant,
     open: BTreeMap<NodeId, OpenRequest>,
-    /// The time from which each peer that has refused may be asked again.
+    /// The time from which each peer that has refused may get another request.
     refused: BTreeMap<NodeId, Instant>,
     /// The most bytes that each peer has sent for one request.
     furthest: BTreeMap<NodeId, usize>,
@@ -48,7 +48,7 @@ impl ManifestRequests {
         }
     }
 
-    /// Whether a request waits on a link that delivers.
+    /// Returns whether a request is waiting on a link that still delivers data.
     pub(super) fn is_queued(&self) -> bool {
         self.open.iter().any(|(node, open)| {
             let link = self.links.to(*node);
@@ -56,8 +56,8 @@ impl ManifestRequests {
         })
     }
 
-    /// Whether to give up. That is so 5 s (`NO_SOURCE_AFTER`) after `deferred_at`, unless a peer still owes an answer
-    /// over a link that delivers. It is always so 240 s (`WAIT_MAX`) after `progressed_at`.
+    /// Returns whether to give up. That is so 5 s (`NO_SOURCE_AFTER`) after `deferred_at`, unless a peer still owes a
+    /// reply over a link that delivers. It is always so 240 s (`WAIT_MAX`) after `progressed_at`.
     pub(super) fn have_failed(&self) -> bool {
         let is_awaited = |(node, open): (&NodeId, &OpenRequest)| {
             let since = match self.refused.get(node) {
@@ -75,17 +75,19 @@ impl ManifestRequests {
         is_starved || self.progressed_at.elapsed() >= WAIT_MAX
     }
 
-    /// Whether to ask one more peer now. A stalled peer may still answer, but it makes way, or two of
-    /// them would hide every other holder.
+    /// Returns whether to send a request to one more peer now. A stalled request stays open but does not count as
+    /// active, or two stalled peers would hide every other holder.
     pub(super) fn need_another(&self) -> bool {
         let now = Instant::now();
-        let is_active = |open: &&OpenRequest| now < open.active_at + STALLED_AFTER;
-        let has_room =
-            self.open.len() < OPEN_MAX && self.open.values().filter(is_active).count() < ACTIVE_MAX;
+        let active = self
+            .open
+            .values()
+            .filter(|open| now < open.active_at + STALLED_AFTER);
+        let has_room = self.open.len() < OPEN_MAX && active.count() < ACTIVE_MAX;
         self.open.is_empty() || (has_room && self.next_request_at <= Some(now))
     }
 
-    /// The peer of the lowest rank that may be asked. Peers of equal rank take turns.
+    /// Returns the peer of the lowest rank that may get a request. Peers of equal rank take turns.
     pub(super) fn choose(&self, peers: impl Iterator<Item = (NodeId, impl Ord)>) -> Option<NodeId> {
         let now = Instant::now();
         let (_, _, node) = peers
@@ -106,7 +108,7 @@ impl ManifestRequests {
         self.next_request_at = Some(now + NEXT_REQUEST_AFTER);
     }
 
-    /// Notes a response, and returns the parts that it continues. `None` if it answers another request.
+    /// Records a reply, and returns the assembler that it belongs to, or `None` if it is for another request.
     pub(super) fn parts_for(&mut self, response: &Response) -> Option<&mut Parts> {
         let open = self
             .open
@@ -121,7 +123,7 @@ impl ManifestRequests {
         Some(&mut open.parts)
     }
 
-    /// Notes a part of the manifest. A peer that starts over again and again makes no progress.
+    /// Records a part of the manifest. A peer that starts over again and again makes no progress.
     pub(super) fn note_part(&mut self, node: NodeId) {
         let len = self.open.get(&node).map_or(0, |open| open.parts.len());
         let furthest = self.furthest.entry(node).or_default();
@@ -144,16 +146,16 @@ impl ManifestRequests {
         Some(self.open.remove(&node)?.request)
     }
 
-    /// Ends a peer's request. The peer is not asked again within `retry`.
+    /// Ends a peer's request. The peer gets no new request within `retry`.
     pub(super) fn refuse(&mut self, node: NodeId, retry: Duration) {
         self.open.remove(&node);
         self.refused.insert(node, Instant::now() + retry);
     }
 }
 
-/// The head start of each peer before another is asked.
+/// Each peer has this head start before another one gets a request.
 pub(super) const NEXT_REQUEST_AFTER: Duration = Duration::from_millis(150);
-/// Maximum requests that have not stalled.
+/// Limits the requests that have not stalled.
 const ACTIVE_MAX: usize = 2;
-/// Maximum requests in all. Each may hold most of a manifest in memory.
+/// Limits all open requests, because each may keep most of a manifest in memory.
 const OPEN_MAX: usize = 8;

@@ -1,11 +1,11 @@
 //! The state of one peer, or of the bucket, in the transfer of one NAR.
 //!
-//! The transfer asks each peer which sections (runs of chunks) it has, and passes the answer to the
-//! scheduler, which requests chunks at once. So a far peer's answer waits a little for nearer ones.
+//! The transfer queries each peer for the sections (runs of chunks) that it has, and passes the reply to the scheduler,
+//! which requests chunks at once. So a far peer's reply is delayed a little, in favour of nearer peers.
 //!
-//! A `Peer` exists only while its query is open, and an answer is never taken back, only replaced.
-//! `transfer/search.rs` adds peers and sets their tier and role. `transfer.rs` hands them their
-//! answers, and removes those whose query has failed.
+//! A `TransferPeer` exists only while its query is open, and a reply is never taken back, only replaced.
+//! `transfer/search.rs` adds peers and sets their tier and role. `transfer.rs` passes them their replies, and removes
+//! those whose query has failed.
 
 use std::time::Duration;
 
@@ -18,21 +18,21 @@ use tokio::time::Instant;
 use crate::exchange::link::Call;
 
 pub(super) struct Peer {
-    /// How far it is; less is nearer. [`Tier::Origin`] is the bucket.
+    /// The peer's distance, where less is nearer. [`Tier::Origin`] is the bucket.
     pub(super) tier: Tier,
-    /// Whether it is known to hold the whole NAR.
+    /// Whether the peer is known to have the complete NAR.
     pub(super) is_holder: bool,
-    /// Whether it is known to download the NAR.
+    /// Whether the peer is known to download the NAR.
     is_downloader: bool,
     pub(super) query: Call,
-    /// Whether anything has come for `query`, if only the names of other downloaders.
+    /// Whether any reply to `query` has arrived, if only the names of other downloaders.
     pub(super) is_answered: bool,
-    /// The sections that it has; `None` until it says so.
+    /// The sections that the peer has, or `None` until it reports them.
     pub(super) have: Option<Have>,
-    /// Whether it could not send a chunk of those sections.
+    /// Whether the peer could not send a chunk of those sections.
     pub(super) has_lost_chunk: bool,
     scheduler_view: SchedulerView,
-    /// The sections that it is fetching from a far source, until the scheduler is told.
+    /// The sections that the peer is fetching from a far source. They are kept here until the scheduler is told.
     intent: Option<Vec<u32>>,
     link: Link,
     asked_at: Instant,
@@ -96,8 +96,8 @@ impl Peer {
             && (self.scheduler_view == SchedulerView::Stale || self.intent.is_some())
     }
 
-    /// The events that update the scheduler of a NAR with `len` sections. A neighbour that
-    /// `shares_work` or has an intent is a source even before it has the manifest.
+    /// Returns the events that update the scheduler of a NAR with `len` sections. A neighbour that `shares_work` or has
+    /// an intent is a source even before it has the manifest.
     pub(super) fn take_news(&mut self, node: NodeId, len: u32, shares_work: bool) -> Vec<Event> {
         let mut news = Vec::new();
         if self.scheduler_view == SchedulerView::Stale
@@ -116,7 +116,7 @@ impl Peer {
         news
     }
 
-    /// Whether this peer's answer is worth waiting for before a source of `tier` is used.
+    /// Returns whether this peer's reply is worth waiting for before a source of `tier` is used.
     pub(super) fn holds_back(&self, tier: Tier) -> bool {
         if self.have.is_some() || self.tier >= tier || !tier.is_far() {
             return false;
@@ -129,7 +129,7 @@ impl Peer {
         self.asked_at.elapsed() < HOLD_BACK_MAX && !self.link.is_stalled(self.asked_at, patience)
     }
 
-    /// Whether this is a holder whose answer waits behind others on a living link.
+    /// Returns whether this is a holder whose reply is queued behind other data on a live link.
     pub(super) fn is_awaited(&self) -> bool {
         self.is_holder
             && self.have.is_none()
@@ -150,7 +150,7 @@ impl Peer {
         self.link.is_stalled(self.asked_at, STALLED_AFTER)
     }
 
-    /// Whether it has chunks, and its link carries more than short answers, to whichever download.
+    /// Returns whether the peer has chunks, and its link carries more than short replies, to any download.
     pub(super) fn is_delivering(&self) -> bool {
         let is_alive = self.link.has_delivered_since(self.asked_at) && !self.is_silent();
         self.has_chunks() && (is_alive || self.tier == Tier::Origin)
@@ -160,7 +160,7 @@ impl Peer {
         matches!(self.have, Some(Have::Complete | Have::Partial(_)))
     }
 
-    /// The peer of the lowest rank is asked for the manifest first.
+    /// Returns a sort key. The manifest is first requested from the peer with the lowest key.
     pub(super) fn manifest_rank(&self) -> impl Ord + use<> {
         let has_chunks = self.has_chunks();
         let is_guess = !has_chunks && !self.is_holder;
@@ -168,7 +168,7 @@ impl Peer {
     }
 }
 
-/// The wait for a peer that is not known to hold or download the NAR. It overlaps with the wait for the manifest.
+/// Limits the wait for a peer that is not known to have or download the NAR. It overlaps the wait for the manifest.
 const GUESS_PATIENCE: Duration = Duration::from_millis(300);
-/// Below the 5 s after which a download without a source fails.
+/// This is below the 5 s after which a download without a source fails.
 const HOLD_BACK_MAX: Duration = Duration::from_secs(3);

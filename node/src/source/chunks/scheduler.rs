@@ -1,4 +1,4 @@
-//! Drives the [`Fetch`] that decides which chunk to request from whom, and sends its requests.
+//! Drives the [`Fetch`] state machine, which decides which chunk to request from which peer, and sends its requests.
 //! A *reader* is a client that receives the NAR. A *pass-through* is a download that is not stored.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -19,6 +19,7 @@ use crate::source::chunks::base::ChunkBase;
 use crate::source::chunks::context::ChunkContext;
 use crate::sys::random::random;
 
+/// Requests the chunks of one NAR. Its transfer feeds it events, and drains `arrivals`, `gained` and `intent`.
 pub(super) struct Scheduler {
     download: Arc<Download>,
     object: Object,
@@ -27,13 +28,13 @@ pub(super) struct Scheduler {
     context: Arc<ChunkContext>,
     listener: Listener,
     pub(super) fetch: Fetch,
-    /// Requests that were sent, each with the number of its unanswered chunks.
+    /// The open requests, each with the number of chunks that are still to come.
     requests: BTreeMap<RequestId, (Call, u32)>,
-    /// Maps link answers to requests. An entry outlives its request so that late answers count.
+    /// Maps the link's call ids to requests. An entry outlives a cancelled request, so that late replies count.
     calls: BTreeMap<CallId, RequestId>,
-    /// Frames to be verified. Bounded by the memory that all links share.
+    /// The frames that wait to be verified. The memory budget that all links share bounds them.
     pub(super) arrivals: VecDeque<UncheckedFrame>,
-    /// Completed sections not yet reported.
+    /// The completed sections (runs of chunks) that the transfer has not reported yet.
     pub(super) gained: Vec<u32>,
     /// The sections on their way from a far source, until the transfer has reported them to the neighbours.
     pub(super) intent: Option<Vec<u32>>,
@@ -90,13 +91,14 @@ impl Scheduler {
             .collect()
     }
 
-    /// Marks chunks that are already in the store as held.
+    /// Adds chunks that are already in the store to the download, so that they are not requested.
     pub(super) fn hold(&mut self, chunks: Vec<u32>) {
         let before = self.fetch.held().clone();
         self.fetch.hold(chunks.iter().copied());
-        let stored = |chunk| (chunk, Block::stored(self.map.entry(chunk)));
-        self.download
-            .put_chunks(&self.map, chunks.into_iter().map(stored));
+        let blocks = chunks
+            .into_iter()
+            .map(|chunk| (chunk, Block::stored(self.map.entry(chunk))));
+        self.download.put_chunks(&self.map, blocks);
         let held = self.fetch.held().iter();
         self.gained
             .extend(held.filter(|section| !before.contains(*section)));
@@ -106,7 +108,7 @@ impl Scheduler {
         }
     }
 
-    /// How long until the next tick is due.
+    /// Returns the time until the next tick is due.
     pub(super) fn until_tick(&self) -> Duration {
         let now = self.context.exchange.with_peers(|now, _| now);
         let wake = self.fetch.next_wake().unwrap_or(now);
@@ -127,7 +129,7 @@ impl Scheduler {
         self.step(Event::Reader { chunk });
     }
 
-    /// Handles an answer to a chunk request. Ignores other answers.
+    /// Handles a reply to a chunk request, and ignores other replies.
     pub(super) fn response(&mut self, Response { node, call, body }: Response) {
         let Some(&request) = self.calls.get(&call) else {
             return;
@@ -175,7 +177,7 @@ impl Scheduler {
         }
     }
 
-    /// Takes the outcome of checking arrivals.
+    /// Handles the events that checking a batch of frames has produced.
     pub(super) fn checked(&mut self, events: Vec<Event>) {
         for event in events {
             self.step(event);
@@ -189,7 +191,7 @@ impl Scheduler {
         self.requests.is_empty()
     }
 
-    /// Tries to send a request, and if there was room, lets the next idle transfer try.
+    /// Tries to send a request. If a peer had capacity for it, the next idle transfer may try too.
     pub(super) fn room_freed(&mut self) {
         self.readers_moved();
         if !self.is_idle() {
@@ -197,7 +199,7 @@ impl Scheduler {
         }
     }
 
-    /// Notes an answer for one chunk of a request.
+    /// Counts the reply for one chunk of a request, and ends the request after its last chunk.
     fn answered(&mut self, request: RequestId) {
         match self.requests.get_mut(&request) {
             Some((_, left)) if *left > 1 => *left -= 1,
@@ -205,14 +207,14 @@ impl Scheduler {
         }
     }
 
-    /// Forgets a request that gets no more answers.
+    /// Forgets a request that gets no more replies.
     fn ended(&mut self, request: RequestId) {
         if let Some((call, _)) = self.requests.remove(&request) {
             self.calls.remove(&call.id);
         }
     }
 
-    /// Passes an event to the scheduler and performs the resulting actions.
+    /// Passes an event to the state machine and performs the resulting actions.
     pub(super) fn step(&mut self, event: Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
@@ -300,7 +302,7 @@ impl Drop for Scheduler {
     }
 }
 
-/// Requests that are over and may still be answered.
+/// Limits the cancelled requests whose late replies are still accepted.
 const LATE_CALLS_MAX: usize = 1024;
-/// Compressed bytes that a pass-through fetches ahead of its reader, plus up to one section.
+/// A pass-through fetches this many compressed bytes ahead of its reader, plus up to one section.
 const PASS_THROUGH_AHEAD_MAX: u64 = 2 << 20;

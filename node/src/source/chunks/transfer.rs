@@ -1,5 +1,5 @@
-//! The transfer of one NAR: finds peers that have chunks, gets the manifest, and feeds the scheduler.
-//! The *provider* serves what has arrived to other members. A *pass-through* is not stored.
+//! The transfer of one NAR: it finds peers that have chunks, gets the manifest, and feeds the scheduler.
+//! The *provider* serves what has arrived to other members. A *pass-through* is a download that is not stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,6 +36,7 @@ use crate::sys::task::{blocking, joined};
 mod search;
 mod whole;
 
+/// Fetches an announced NAR from peers and the bucket. Only chunks that match the manifest reach the download.
 pub(super) struct ChunkTransfer {
     pub(super) context: Arc<ChunkContext>,
     pub(super) nar: AnnouncedNar,
@@ -76,7 +77,7 @@ impl Transfer for ChunkTransfer {
     }
 }
 
-/// A running [`ChunkTransfer`].
+/// The state of one run of a [`ChunkTransfer`]. All replies arrive in `inbox`, and one loop handles them.
 struct ChunkSession {
     context: Arc<ChunkContext>,
     nar: AnnouncedNar,
@@ -86,18 +87,18 @@ struct ChunkSession {
     holders_changed: Subscription,
     download_changed: Changes,
     peers: BTreeMap<NodeId, Peer>,
-    /// Peers that download the same NAR, or did.
+    /// The peers that download the same NAR, or did.
     downloaders: BTreeSet<NodeId>,
-    /// The holders whose stream broke and that have not answered since, each with the time of the break.
+    /// The holders whose stream broke and that have not replied since, each with the time of the break.
     stream_broke_at: BTreeMap<NodeId, Instant>,
     has_searched: bool,
     /// The tier of the nearest holder that may deliver.
     nearest: Option<Tier>,
-    /// Looks for a peer that reads the NAR from the bucket. At most one task.
+    /// At most one task, which looks for a *delegate*: a peer that reads the NAR from the bucket for this node.
     delegate_search: JoinSet<Option<NodeId>>,
     /// The peers that these searches have found.
     delegates: BTreeSet<NodeId>,
-    /// How often a delegate was asked anew which sections it has.
+    /// How often a delegate was queried again for the sections (runs of chunks) that it has.
     repeated_queries: u32,
     /// Whether local chunks and the bucket may be used.
     reuses: bool,
@@ -138,8 +139,8 @@ impl ChunkSession {
         self.fetch(&mut scheduler).await
     }
 
-    /// Requests the manifest from one peer, and from more while those are slow. Also returns the
-    /// request that brought it, if that brings the chunks too.
+    /// Requests the manifest from one peer, and from more peers while those are slow. Also returns the request that
+    /// brought the manifest, if the chunks follow on that same request.
     async fn find_manifest(&mut self) -> Result<(ChunkMap, Option<(NodeId, Call)>), DownloadError> {
         let mut requests = ManifestRequests::new(self.context.exchange.links().clone());
         let whole_call = self.request_whole(&mut requests);
@@ -208,8 +209,8 @@ impl ChunkSession {
         }
     }
 
-    /// Handles an answer to a manifest request, and returns the manifest once it is whole. The error
-    /// is the time after which the peer may be asked again.
+    /// Handles a reply to a manifest request, and returns the manifest once it is complete. The error is the time after
+    /// which the peer may get another request.
     fn part(&self, parts: &mut Parts, response: Response) -> Result<Option<Bytes>, Duration> {
         match response.body {
             ResponseBody::Manifest {
@@ -231,8 +232,8 @@ impl ChunkSession {
         }
     }
 
-    /// Takes the missing chunks that the store has. If the NAR is damaged, each chunk is
-    /// verified, since more than one may be corrupt.
+    /// Reuses the chunks that the store already has. If the NAR is damaged, each chunk is verified, because more than
+    /// one may be corrupt.
     async fn reuse_local_chunks(&mut self, scheduler: &mut Scheduler) -> Result<(), DownloadError> {
         if !self.reuses {
             return Ok(());
@@ -268,7 +269,7 @@ impl ChunkSession {
         Ok(())
     }
 
-    /// Whether to look for chunks in an older version in the Nix store. A near holder on a fast link is quicker.
+    /// Returns whether to seek chunks in an older version in the Nix store. A near holder on a fast link is quicker.
     fn should_search_nix_store(&self) -> bool {
         if !self.reuses || self.has_searched_nix_store || !self.download.is_kept() {
             return false;
@@ -280,7 +281,7 @@ impl ChunkSession {
         let Some(nearest) = holders.clone().map(|(_, peer)| peer.tier).min() else {
             return true;
         };
-        // The other holders are not asked for chunks, so their links never show their speed.
+        // Only the nearest holders get requests for chunks, so the links of the others never show their speed.
         !nearest.is_local()
             || holders
                 .filter(|(_, peer)| peer.tier == nearest)
@@ -366,7 +367,7 @@ impl ChunkSession {
         }
     }
 
-    /// Passes the peers' answers to the scheduler, nearest first, since it uses a source at once.
+    /// Passes the peers' replies to the scheduler, nearest first, because it uses a source at once.
     fn schedule_peers(&mut self, scheduler: &mut Scheduler) {
         let mut due: Vec<(Tier, NodeId)> = self
             .peers
@@ -387,12 +388,12 @@ impl ChunkSession {
         }
     }
 
-    /// Whether `peer` is far, and a nearer peer has yet to say what it has. That wait lasts 3 s at most.
+    /// Returns whether `peer` is far, and a nearer peer has yet to report what it has. That wait lasts 3 s at most.
     fn is_held_back(&self, peer: &Peer) -> bool {
         self.peers.values().any(|other| other.holds_back(peer.tier))
     }
 
-    /// Whether a holder's stream has just broken while its link lives. That happens when the link changes its route.
+    /// Returns whether a holder's stream has just broken although it is still connected, as after a change of route.
     fn is_resuming(&self) -> bool {
         self.stream_broke_at.iter().any(|(node, at)| {
             at.elapsed() < RESUME_MAX && self.context.exchange.speed(node).is_some()
@@ -407,7 +408,7 @@ impl ChunkSession {
             .is_some_and(Tier::is_far)
     }
 
-    /// Reports an intent to the provider. If its queue is full, the next renewal makes up for that.
+    /// Reports the sections that come from a far source to the provider. If its queue is full, the next renewal does.
     fn report_intent(&self, scheduler: &mut Scheduler) {
         if let Some(sections) = scheduler.intent.take()
             && !self.download.is_pass_through()
@@ -473,7 +474,7 @@ impl ChunkSession {
         }
     }
 
-    /// Handles a peer's answer and passes it to the scheduler, if that has started.
+    /// Handles a peer's reply and passes it to the scheduler, if that has started.
     fn handle(&mut self, response: Response, scheduler: Option<&mut Scheduler>) {
         let node = response.node;
         let mut known = self.peers.get_mut(&node);
@@ -497,7 +498,7 @@ impl ChunkSession {
             self.stream_broke_at.remove(&node);
         }
         let event = match (response.body, &mut peer.have) {
-            // The scheduler would take a repeated answer for progress.
+            // The scheduler would mistake a repeated reply for progress.
             (ResponseBody::Have(have), Some(known)) if have == *known => return,
             (ResponseBody::Have(have), _) => return peer.set_have(have),
             (ResponseBody::Intent(sections), _) => return peer.set_intent(sections),
@@ -547,12 +548,12 @@ fn insert_all(set: &mut SectionSet, sections: impl IntoIterator<Item = u32>) {
     }
 }
 
-/// Frames that are checked at a time.
+/// At most this many frames are checked at a time.
 const BATCH_MAX: usize = 32;
-/// Maximum answers queued for a transfer. Links wait when the queue is full.
+/// Limits the replies that are queued for a transfer. Links wait when the queue is full.
 const INBOX_MAX: usize = 256;
-/// Longer than the network looks for another relay.
+/// This is longer than the network takes to look for another relay.
 const RESUME_MAX: Duration = Duration::from_secs(10);
 const RETRY_AFTER_NOTHING: Duration = Duration::from_millis(500);
-/// Maximum interval between searches for sources, which also retry failed links.
+/// The search for sources, which also retries failed links, runs at least this often.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);

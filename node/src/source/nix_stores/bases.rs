@@ -1,8 +1,8 @@
-//! Finds the base for a NAR that comes from members' Nix stores.
+//! Finds the *base* for a NAR from members' Nix stores: an older version of the path, against which they send deltas.
 //!
-//! Beside the bases that any download may use, there are the paths that a member has sent earlier
-//! and that are still in this machine's Nix store. Naming one to its sender tells it nothing new, so
-//! this needs no sharing of the store. They are forgotten at a restart.
+//! The candidates are the bases that any download may use, and the paths that a member has sent earlier and that are
+//! still in this machine's Nix store. Naming such a path to its sender reveals nothing new, so this machine need not
+//! share its store. The node forgets these paths at a restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,9 +18,10 @@ use crate::source::nix_stores::member::MemberStore;
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::blocking;
 
+/// Remembers which member has sent which path, and chooses the base for each piece transfer.
 pub(super) struct PieceBases {
     context: ClusterContext,
-    /// By cache and family, from new to old.
+    /// The fetched paths by cache and *family* (all versions of one output of a package), from new to old.
     fetched: Mutex<Recent<(CacheId, u64), Vec<Candidate>>>,
 }
 
@@ -32,7 +33,7 @@ impl PieceBases {
         }
     }
 
-    /// Members have sent the NAR of a path.
+    /// Records that `senders` have sent the NAR of a path.
     pub(super) fn remember(&self, cache: CacheId, info: &PathInfo, senders: Vec<NodeId>) {
         if info.nar_size < FAMILY_NAR_LEN_MIN {
             return;
@@ -54,7 +55,7 @@ impl PieceBases {
         self.fetched.lock().keep(key, family, 1, Instant::now());
     }
 
-    /// `None` unless a member on a slow link has an older version that is here too.
+    /// Opens a base. Returns `None` unless a member on a slow link has an older version that this machine has too.
     pub(super) async fn open(
         self: &Arc<Self>,
         cache: CacheId,
@@ -72,7 +73,7 @@ impl PieceBases {
         DeltaDecoder::open(&self.context.local, chosen).await
     }
 
-    /// Blocks.
+    /// Chooses a base that one of `members` has too. This blocks the thread.
     fn choose(
         &self,
         cache: CacheId,
@@ -95,7 +96,7 @@ impl PieceBases {
         choose(candidates, info.nar_size, holds, |_| 0)
     }
 
-    /// The other paths of the family.
+    /// Returns the other paths of the same family that were fetched earlier.
     fn fetched_before(&self, cache: CacheId, info: &PathInfo) -> Vec<Candidate> {
         let fetched = self.fetched.lock();
         let family = fetched.find(&(cache, info.path.family()), Instant::now());

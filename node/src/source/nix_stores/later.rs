@@ -1,4 +1,4 @@
-//! Repeats a request that a member's Nix store has put off.
+//! Repeats a request to a member's Nix store for as long as the member replies "later".
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use tokio::time::Instant;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Later;
 
-/// Repeats `request` for as long as `may_wait` allows, given the time since the first attempt.
-/// The link pauses after each such reply.
+/// Repeats `request` for as long as `may_wait` allows, given the time since the first attempt. This loop does not
+/// sleep, because the `MemberStoreLink` pauses after each such reply.
 pub(super) async fn repeat<T, F: Future<Output = Result<T, Later>>>(
     may_wait: impl Fn(Duration) -> bool,
     request: impl Fn() -> F,

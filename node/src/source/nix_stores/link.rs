@@ -1,4 +1,4 @@
-//! Requests to one member's Nix store, and how long they wait for it.
+//! Sends requests to one member's Nix store, and decides how long lookups and downloads wait for the replies.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,13 +22,14 @@ use crate::source::nix_stores::later::{self, Later};
 use crate::source::nix_stores::window::{PIECES_MAX, Permit, Piece, Window};
 use crate::sys::task::spawn;
 
+/// The connection to one sharing member, which all lookups and transfers use. A NAR arrives in *pieces* of 512 KiB.
 pub(super) struct StoreLink {
     pub(super) node: NodeId,
     pub(super) window: Arc<Window>,
     context: ClusterContext,
     exchange: Exchange,
     link: Link,
-    /// The pieces, of all members, that have been on their way for [`LATE_AFTER`].
+    /// Counts the pieces, of all members, that have been in flight for longer than [`LATE_AFTER`].
     late_pieces: Arc<AtomicUsize>,
 }
 
@@ -49,7 +50,7 @@ impl StoreLink {
         }
     }
 
-    /// Whether it takes one path in a request, and cuts off an answer after five seconds.
+    /// Returns whether the member runs a version that takes one path per request, and cuts a reply off after 5 s.
     pub(super) fn is_older(&self) -> bool {
         !self
             .context
@@ -61,7 +62,7 @@ impl StoreLink {
         self.exchange.is_banned(&self.node)
     }
 
-    /// For a member that alone has sent a wrong NAR. It has hashed the path, so damage is no excuse.
+    /// Bans a member that alone has sent a wrong NAR. It has hashed the path, so a damaged copy is no excuse.
     pub(super) fn ban(&self) {
         let why = "it sent a wrong NAR from its Nix store";
         self.exchange.ban(self.node, BanCause::WrongBytes, why);
@@ -79,7 +80,7 @@ impl StoreLink {
         self.exchange.is_slow(&self.node)
     }
 
-    /// How long a piece would take if it were asked for now.
+    /// Estimates how long a piece would take if it were requested now.
     pub(super) fn piece_time(&self) -> Duration {
         let speed = self.exchange.speed(&self.node).unwrap_or_default();
         let expected = match speed.rate() {
@@ -89,15 +90,15 @@ impl StoreLink {
         expected.max(self.window.longest_wait())
     }
 
-    /// How long a look-up waits while the link makes no progress. The link allows for one lost
-    /// packet, and this for a second one: Nix would build the path.
+    /// Returns how long a lookup waits while the link makes no progress. The link allows for one lost packet, and this
+    /// timeout for a second one, because Nix would build the path after a miss.
     pub(super) fn patience(&self) -> Duration {
         let deadline = self.context.local.config.cluster.deadline;
         deadline.max(PATIENCE_MIN + 4 * self.round_trip())
     }
 
-    /// Whether look-ups have stopped waiting for it. Pieces fill the line, those of other members
-    /// too, and cause pauses that the last ping does not show.
+    /// Returns whether lookups have stopped waiting for the member. They wait longer while pieces, also those of other
+    /// members, may fill the line, because that causes pauses which the last ping does not show.
     pub(super) fn is_silent(&self) -> bool {
         self.link.is_silent(self.patience()) && (!self.may_line_be_full() || self.is_asleep())
     }
@@ -108,12 +109,12 @@ impl StoreLink {
             || self.exchange.links().is_congested()
     }
 
-    /// Whether downloads have stopped waiting for it.
+    /// Returns whether downloads have stopped waiting for the member.
     pub(super) fn is_asleep(&self) -> bool {
         self.link.is_silent(REQUEST_DEADLINE.max(self.patience()))
     }
 
-    /// Whether a request may have failed only because the link changed its route.
+    /// Returns whether a request may have failed only because the link changed its route.
     pub(super) fn is_worth_retrying(&self) -> bool {
         self.context.is_connected(&self.node) && !self.is_older() && !self.is_asleep()
     }
@@ -124,10 +125,10 @@ impl StoreLink {
         }
     }
 
-    /// Waits for the turn of a piece. Cancel safe.
+    /// Waits until the window allows this piece to be requested. This is cancel safe.
     pub(super) async fn permit(&self, piece: Piece) -> Permit {
         let bounds = if self.is_older() {
-            // All must arrive in time, even if none of them compresses.
+            // All pieces in flight must arrive before the member cuts them off, even if none of them compresses.
             let speed = self.exchange.speed(&self.node).unwrap_or_default();
             let in_time = |rate| rate * OLDER_ANSWER_TIME.as_secs() / PIECE_LEN;
             1..=speed.rate().map_or(2, in_time).clamp(1, PIECES_MAX)
@@ -137,13 +138,13 @@ impl StoreLink {
         self.window.permit(piece, bounds).await
     }
 
-    /// If this is dropped the request goes on, so that a late answer still counts as a sign of life.
+    /// Sends a query. If the future is dropped, the request continues, so a late reply still counts as a sign of life.
     pub(super) async fn send(self: &Arc<Self>, query: StoreQuery) -> Option<StoreReply> {
         let link = Arc::clone(self);
         spawn(async move { link.request(query).await }).await.ok()?
     }
 
-    /// Like `send`, but asks again while the member puts the query off, for up to `wait_max`.
+    /// Sends a query like `send`, and repeats it for up to `wait_max` while the member replies "later".
     pub(super) async fn send_until_ready(
         self: &Arc<Self>,
         query: &StoreQuery,
@@ -158,7 +159,7 @@ impl StoreLink {
         later::repeat(|waited| waited < wait_max, request).await
     }
 
-    /// If this is dropped the permit stays taken, since the piece is on its way all the same.
+    /// Requests a piece. If the future is dropped, the permit stays taken, because the piece is still in flight.
     pub(super) async fn fetch_piece(
         self: &Arc<Self>,
         query: StoreQuery,
@@ -215,11 +216,11 @@ impl StoreLink {
 
 const PIECE_TIME_AT_FIRST: Duration = Duration::from_millis(500);
 const PATIENCE_MIN: Duration = Duration::from_millis(750);
-/// Shows a full line before a look-up gives up. A link counts as congested only after a second or two.
+/// Late pieces reveal a full line before a lookup gives up. A link counts as congested only after a second or two.
 const LATE_AFTER: Duration = Duration::from_millis(400);
-/// A longer round trip is that of a full queue.
+/// A longer round trip comes from a full queue, not from the distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
-/// About half of the time after which an older member cuts an answer off.
+/// This is about half of the time after which a member with an older version cuts a reply off.
 const OLDER_ANSWER_TIME: Duration = Duration::from_secs(3);
 /// Keeps the waiting requests from flooding a busy member.
 const LATER_PAUSE: Duration = Duration::from_millis(25);

@@ -1,7 +1,7 @@
-//! Asks one member's Nix store for narinfos.
+//! Requests narinfos from one member's Nix store, in batches.
 //!
-//! Look-ups that arrive while a request is on its way share the next one. An answer also brings
-//! references, so its narinfos are remembered for a moment. The caller checks each that it uses.
+//! Lookups that arrive while a request is in flight share the next request. A reply also brings the narinfos of
+//! references, so all its narinfos are cached for a moment. The caller must verify each narinfo that it uses.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -22,18 +22,19 @@ use crate::source::nix_stores::link::StoreLink;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::spawn;
 
+/// Queues and sends the lookups for one `MemberStore`. At most one task runs `send_queue` at a time.
 pub(super) struct Lookups {
     link: Arc<StoreLink>,
     queue: Mutex<Queue>,
     requests: Arc<Semaphore>,
     answers: Mutex<Recent<PathKey, Arc<PathInfo>>>,
-    /// When the member was last found awake, but unable to read its store.
+    /// The time at which the member was last found awake, but unable to read its store.
     unreadable_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 struct Queue {
-    /// Bounded by the requests of clients.
+    /// The open requests of clients bound the length of this queue.
     waiting: VecDeque<Waiter>,
     is_sending: bool,
 }
@@ -65,7 +66,7 @@ impl Lookups {
         self.answers.lock().drop_expired(Instant::now());
     }
 
-    /// Waits for as long as the link makes progress, up to [`WAIT_MAX`]. Cancel safe.
+    /// Looks up a path, and waits for as long as the link makes progress, up to [`WAIT_MAX`]. This is cancel safe.
     pub(super) async fn ask(
         self: &Arc<Self>,
         key: PathKey,
@@ -90,7 +91,7 @@ impl Lookups {
             && let Some((cache, batch)) = self.next_batch()
         {
             let request = spawn(Arc::clone(&self).send_batch(cache, batch, permit));
-            // Overlapping requests save time on a long line. On a short one they only make the batches small.
+            // Overlapping requests save time if the round trip is long. Otherwise they only make the batches small.
             let round_trip = self.link.round_trip();
             let gather = if round_trip >= LONG_ROUND_TRIP {
                 round_trip / REQUESTS_MAX as u32
@@ -101,7 +102,7 @@ impl Lookups {
         }
     }
 
-    /// The oldest look-ups of one cache. `None` ends the sending.
+    /// Takes the oldest lookups of one cache. Returns `None` if none is left, and then the sending task must end.
     fn next_batch(&self) -> Option<(CacheId, Vec<Waiter>)> {
         let mut queue = self.queue.lock();
         let mut cache = None;
@@ -140,7 +141,7 @@ impl Lookups {
                 let _ = answer.send(found.get(&key.1).cloned());
             }
         } else if !self.is_unreadable() && !self.link.is_silent() {
-            // Also if the narinfos do not fit one answer, or the member was downgraded just now.
+            // Single requests also help if the narinfos do not fit one reply, or the member was just downgraded.
             drop(permit);
             join_all(batch.into_iter().map(|waiter| self.send_single(waiter))).await;
         }
@@ -190,7 +191,7 @@ impl Lookups {
     }
 }
 
-/// A pause or a collection at the member goes unnoticed for this long.
+/// If the member pauses or collects garbage, this node does not notice that for up to `ttl`.
 const ANSWERS: Bounds = Bounds {
     ttl: Duration::from_secs(2),
     len_max: 2048,
@@ -199,8 +200,8 @@ const ANSWERS: Bounds = Bounds {
 const REQUESTS_MAX: usize = 4;
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(20);
 const GATHER_MAX: Duration = Duration::from_millis(100);
-/// How long a member may put a look-up off.
+/// A member may postpone a lookup for this long.
 const READ_TIME_MAX: Duration = Duration::from_secs(17);
 const UNREADABLE_FOR: Duration = Duration::from_secs(300);
-/// Well below the five minutes after which Nix gives a request up.
+/// This is well below the five minutes after which Nix gives a request up.
 const WAIT_MAX: Duration = Duration::from_secs(120);

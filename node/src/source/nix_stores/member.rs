@@ -1,4 +1,4 @@
-//! One member's Nix store as this node knows it: its filters, and how well they predict its answers.
+//! This node's view of one member's Nix store: the filters that list its paths, and how often they are wrong.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,10 +18,11 @@ use crate::nix_store::rules::Scope;
 use crate::source::nix_stores::link::StoreLink;
 use crate::source::nix_stores::lookups::Lookups;
 
+/// One member that shares its Nix store. The `NixStoreSource` consults its filters before it queries the member.
 pub(super) struct MemberStore {
     pub(super) link: Arc<StoreLink>,
     pub(super) lookups: Arc<Lookups>,
-    /// A [`MemberStore::refresh`] has ended, with or without success.
+    /// Signals that a [`MemberStore::refresh`] has ended, with or without success.
     pub(super) refreshed: Notify,
     state: Mutex<MemberStoreState>,
 }
@@ -41,12 +42,12 @@ struct MemberStoreState {
 #[derive(Default)]
 struct MissPenalty {
     points: u32,
-    /// These count once: an honest filter lists some paths wrongly, and a client may poll for one.
+    /// Each of these paths counts once, because an honest filter lists some wrongly, and a client may poll for one.
     last_missed: VecDeque<StorePathHash>,
 }
 
 impl MissPenalty {
-    /// Called once for each look-up.
+    /// Returns whether the member may be queried. Call this once for each lookup, because it also lowers the penalty.
     fn allows_query(&mut self) -> bool {
         self.points = self.points.saturating_sub(1);
         self.points < 64 * MISS_COST
@@ -79,7 +80,7 @@ impl MemberStore {
         allows_query && self.lists(cache, hash)
     }
 
-    /// Whether one of its filters has the path.
+    /// Returns whether one of the member's filters has the path.
     pub(super) fn lists(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let state = self.state.lock();
         let mut sets = state
@@ -101,7 +102,7 @@ impl MemberStore {
         info
     }
 
-    /// Fetches the member's offer. A call during another one has that one fetch again.
+    /// Fetches the member's filters. If a refresh is already running, that one fetches again and this call returns.
     pub(super) async fn refresh(self: Arc<Self>) {
         {
             let mut state = self.state.lock();
@@ -139,7 +140,7 @@ impl MemberStore {
         Some(sets)
     }
 
-    /// A filter that is known already, or else fetched.
+    /// Returns a filter, and fetches it from the member unless it is known already.
     async fn filter(&self, summary: &Summary) -> Option<Bytes> {
         let name = summary.filter;
         let known = |(_, set): &(_, PathSet)| set.filter(&name);
@@ -162,8 +163,12 @@ impl MemberStore {
     }
 
     pub(super) fn filter_bytes(&self) -> u64 {
-        let len = |(_, set): &(_, PathSet)| u64::from(set.summary().filter_len);
-        self.state.lock().sets.iter().map(len).sum()
+        let state = self.state.lock();
+        state
+            .sets
+            .iter()
+            .map(|(_, set)| u64::from(set.summary().filter_len))
+            .sum()
     }
 
     pub(super) fn suspect_of(&self, nar: NarHash) {
@@ -174,7 +179,7 @@ impl MemberStore {
         self.state.lock().suspected_of
     }
 
-    /// A member that offers paths repeats so while it is connected.
+    /// Returns whether the member is unused and its offer is old. A connected member repeats its offer regularly.
     pub(super) fn is_forgettable(self: &Arc<Self>) -> bool {
         let refreshed_at = self.state.lock().refreshed_at;
         let is_old = refreshed_at.is_none_or(|at| at.elapsed() > FORGOTTEN_AFTER);
@@ -184,7 +189,7 @@ impl MemberStore {
 
 const MISS_COST: u32 = 16;
 const LAST_MISSED_MAX: usize = 32;
-/// About seven million paths.
+/// This is enough for about seven million paths.
 const FILTERS_LEN_MAX: u32 = 8 << 20;
 const SETS_MAX: usize = 64;
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
@@ -197,7 +202,7 @@ mod tests {
         format!("{number:032}").parse().unwrap()
     }
 
-    /// The queries that 25,600 misses cause, if a filter claims every `nth` of them.
+    /// Returns the number of queries that 25,600 misses cause, if a filter claims every `nth` of them.
     fn queries(nth: u32) -> u32 {
         let mut penalty = MissPenalty::default();
         let mut asked = 0;

@@ -1,8 +1,8 @@
-//! Fetches the pieces of one NAR from several members.
+//! Fetches one NAR from the Nix stores of several members, in *pieces* of 512 KiB.
 //!
-//! Each piece goes to the first member with a free permit, so a faster one does more of the work. It
-//! is asked for twice only if another member is much faster, which none is when this node's own line
-//! is the slow part. A far member gets only the pieces that nearer ones are late with.
+//! Each piece goes to the first member with a free permit, so a faster member does more of the work. A piece is
+//! requested twice only if another member is much faster, which none is when this node's own line is the bottleneck. A
+//! far member gets only the pieces that nearer members are late with.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +39,8 @@ use crate::source::nix_stores::unhashed::UnhashedSenders;
 use crate::source::nix_stores::window::{Permit, Piece, Precedence};
 use crate::sys::task::{blocking, joined, spawn};
 
+/// Appends the pieces of a NAR to its download, in order. After a wrong NAR, the download starts another *run*, and the
+/// transfer narrows down which member is at fault.
 pub(super) struct PieceTransfer {
     cache: CacheId,
     info: PathInfo,
@@ -78,7 +80,7 @@ impl PieceTransfer {
             .members
             .iter()
             .any(|member| member.suspected_of() == Some(nar));
-        // Only the first run takes a short cut, since nobody can be blamed for a wrong NAR then.
+        // Only the first run may skip the members' hashing, because nobody can then be blamed for a wrong NAR.
         let is_first = self.fetcher.is_none();
         let check = if is_first && !is_suspect {
             self.first_check
@@ -98,13 +100,13 @@ impl PieceTransfer {
             width: if is_suspect { 1 } else { self.members.len() },
         });
         self.fetcher = Some(Arc::clone(&fetcher));
-        // The search for a base would otherwise hold a permit.
+        // The base for deltas is sought now, because the search would otherwise occupy a piece's permit.
         fetcher.seek_base().await;
         self.append_pieces(&fetcher).await
     }
 
     async fn append_pieces(&mut self, fetcher: &Arc<PieceFetcher>) -> Result<(), DownloadError> {
-        // Tasks, so that a slow reader does not hold the permits of other downloads.
+        // Each piece has its own task, so that a slow reader does not occupy permits that other downloads need.
         let fetch = |number| AbortOnDropHandle::new(spawn(Arc::clone(fetcher).fetch(number)));
         let numbers = 0..self.info.nar_size.div_ceil(PIECE_LEN);
         let mut pieces = stream::iter(numbers).map(fetch).buffered(AHEAD);
@@ -144,7 +146,7 @@ impl Transfer for PieceTransfer {
             return false;
         };
         if fetcher.unhashed.suspect() || fetcher.decoder().is_some() {
-            // A sender's copy may be damaged, or the base here.
+            // Nobody is blamed, because a sender's unhashed copy or the local base may be damaged.
             self.runs = 0;
             return true;
         }
@@ -162,16 +164,16 @@ impl Transfer for PieceTransfer {
 struct PieceFetcher {
     precedence: Arc<Precedence>,
     download: Arc<Download>,
-    /// `None` if this run takes no deltas.
+    /// This is `None` if the run accepts no deltas.
     bases: Option<Arc<PieceBases>>,
-    /// Set once a base has been sought.
+    /// This is set once a base for deltas has been sought.
     decoder: OnceCell<Option<Arc<DeltaDecoder>>>,
     unhashed: UnhashedSenders,
     cache: CacheId,
     info: PathInfo,
     /// The members that have not failed yet.
     members: Mutex<Vec<Arc<MemberStore>>>,
-    /// After a wrong NAR from several members, they are used one at a time to find the culprit.
+    /// How many members are used at once. After a wrong NAR from several members it is one, to find the culprit.
     width: usize,
 }
 
@@ -221,7 +223,7 @@ impl PieceFetcher {
             .any(|member| member.link.window.has_delivered_within(STALL_MAX))
     }
 
-    /// Ends all pieces at one time-out, which they would otherwise wait for permit by permit.
+    /// Waits until all members are asleep. That ends all pieces after one timeout, instead of one after the other.
     async fn all_asleep(&self) {
         let is_asleep = |member: &Arc<MemberStore>| member.link.is_asleep();
         let are_asleep = |all: &[Arc<MemberStore>]| !all.is_empty() && all.iter().all(is_asleep);
@@ -230,7 +232,7 @@ impl PieceFetcher {
         }
     }
 
-    /// Asks one more member whenever those that were asked take too long.
+    /// Requests a piece, and requests it from one more member whenever the earlier requests take too long.
     async fn ask_until_answered(
         &self,
         number: u64,
@@ -264,7 +266,7 @@ impl PieceFetcher {
                         retries += 1;
                         self.put_last(node);
                     } else if let (Some(region), Some(StoreReply::Delta(delta))) = (region, &reply) {
-                        // After a delta that does not decode, the member is asked without the base.
+                        // After a delta that does not decode, the piece is requested again without the base.
                         if let Some(block) = self.decode(region, delta.clone(), len).await {
                             return Ok(block.map(|block| (peer, block)));
                         }
@@ -279,7 +281,7 @@ impl PieceFetcher {
         }
     }
 
-    /// `None` if no source is left beside `asked`.
+    /// Waits for a permit of a member that is not in `requested_from`. Returns `None` if no such member is left.
     async fn next_permit(
         &self,
         asked: Vec<NodeId>,
@@ -389,7 +391,7 @@ impl PieceFetcher {
         }
     }
 
-    /// `None` unless the delta gives bytes of the piece's length that have the sender's checksum.
+    /// Decodes a delta. Returns `None` unless the bytes have the piece's length and the sender's checksum.
     async fn decode(
         &self,
         region: Region,
@@ -409,7 +411,7 @@ impl PieceFetcher {
         blocking(decode).await
     }
 
-    /// `None` unless the reply is a frame of the piece's length.
+    /// Decompresses a reply. Returns `None` unless it is a frame of the piece's length.
     async fn unpack(
         &self,
         reply: Option<StoreReply>,
@@ -420,7 +422,7 @@ impl PieceFetcher {
         };
         let download = Arc::clone(&self.download);
         let unpack = move || {
-            // A frame that saves no space may be longer than that of a chunk may be.
+            // A frame that saves no space may exceed the length that `decode_frame` allows for a chunk's frame.
             let is_shorter = (frame.len() as u64) < len;
             let plain = if is_shorter {
                 decode_frame(&frame, len as u32).ok()?
@@ -439,10 +441,10 @@ impl PieceFetcher {
     }
 }
 
-/// Pieces that are fetched ahead of the download.
+/// This many pieces are fetched ahead of the download.
 const AHEAD: usize = 16;
-/// Failed requests for one piece, after which a connected member is given up.
+/// A connected member is given up after this many failed requests for one piece.
 const RETRIES_MAX: u32 = 3;
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
-/// How long a member may put all pieces off. It ends before a client's wait for the first bytes.
+/// Members may postpone all pieces for this long. That ends before a client's wait for the first bytes does.
 const STALL_MAX: Duration = Duration::from_secs(230);

@@ -1,7 +1,7 @@
-//! The members that have sent pieces of a NAR without hashing their copy of it.
+//! Tracks the members that have sent pieces of a NAR without hashing their copy of it first.
 //!
-//! This node hashes the NAR, and holds all of it or its end back until then. The senders hash their
-//! copies after all if the NAR is wrong, or is held back for so long that Nix must get its beginning.
+//! This node hashes the NAR, and until then withholds all of it or its end from clients. The senders must hash their
+//! copies after all if the NAR is wrong, or if it is withheld for so long that Nix must get its beginning.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(super) struct UnhashedSenders {
 }
 
 impl UnhashedSenders {
-    /// `check` is the least that members must do in this run.
+    /// `check` is the least check that members must make in this run.
     pub(super) fn new(
         cache: CacheId,
         info: &PathInfo,
@@ -49,12 +49,12 @@ impl UnhashedSenders {
         }
     }
 
-    /// Whether the NAR can be held back no longer.
+    /// Returns whether the NAR can be withheld no longer.
     pub(super) fn is_overdue(&self) -> bool {
         self.holdback == Holdback::Everything && self.started_at.elapsed() >= HOLDBACK_MAX
     }
 
-    /// A member that was suspected once hashes every path, so a liar cannot plead damage twice.
+    /// Returns the check to request. A suspected member must hash every path, so it cannot claim damage twice.
     pub(super) fn check_for(&self, member: &MemberStore) -> Check {
         if self.is_overdue() || member.suspected_of().is_some() {
             Check::Hash
@@ -63,7 +63,7 @@ impl UnhashedSenders {
         }
     }
 
-    /// Notes the sender of an unhashed piece. Returns whether the piece may be used.
+    /// Records the sender of an unhashed piece. Returns whether the piece may be used.
     pub(super) async fn admit(&self, member: &Arc<MemberStore>) -> bool {
         {
             let mut senders = self.senders.lock();
@@ -75,7 +75,7 @@ impl UnhashedSenders {
         self.has_intact_copy(member).await
     }
 
-    /// Has the senders of an overdue NAR hash their copies. Returns whether all are intact.
+    /// Makes the senders of an overdue NAR hash their copies. Returns whether all copies are intact.
     pub(super) async fn confirm(&self) -> bool {
         let senders = self.senders.lock().clone();
         let answers = join_all(senders.values().map(|member| self.has_intact_copy(member))).await;
@@ -86,8 +86,7 @@ impl UnhashedSenders {
         true
     }
 
-    /// Has the senders of a wrong NAR hash their copies, so that they learn of damage. Returns
-    /// whether there were any.
+    /// Makes the senders of a wrong NAR hash their copies, so that they notice damage. Returns whether there were any.
     pub(super) fn suspect(&self) -> bool {
         let senders = std::mem::take(&mut *self.senders.lock());
         for member in senders.values() {
@@ -104,5 +103,5 @@ impl UnhashedSenders {
     }
 }
 
-/// Nix gives a download up that brings nothing for five minutes.
+/// Nix gives up a download that delivers nothing for five minutes.
 const HOLDBACK_MAX: Duration = Duration::from_secs(60);

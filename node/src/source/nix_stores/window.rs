@@ -1,7 +1,7 @@
-//! Which pieces are on their way from one member, and which one is next.
+//! Limits the pieces (512 KiB parts of NARs) that are in flight from one member, and decides which one is next.
 //!
-//! A piece that was asked for can neither give way to a more urgent one nor go to a faster member.
-//! So the window holds just enough of them to fill the line.
+//! A piece that was requested can neither yield to a more urgent one nor move to a faster member. So the window allows
+//! just enough pieces in flight to fill the line.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -15,22 +15,23 @@ use tokio::time::Instant;
 
 use crate::nix_store::archive::PIECE_LEN;
 
+/// The window that all transfers from one member share. It grows while replies are prompt, and shrinks when they lag.
 #[derive(Default)]
 pub(super) struct Window(Mutex<Pieces>);
 
 #[derive(Default)]
 struct Pieces {
-    /// Bounded by the number of downloads, and how far each reads ahead.
+    /// The number of downloads, and how far each reads ahead, bound the length of this list.
     waiting: Vec<(Piece, oneshot::Sender<Permit>)>,
-    /// Length and start of each, by the number of its permit.
+    /// The length and start time of each piece in flight, by the number of its permit.
     in_flight: BTreeMap<u64, (u64, Instant)>,
     permits: u64,
-    /// Plain bytes that may be in flight.
+    /// The uncompressed bytes that may be in flight.
     limit: u64,
     limit_min: u64,
     limit_max: u64,
     answered_at: Option<Instant>,
-    /// When the last long answer came, if it took [`CRAWL_TIME`].
+    /// The time of the last long reply, if it took at least [`VERY_SLOW_AFTER`].
     crawled_at: Option<Instant>,
 }
 
@@ -41,30 +42,30 @@ pub(super) struct Piece {
     pub(super) len: u64,
 }
 
-/// The place of one download among the others.
+/// Determines the order in which the pieces of different downloads get permits.
 pub(super) struct Precedence {
     is_awaited: Box<dyn Fn() -> bool + Send + Sync>,
     started_at: Instant,
     served_at: Mutex<Option<Instant>>,
 }
 
-/// The lowest goes first.
+/// The sort key of a download. The lowest goes first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    /// These take turns, since Nix gives up on a download that gets nothing.
+    /// A client waits for the download. Such downloads take turns, because Nix gives up on one that gets nothing.
     Awaited { served_at: Option<Instant> },
-    /// These are fetched one after the other, in the order in which Nix will want them.
+    /// No client waits yet. Such downloads run one after the other, in the order in which Nix will want them.
     Ahead { started_at: Instant },
 }
 
-/// Room for one piece.
+/// Allows one piece to be in flight. Dropping it lets the next piece start.
 pub(super) struct Permit {
     window: Arc<Window>,
     number: u64,
 }
 
 impl Window {
-    /// `bounds` are those of the window, in whole pieces. Cancel safe.
+    /// Waits until the piece may be requested. `bounds` limit the window's size, in pieces. This is cancel safe.
     pub(super) async fn permit(
         self: &Arc<Self>,
         piece: Piece,
@@ -82,7 +83,7 @@ impl Window {
         permit.await.expect("a piece waits until it has a permit")
     }
 
-    /// Whether pieces take so long that any other source is worth a try.
+    /// Returns whether pieces take so long that any other source is worth a try.
     pub(super) fn crawls(&self) -> bool {
         let crawled_at = self.0.lock().crawled_at;
         self.longest_wait() >= CRAWL_TIME || crawled_at.is_some_and(|at| at.elapsed() < CRAWLS_FOR)
@@ -115,7 +116,7 @@ impl Window {
                 return;
             };
             let window = Arc::clone(self);
-            // A permit that nobody takes is dropped, which needs the lock.
+            // The lock must be free here, because a permit that nobody receives is dropped, which takes the lock.
             let _ = sender.send(Permit { window, number });
         }
     }
@@ -170,7 +171,7 @@ impl Precedence {
 }
 
 impl Permit {
-    /// The piece has arrived, in `received` bytes.
+    /// Records that the piece has arrived in `received` bytes, and adjusts the window's size.
     pub(super) fn answered(self, received: u64, round_trip: Duration) {
         let mut pieces = self.window.0.lock();
         let (len, since) = pieces.in_flight[&self.number];
@@ -179,7 +180,7 @@ impl Permit {
         if received >= SAMPLE_LEN {
             pieces.crawled_at = (took >= CRAWL_TIME).then(Instant::now);
         }
-        // Even on an empty line a long answer takes up to two round trips.
+        // Even on an idle line, a long reply takes up to two round trips.
         let wanted = DELAY_WANTED + 4 * round_trip;
         let is_half_full = 2 * pieces.bytes_in_flight() >= pieces.limit;
         if took < wanted && is_half_full {
@@ -203,10 +204,10 @@ const GROWTH: u64 = 3;
 const DELAY_WANTED: Duration = Duration::from_millis(100);
 /// A shorter piece hardly delays the others.
 const SHORT_LEN: u64 = 64 << 10;
-/// A shorter answer shows the round trip rather than the speed.
+/// A shorter reply shows the round trip rather than the speed.
 const SAMPLE_LEN: u64 = 16 << 10;
 const CRAWL_TIME: Duration = Duration::from_secs(5);
-/// A member that was left is not measured, so it gets another chance after this time.
+/// A member that is avoided is no longer measured, so it gets another chance after this time.
 const CRAWLS_FOR: Duration = Duration::from_secs(300);
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
-//! Chooses between the members and the cache that has signed a path. Pure: time is an argument.
+//! Chooses which side of a race fetches a NAR: the members, or the public cache that has signed the path. This module
+//! is pure: time is an argument.
 //!
-//! One side is the *leader* and fetches all NARs, at first the members. Once clients have waited for
-//! a moment, both sides fetch in a short *speed test*, and the one that yields more NAR bytes leads.
-//! Rates are compared only within a speed test, where both sides have the same NARs and the same line.
-//! A side that fails or is silent is *absent*, and not slow: the speed test stays open until it is back.
+//! One side is the *leader* and fetches all NARs. At first that is the members. Once clients have waited for a moment,
+//! both sides fetch in a short *speed test*, and the side that yields more NAR bytes leads. Rates are compared only
+//! within a speed test, where both sides have the same NARs and the same line. A side that fails or is silent counts as
+//! *absent*, not as slow, and the speed test stays open until it is back.
 //!
-//! Near members may be slow only because a *crowd* of neighbours shares them. That crowd would share
-//! the line to the public cache too. So its nodes take turns with their speed tests, and the public cache counts with
-//! one node's part of its rate.
+//! Near members may be slow only because many neighbours fetch from them. These neighbours would share the line to the
+//! public cache too. So they form a *queue* and take turns with their speed tests, and the public cache's rate is
+//! divided by the length of that queue.
 
 use std::ops::{Index, IndexMut};
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ pub(crate) enum Side {
     PublicCache,
 }
 
-/// What is known when the sides of one NAR are chosen.
+/// The inputs from which [`should_fetch`] decides which sides fetch one NAR.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Situation {
     pub(super) standing: Standing,
@@ -32,7 +33,7 @@ pub(super) struct Situation {
     pub(super) has_failed: PerSide<bool>,
     /// Whether such a side may be tried again now.
     pub(super) may_retry: PerSide<bool>,
-    /// The bytes that a side still lacks, if it is fetching the NAR.
+    /// The bytes that a side has yet to fetch, if it is fetching the NAR.
     pub(super) left: PerSide<Option<u64>>,
 }
 
@@ -41,11 +42,11 @@ pub(super) struct Situation {
 pub(super) struct Standing {
     pub(super) leader: Side,
     pub(super) is_in_speed_test: bool,
-    /// NAR bytes a second in the last speed test.
+    /// The rates in the last speed test, in NAR bytes per second.
     pub(super) rates: PerSide<f64>,
 }
 
-/// Whether `side` should fetch a NAR now.
+/// Returns whether `side` should fetch a NAR now.
 pub(super) fn should_fetch(side: Side, situation: &Situation) -> bool {
     let Situation {
         standing,
@@ -82,7 +83,7 @@ pub(super) enum Distance {
     Far,
 }
 
-/// What one NAR has got between two moments.
+/// The bytes that each side has delivered for one NAR between two moments.
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
     pub(super) since: Instant,
@@ -95,27 +96,27 @@ pub(super) struct Sample {
     pub(super) lacks_side: bool,
 }
 
-/// Measures one public cache against the members at one distance.
+/// Compares one public cache with the members at one distance. All races between them add their samples to it.
 pub(super) struct Meter {
     distance: Distance,
     standing: Standing,
-    /// The running speed test. Outside one, the bytes of the latest stretch of waiting.
+    /// The totals of the running speed test, or else of the latest period in which clients waited.
     window: Tally,
-    /// All windows since the last speed test.
+    /// The totals of all windows since the last speed test.
     total: Tally,
-    /// The length of the last speed test, times the crowd. A shorter window would take a pause between two
-    /// pieces for a stall.
+    /// The length of the last speed test, times `queue_len`. A shorter window would mistake a pause between two pieces
+    /// for a stall.
     speed_test_time: Option<Duration>,
-    /// How long the challenger of this speed test has taken to its first byte.
+    /// How long the side that does not lead has taken to its first byte in this speed test.
     warm_up: Duration,
     is_warm: bool,
     /// The number of nodes that fetch publicly signed paths from the members, including this one.
     crowd: u32,
-    /// The number of nodes in the crowd that began before this one.
+    /// The number of nodes in the queue that began before this one.
     ahead: u32,
-    /// `None` while a count of the crowd is running.
+    /// The time at which the queue position is to be queried next, or `None` while a query is running.
     count_due_at: Option<Instant>,
-    /// Samples overlap, and each moment counts once.
+    /// The end of the time that is already counted. Samples overlap, and each moment must count once.
     counted_until: Instant,
     sampled_at: Instant,
 }
@@ -153,7 +154,7 @@ impl Meter {
         }
     }
 
-    /// The next closure may be a mass rebuild, and the laptop may be elsewhere by then.
+    /// Old measurements expire, because the next closure may be a mass rebuild, and a laptop may have moved.
     fn is_stale(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.sampled_at) > REMEMBERED_FOR
     }
@@ -184,7 +185,8 @@ impl Meter {
         }
     }
 
-    /// Far members spare no line, so they are waited for only to see whether their deltas pay.
+    /// Returns the wait before the first speed test. Far members use the site's line too, so they are waited for only
+    /// to see whether their deltas pay off.
     fn patience(&self) -> Duration {
         if self.distance == Distance::Far && self.total.wire_bytes >= YIELD_KNOWN_LEN {
             PATIENCE / 2
@@ -193,7 +195,7 @@ impl Meter {
         }
     }
 
-    /// Whether to count the crowd now, which makes this node a part of it. If so, [`Meter::set_crowd`] must follow.
+    /// Returns whether to query the queue now, which also joins it. If so, `set_queue_position` must follow.
     pub(super) fn begin_count(&mut self) -> bool {
         let uses_members = self.standing.leader == Side::Members || self.standing.is_in_speed_test;
         let is_due = self.count_due_at.is_some_and(|at| at <= self.sampled_at);
@@ -208,14 +210,14 @@ impl Meter {
         self.count_due_at = Some(self.sampled_at + COUNT_EVERY);
         self.crowd = place.others.saturating_add(1).min(CROWD_MAX);
         self.ahead = place.ahead.min(self.crowd - 1);
-        // A busy member may answer only after the speed test has begun.
+        // A busy member may reply only after the speed test has begun.
         if self.standing.is_in_speed_test && self.awaits_turn() {
             self.standing.is_in_speed_test = false;
             self.window = Tally::default();
         }
     }
 
-    /// A node that leaves for the public cache makes room for the next, which then need not wait.
+    /// Returns whether earlier nodes test first. When one switches to the public cache, the next moves up the queue.
     fn awaits_turn(&self) -> bool {
         self.standing.leader == Side::Members && self.total.time < TURN * self.ahead
     }
@@ -246,7 +248,7 @@ impl Meter {
             time, nar_bytes, ..
         } = self.window;
         if !self.is_warm {
-            // Handshakes say nothing of a rate.
+            // The time for handshakes says nothing about the rate, so it is not counted.
             if nar_bytes[self.standing.leader.other()] > 0 || time >= WARM_UP_MAX {
                 self.is_warm = true;
                 self.warm_up = time;
@@ -267,10 +269,10 @@ impl Meter {
         let mut rates = PerSide::from_fn(|side| self.window.rate(side));
         if self.crowd > 1 {
             rates[Side::PublicCache] /= f64::from(self.crowd);
-            // In a crowd, a whole speed test may fall between two pieces.
+            // If many nodes share the members, an entire speed test may fall between two pieces.
             rates[Side::Members] = rates[Side::Members].max(self.total.rate(Side::Members));
         }
-        // Neighbours spare the site's line. Far members use it too, and their own besides.
+        // Near members are preferred because they spare the site's line. Far members use it too, and their own as well.
         let favourite = match self.distance {
             Distance::Near => Side::Members,
             Distance::Far => Side::PublicCache,
@@ -316,7 +318,7 @@ impl Side {
     }
 }
 
-/// In the order of [`Side::BOTH`].
+/// One value for each side, in the order of [`RaceSide::BOTH`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PerSide<T>(pub(super) [T; 2]);
 
@@ -343,25 +345,25 @@ impl<T> IndexMut<Side> for PerSide<T> {
 /// How long clients wait for the members before the first speed test.
 const PATIENCE: Duration = Duration::from_millis(300);
 const PATIENCE_WITH_DELTAS: Duration = Duration::from_secs(3);
-/// NAR bytes for each transferred one. xz yields about four.
+/// Deltas pay off above this many NAR bytes for each transferred byte. xz yields about four.
 const DELTA_YIELD: u64 = 24;
 /// Fewer transferred bytes may all be of tiny paths, which never come as deltas.
 const YIELD_KNOWN_LEN: u64 = 16 << 10;
-/// NAR bytes a second. xz decodes no faster.
+/// Members with this many NAR bytes per second need no speed test, because xz decodes no faster.
 const RATE_AMPLE: f64 = 100e6;
-/// Four pieces from a Nix store, which count only when they are whole.
+/// This is four pieces from a Nix store, which count only when they are complete.
 const SPEED_TEST_LEN: u64 = 2 << 20;
 const SPEED_TEST_TIME_MIN: Duration = Duration::from_millis(300);
 const WARM_UP_MAX: Duration = Duration::from_secs(1);
 const WINDOW_MAX: Duration = Duration::from_secs(5);
-/// While the leader keeps its pace, speed tests take this fraction of the clients' waiting.
+/// While the leader keeps its pace, speed tests are this many times their own length apart.
 const SPEED_TESTS_APART: u32 = 30;
 const MISSED_SPEED_TEST_AGAIN: Duration = Duration::from_secs(2);
-/// The first speed test needs a count that is younger than its patience.
+/// The first speed test needs a queue position that is younger than [`FIRST_TEST_DELAY`].
 const COUNT_EVERY: Duration = Duration::from_millis(200);
-/// The wait for each node that is ahead in a crowd. Its speed test takes about a tenth of this.
+/// A node waits this long for each node that is ahead in the queue. A speed test takes about a tenth of this.
 const TURN: Duration = Duration::from_secs(5);
-/// Bounds what a member gains by a wrong count.
+/// Limits what a member gains by reporting a wrong queue length.
 const CROWD_MAX: u32 = 32;
 /// Rates within this factor are a tie.
 const MARGIN: f64 = 1.3;

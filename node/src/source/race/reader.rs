@@ -1,7 +1,7 @@
-//! Reads a range of a plain NAR from whichever side of a race has the next bytes first.
+//! Reads a range of an uncompressed NAR from whichever side of a race (members or public cache) has the next bytes.
 //!
-//! A side that takes over begins at the first byte, and may need minutes to catch up. Nix gives a
-//! silent download up, so the reader keeps some bytes in reserve, and sends a few each second.
+//! A side that takes over begins at the first byte, and may need minutes to catch up. Nix gives up a download that is
+//! silent, so the reader keeps some bytes in reserve, and sends a few of them each second while it waits.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,12 +21,13 @@ use crate::source::race::choice::{PerSide, Side};
 use crate::source::race::running::Race;
 use crate::source::race::splice::Prefix;
 
+/// Produces one response from a race. It returns each byte once, and fails if the sides' bytes differ.
 pub(crate) struct RaceReader {
     race: Race,
     range: Range<u64>,
     inputs: PerSide<Option<(Reader, Prefix)>>,
     sent: Prefix,
-    /// Bytes that are read and not yet returned, before those of `reserve`.
+    /// The bytes that are read but not returned yet. They precede those of `reserve`.
     ready: VecDeque<(Origin, Bytes)>,
     reserve: Option<(Origin, Bytes)>,
 }
@@ -49,7 +50,7 @@ impl RaceReader {
         self.fill().await
     }
 
-    /// The next bytes and their origin; `None` at the end of the range. Cancel safe.
+    /// Returns the next bytes and their origin, or `None` at the end of the range. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
         self.fill().await?;
         Ok(self.ready.pop_front())
@@ -85,7 +86,7 @@ impl RaceReader {
         }
     }
 
-    /// Cancel safe.
+    /// Waits until either side has bytes that were not sent yet. This is cancel safe.
     async fn read(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
         let mut state = self.race.state.subscribe();
         loop {
@@ -102,7 +103,7 @@ impl RaceReader {
             let (reader, prefix) = self.inputs[side].as_mut().expect("it was just read");
             match block {
                 Err(_) if reader.handle().has_failed() => {}
-                // Most NARs are whole before Nix asks, and need no second hash.
+                // Most NARs are complete before Nix requests them, and then need no splicing and no second hash.
                 Ok(Some(block)) if is_over && self.sent.is_empty() => return Ok(Some(block)),
                 Ok(Some((origin, bytes))) => {
                     let new = self.sent.splice(prefix, bytes)?;
@@ -138,8 +139,8 @@ impl RaceReader {
     }
 }
 
-/// Lasts for over two hours.
+/// At [`TRICKLE_LEN`] bytes a second, this reserve lasts for over two hours.
 const RESERVE_LEN: usize = 32 << 10;
-/// Nix takes less than one byte a second for a stall (`CURLOPT_LOW_SPEED_LIMIT` in its `filetransfer.cc`).
+/// Nix treats less than one byte a second as a stall (`CURLOPT_LOW_SPEED_LIMIT` in its `filetransfer.cc`).
 const TRICKLE_LEN: usize = 4;
 const TRICKLE_EVERY: Duration = Duration::from_secs(1);

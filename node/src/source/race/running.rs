@@ -1,7 +1,7 @@
-//! Starts and stops the two downloads of one NAR, as [`should_fetch`] says.
+//! Starts and stops the two downloads of one NAR, from the members and from a public cache, as [`should_fetch`] says.
 //!
-//! A side is given up only if it lacks the NAR or has sent wrong bytes. After any other failure it is
-//! tried again while the other side runs. The race fails when neither side is left.
+//! A side is given up only if it does not have the NAR or has sent wrong bytes. After any other failure, it is tried
+//! again while the other side runs. The race fails when neither side is left.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,8 @@ use crate::source::race::choice::{PerSide, Sample, Side, Situation, should_fetch
 use crate::source::race::sides::{SILENT_AFTER, Sides};
 use crate::sys::task::spawn;
 
-/// Keeps a NAR coming from one side or both, like a [`Handle`].
+/// Keeps a NAR downloading from one side or both, like a [`DownloadHandle`]. The resolver or the prefetcher starts it,
+/// and dropping it ends the race.
 pub(crate) struct Race {
     pub(super) state: watch::Sender<RaceState>,
     /// Whether the client is waiting for bytes.
@@ -36,7 +37,7 @@ pub(crate) struct Race {
 pub(super) struct RaceState {
     pub(super) lanes: PerSide<Option<Lane>>,
     pub(super) has_client: bool,
-    /// The side that has the verified NAR, or the error of the second one that failed.
+    /// The side that has the verified NAR, or the error of the second side that failed.
     pub(super) outcome: Option<Result<Side, DownloadError>>,
 }
 
@@ -47,10 +48,10 @@ pub(super) struct Lane {
     wire_bytes: u64,
 }
 
-/// The task's view of one side.
+/// The activity and the failures of one side, from which the race's task decides when to retry it.
 #[derive(Default)]
 struct Attempts {
-    /// When the running attempt began, or last received bytes.
+    /// The time at which the running attempt began, or last received bytes.
     heard_at: Option<Instant>,
     /// The last failure, until the side sends bytes again.
     failure: Option<Failure>,
@@ -83,7 +84,7 @@ impl Race {
         }
     }
 
-    /// Waits until one side has the NAR. Does not keep the race running.
+    /// Waits until one side has the verified NAR. The returned future does not keep the race running.
     pub(crate) fn verified(&self) -> impl Future<Output = Result<(), DownloadError>> + use<> {
         let mut state = self.state.subscribe();
         async move {
@@ -97,7 +98,7 @@ impl Race {
         matches!(self.state.borrow().outcome, Some(Err(_)))
     }
 
-    /// Where the NAR has come from, once it is verified.
+    /// Returns where the NAR has come from, once it is verified.
     pub(crate) fn origin(&self) -> Option<Origin> {
         let state = self.state.borrow();
         let side = state.outcome.clone()?.ok()?;
@@ -179,7 +180,7 @@ impl RaceTask {
         }
     }
 
-    /// Members are not tried before their link responds. The public cache has a breaker of its own.
+    /// The members are not retried before their link responds. The public cache has its own circuit breaker.
     fn may_retry(&self, side: Side, attempts: &Attempts) -> bool {
         let Some(Failure::RetryAt(at)) = attempts.failure else {
             return false;
@@ -191,7 +192,7 @@ impl RaceTask {
         let is_quiet = attempts
             .heard_at
             .is_some_and(|at| at.elapsed() >= SILENT_AFTER);
-        // A slow member's bytes count only as whole pieces, so its link has to be silent too.
+        // A slow member's bytes count only as complete pieces, so its link has to be silent too.
         let is_silent = is_quiet && (side == Side::PublicCache || self.sides.are_members_silent());
         attempts.failure.is_some() || is_silent
     }
@@ -227,7 +228,7 @@ impl RaceTask {
         Ok(outcome?)
     }
 
-    /// Without room in the spool, a download has to wait for its reader.
+    /// Starts the download of one side. If the spool has no space, this waits until the client has requested the NAR.
     async fn open(&self, nar: Arc<dyn RemoteNar>) -> Result<Handle, DownloadError> {
         let has_client = self.state.borrow().has_client;
         if !has_client
@@ -238,7 +239,7 @@ impl RaceTask {
         {
             return Ok(handle);
         }
-        // `self` holds a sender.
+        // This cannot fail, because `self` has a sender.
         let _ = self
             .state
             .subscribe()
@@ -255,7 +256,7 @@ impl RaceTask {
         });
     }
 
-    /// Gives the meter the progress up to now, and returns that time.
+    /// Reports the progress up to now to the speed meter, and returns the current time.
     fn sample(&self, since: Instant, attempts: &mut PerSide<Attempts>) -> Instant {
         let until = Instant::now();
         let mut progress: PerSide<(u64, u64)> = PerSide::default();
@@ -315,7 +316,7 @@ impl Attempts {
 }
 
 impl Lane {
-    /// The NAR bytes and the transferred bytes since the last call.
+    /// Returns the NAR bytes and the transferred bytes since the last call.
     fn take_progress(&mut self) -> (u64, u64) {
         let before = (self.nar_bytes, self.wire_bytes);
         self.nar_bytes = self.handle.yielded.load(Ordering::Relaxed);

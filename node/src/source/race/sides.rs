@@ -1,4 +1,4 @@
-//! The two sources of one NAR.
+//! The two sources that race for one NAR: the members (or the bucket), and the public cache that has signed its path.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use crate::source::upstream::Upstreams;
 use crate::source::upstream::transfer::Delegation;
 use crate::sys::task::spawn;
 
+/// Describes both sides of a race, with the speed meter that compares them. The `RaceFinder` creates it.
 pub(crate) struct Sides {
     pub(super) finder: Arc<Finder>,
     pub(super) members: Arc<dyn RemoteNar>,
@@ -33,7 +34,7 @@ pub(crate) struct Sides {
 }
 
 impl Sides {
-    /// Before either side has begun.
+    /// Returns the inputs for choosing a side, as they are before either side has begun.
     pub(super) fn situation(&self) -> Situation {
         Situation {
             standing: self.meter.lock().standing(Instant::now()),
@@ -42,12 +43,12 @@ impl Sides {
         }
     }
 
-    /// Whether the public cache alone would fetch the NAR now.
+    /// Returns whether the public cache alone would fetch the NAR now.
     pub(crate) fn prefers_public_cache(&self) -> bool {
         !should_fetch(Side::Members, &self.situation())
     }
 
-    /// Whether no holder is connected, or none has answered for [`SILENT_AFTER`].
+    /// Returns whether no holder is connected, or none has replied for [`SILENT_AFTER`].
     pub(super) fn are_members_silent(&self) -> bool {
         let network = &self.finder.context.network;
         let holders = self.members.members();
@@ -57,21 +58,21 @@ impl Sides {
                 .all(|holder| network.link(holder).is_silent(SILENT_AFTER))
     }
 
-    /// Gives the meter the progress of this NAR.
+    /// Reports the progress of this NAR to the speed meter.
     pub(super) fn measure(&self, sample: &Sample) {
-        // Members that are not asked have not lost.
+        // Members that get no requests must not count as slow.
         if self.spares_members {
             return;
         }
         let mut meter = self.meter.lock();
         update(&mut meter, |meter| meter.add(sample));
         if meter.begin_count() {
-            // It outlives this NAR, up to the deadline of its request.
+            // This task may outlive the race, up to the deadline of its request.
             spawn(self.count_crowd());
         }
     }
 
-    /// Asks the nearest holders how many others download from them, and tells the meter.
+    /// Queries the nearest holders for this node's position among their downloaders, and tells the speed meter.
     fn count_crowd(&self) -> impl Future<Output = ()> + use<> {
         let finder = Arc::clone(&self.finder);
         let members = Arc::clone(&self.members);
@@ -96,7 +97,7 @@ impl Sides {
         }
     }
 
-    /// Asks the public cache for this build of the path. Cancel safe.
+    /// Looks up this version of the path at the public cache. This is cancel safe.
     pub(crate) async fn at_public_cache(&self) -> Option<RemotePath> {
         self.public_cache
             .build(&self.cache, self.path, &self.nar, self.delegation)
@@ -109,12 +110,12 @@ fn update(meter: &mut Meter, change: impl FnOnce(&mut Meter)) {
     let now = Instant::now();
     let was_in_speed_test = meter.standing(now).is_in_speed_test;
     change(meter);
-    let standing = meter.standing(now);
-    if standing.is_in_speed_test != was_in_speed_test {
-        tracing::debug!(?standing, "a speed test begins or ends");
+    let ranking = meter.standing(now);
+    if ranking.is_in_speed_test != was_in_speed_test {
+        tracing::debug!(standing = ?ranking, "a speed test begins or ends");
     }
 }
 
 const HOLDERS_ASKED_MAX: usize = 4;
-/// Shorter than the first speed test with its wait, so that an outage is noticed before it decides one.
+/// This is shorter than the first speed test with its delay, so that an outage is noticed before it decides the test.
 pub(super) const SILENT_AFTER: Duration = Duration::from_millis(500);

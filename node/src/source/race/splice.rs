@@ -1,14 +1,14 @@
-//! Makes one stream of two that should have the same bytes. Pure.
+//! Joins the streams of a race's two sides, which should have the same bytes, into one. This module does no I/O.
 //!
-//! A side's bytes may be passed on before its NAR is verified, and it may never be. So the other side
-//! continues only if it has had the same bytes up to there. Its verification then covers all of them.
+//! A side's bytes may be passed on before its NAR is verified, and it may never be verified. So the other side may
+//! continue only if it has had the same bytes up to that point. Its verification then covers all of them.
 
 use blake3::Hasher;
 use bytes::Bytes;
 
 use crate::download::error::DownloadError;
 
-/// The bytes of a stream so far.
+/// The length and hash of the bytes that a stream has had so far.
 #[derive(Clone, Default)]
 pub(super) struct Prefix(Hasher);
 
@@ -17,7 +17,7 @@ impl Prefix {
         self.0.count() == 0
     }
 
-    /// Adds `bytes` to `input`, and returns those that go beyond `self`, which gains them too.
+    /// Adds one side's `bytes` to its `input`. Returns those that go beyond `self`, the output, and adds them to it.
     pub(super) fn splice(
         &mut self,
         input: &mut Prefix,

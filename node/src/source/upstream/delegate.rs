@@ -1,9 +1,9 @@
 //! Reads an upstream's NAR through a member, so that a local network downloads it once.
 //!
-//! Nodes that want the same NAR rank themselves for it. Each reads it from the highest-ranked node,
-//! its *delegate*, and the top node asks the upstream. Requests only go up in rank, so there are no
-//! cycles even if nodes see different peers. A node asks the upstream itself if its delegates fail,
-//! or take twice as long as that would. Far and paused members are no delegates.
+//! Nodes that want the same NAR rank themselves for it. Each reads it from the highest-ranked node, its *delegate*, and
+//! the top node reads from the upstream. Requests only go up in rank, so there are no cycles even if nodes see
+//! different peers. A node reads from the upstream itself if its delegates fail, or take twice as long as the upstream
+//! would. Far and paused members are never delegates.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,13 +31,13 @@ use crate::sys::clock::unix_now;
 use crate::sys::pipe::Piece;
 use crate::sys::recent::{Recent, recent};
 
-/// The parts of the cluster through which members share downloads from upstreams.
+/// Chooses the delegates for each upstream transfer. It exists only while the node is in a cluster.
 pub(crate) struct Delegates {
     context: ClusterContext,
     pulls: Arc<PullClient>,
     planner: Arc<Planner>,
     finder: Arc<Finder>,
-    /// Peers that are skipped for a cache, as they have no upstream for it or failed to deliver.
+    /// The peers that are skipped for a cache, because they have no upstream for it or failed to deliver.
     skipped: Mutex<Recent<(NodeId, CacheId), ()>>,
 }
 
@@ -66,8 +66,8 @@ impl Delegates {
         }
     }
 
-    /// The peers to ask for a path, best first. `direct` is the time that the upstream would take,
-    /// if that is known, and `running` the number of downloads. Blocks.
+    /// Returns the peers to try for a path, best first. `direct_time` is the time that the upstream would take, if that
+    /// is known, and `running` is the number of downloads. This blocks the thread.
     pub(super) fn of(
         self: &Arc<Self>,
         cache: CacheId,
@@ -81,7 +81,7 @@ impl Delegates {
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let mut ranked = rank(info.nar_hash.as_bytes(), nodes);
-        // A delegate stores the NAR, and can keep its path only if it signs.
+        // Signers come first, because a delegate stores the NAR and can keep its path only if it can sign.
         ranked.sort_by_cached_key(|node| {
             let takes_no_copies = context.view.copy_policy(*node) == CopyPolicy::Own;
             let cannot_sign = !context.view.may_sign(*node, cache);
@@ -94,15 +94,16 @@ impl Delegates {
         let above = ranked.into_iter().take_while(|node| *node != context.me);
         let skipped = self.skipped.lock();
         let now = Instant::now();
-        let usable = { above.take(DELEGATES_MAX) }
-            .filter(|node| skipped.find(&(*node, cache), now).is_none());
-        let delegate = |node| Delegate {
-            delegates: Arc::clone(self),
-            node,
-            cache,
-            time_limit,
-        };
-        usable.map(delegate).collect()
+        above
+            .take(DELEGATES_MAX)
+            .filter(|node| skipped.find(&(*node, cache), now).is_none())
+            .map(|node| Delegate {
+                delegates: Arc::clone(self),
+                node,
+                cache,
+                time_limit,
+            })
+            .collect()
     }
 
     /// Keeps a path that came through a delegate as a replica, so that not every node announces it.
@@ -147,7 +148,7 @@ impl Delegate {
         skipped.keep((self.node, self.cache), (), 1, Instant::now());
     }
 
-    /// Sends the frames of a NAR into `pieces`.
+    /// Pulls a NAR from this peer, and sends its frames into `parts`.
     pub(super) async fn pull(
         &self,
         info: &PathInfo,
@@ -191,15 +192,15 @@ fn time_limit(nar_size: u64, direct: Option<Duration>, running: u32, members: u3
     }
 }
 
-/// Before the first download from an upstream: bytes per second, and the least time.
+/// Until an upstream was measured, a download is assumed to have this rate in bytes per second, and this least time.
 const RATE_UNKNOWN: u64 = 2 << 20;
 const DIRECT_UNKNOWN: Duration = Duration::from_millis(2500);
 /// A busy member may take this long, and more for each request that is ahead in its queue.
 const DIRECT_MIN: Duration = Duration::from_millis(400);
 const QUEUED_TIME: Duration = Duration::from_millis(60);
-/// Peers that are asked, one after the other, before the upstream is.
+/// At most this many peers are tried, one after the other, before the upstream.
 const DELEGATES_MAX: usize = 2;
-/// Time limit for a whole transfer. Less than clients wait for a first byte.
+/// Limits a complete transfer. This is shorter than the time that clients wait for the first byte.
 const WHOLE_MAX: Duration = Duration::from_secs(150);
 const RECORD_WAIT_MAX: Duration = Duration::from_secs(2);
 const SKIPPED_FOR: Duration = Duration::from_secs(300);

@@ -1,4 +1,4 @@
-//! Reads a path's plain NAR from its start, failing over between upstreams.
+//! Reads a path's uncompressed NAR from its start, and fails over between upstreams.
 //!
 //! Peers that have the NAR, or are designated to fetch it for the cluster, are tried first.
 //!
@@ -30,28 +30,27 @@ use crate::sys::log::chain;
 use crate::sys::pipe::{BodyReader, Piece};
 use crate::sys::task::spawn;
 
-/// Reads a NAR, each byte once. Must be used on a blocking thread.
+/// Reads a NAR for an upstream transfer, and returns each byte once. It must be used on a blocking thread.
 pub(super) struct FailoverReader {
     lookups: Arc<Lookups>,
     /// The first upstream to try.
     first: Arc<Narinfo>,
     control: Arc<TransferControl>,
     delegates: VecDeque<Delegate>,
-    /// Upstreams that were tried.
+    /// The indices of the upstreams that were tried.
     tried: BTreeSet<usize>,
     current: Option<Attempt>,
-    /// Earlier sources that supplied part of the NAR.
+    /// The earlier sources that supplied a part of the NAR.
     earlier: Vec<Supplier>,
-    /// Bytes of the NAR that were read.
+    /// The number of bytes of the NAR that were read.
     read: u64,
-    /// Whether a peer failed midway. The NAR is then read from the start, so it can be streamed to
-    /// clients.
+    /// Whether a peer failed midway. The NAR is then read again from the start, so that it can be streamed to clients.
     peer_broke_off: bool,
     /// Whether any byte came from a peer.
     pub(super) used_peer: bool,
     /// Why the last download failed.
     fault: Option<String>,
-    /// Permit to download from upstreams.
+    /// The permit to download from upstreams, once it is acquired.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -60,13 +59,13 @@ pub(super) struct TransferControl {
     /// Limits the downloads from upstreams.
     pub(super) permits: Permits,
     pub(super) stop: CancellationToken,
-    /// Bytes received from all sources, as transferred.
+    /// Counts the bytes from all sources, as they were transferred.
     pub(super) received: Arc<AtomicU64>,
-    /// The NAR bytes that these have given.
+    /// Counts the uncompressed NAR bytes that were decoded from them.
     pub(super) yielded: Arc<AtomicU64>,
 }
 
-/// Limits a number of downloads.
+/// Limits the number of concurrent downloads. The second field is that limit.
 #[derive(Clone)]
 pub(super) struct Permits(Arc<Semaphore>, usize);
 
@@ -81,7 +80,7 @@ impl Permits {
 }
 
 impl TransferControl {
-    /// Waits for a permit; `None` if cancelled.
+    /// Waits for a permit. Returns `None` if the transfer is cancelled.
     pub(super) async fn permit(&self, permits: &Permits) -> Option<OwnedSemaphorePermit> {
         let permit = Arc::clone(&permits.0).acquire_owned();
         self.stop.run_until_cancelled(permit).await?.ok()
@@ -98,10 +97,10 @@ enum Supplier {
 /// A download in flight and its decoder.
 struct Attempt {
     supplier: Supplier,
-    /// NAR bytes supplied by earlier sources.
+    /// The number of NAR bytes that earlier sources have supplied.
     begun_at: u64,
     decoder: Decoder<Hashed>,
-    /// Set before the pump's channel closes, which is when the reader checks.
+    /// The [`BodyForwarder`] sets this before its channel closes, which is when the reader checks it.
     interruption: Arc<OnceLock<Interruption>>,
     hash: Arc<Mutex<Sha256>>,
 }
@@ -113,8 +112,7 @@ enum Interruption {
 }
 
 impl FailoverReader {
-    /// A reader that tries `delegates` first. Without a `permit`, it acquires a download permit when
-    /// needed.
+    /// Creates a reader that tries `delegates` first. Without a `permit`, it acquires one when it needs an upstream.
     pub(super) fn new(
         lookups: &Arc<Lookups>,
         first: Arc<Narinfo>,
@@ -149,7 +147,7 @@ impl FailoverReader {
         self.earlier.clear();
     }
 
-    /// Whether the whole NAR came from a peer.
+    /// Returns whether the entire NAR came from a peer.
     pub(super) fn came_from_peer(&self) -> bool {
         let supplier = self.current.as_ref().map(|attempt| &attempt.supplier);
         self.earlier.is_empty() && matches!(supplier, Some(Supplier::Peer(..)))
@@ -258,8 +256,9 @@ impl FailoverReader {
             Arc::clone(first)
         } else {
             let wanted = (first.info.nar_hash, first.info.nar_size);
-            let is_it = |info: &PathInfo| (info.nar_hash, info.nar_size) == wanted;
-            let another = lookups.another(first, &self.tried, is_it);
+            let another = lookups.another(first, &self.tried, |info: &PathInfo| {
+                (info.nar_hash, info.nar_size) == wanted
+            });
             control.stop.run_until_cancelled(another).await??
         };
         self.tried.insert(found.upstream);
@@ -290,7 +289,7 @@ impl FailoverReader {
             Supplier::Upstream(_) => spawn(pump.read_upstream()),
             Supplier::Peer(peer) => spawn(pump.read_peer(peer.clone())),
         };
-        // Waits for the response. An error comes again at the first read.
+        // This waits for the response. The first read returns any error again.
         let _ = body.fill_buf();
         let input: Box<dyn BufRead + Send> = match content_encoding.get() {
             None | Some(Encoding::Identity) => Box::new(body),
@@ -311,7 +310,7 @@ impl FailoverReader {
 }
 
 impl Read for FailoverReader {
-    /// **Errors**: no upstream is left; the NAR is longer than was announced.
+    /// **Errors**: this fails if no upstream is left, or if the NAR is longer than its narinfo states.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let Some(attempt) = &mut self.current else {
@@ -343,14 +342,14 @@ impl Read for FailoverReader {
     }
 }
 
-/// Streams a file to the reader, until it is complete, the reader is dropped, or it is cancelled.
+/// A task that streams a file to the reader, until the file is complete, the reader is dropped, or it is cancelled.
 struct Pump {
     lookups: Arc<Lookups>,
     found: Arc<Narinfo>,
     pieces: Sender<Piece>,
     control: Arc<TransferControl>,
     interruption: Arc<OnceLock<Interruption>>,
-    /// Set before the first piece from an upstream. Nix undoes it before the narinfo's compression.
+    /// The HTTP content encoding, which is set before the first part. Nix decodes it before the narinfo's compression.
     content_encoding: Arc<OnceLock<Encoding>>,
 }
 
@@ -386,10 +385,10 @@ impl Pump {
         }
     }
 
-    /// The whole file, in as many requests as it takes.
+    /// Downloads the complete file, in as many requests as it takes.
     ///
-    /// An upstream that seems dead before its first byte is not retried: a client is waiting, and
-    /// others may have the file.
+    /// An upstream that seems dead before its first byte is not retried, because a client is waiting and other
+    /// upstreams may have the file.
     async fn all(&self) -> Result<(), FetchError> {
         let upstream = &self.lookups.upstreams[self.found.upstream];
         let was_failing = upstream.health().is_failing();

@@ -1,4 +1,4 @@
-//! The health of an upstream. Pure: time is an argument.
+//! Tracks the health of an upstream cache with a circuit breaker. This module is pure: time is an argument.
 //!
 //! A timeout opens the breaker for [`PAUSE_MAX`]. Immediate failures cost no time, so they open it
 //! only after several in a row, initially for a second. After the pause one probe is allowed, and a
@@ -13,12 +13,12 @@ use attic_store::breaker::{Breaker, BreakerPolicy};
 
 use crate::sys::http_client::FailureKind;
 
-/// Breaker state and statistics of an upstream.
+/// The breaker and the statistics of one upstream. Lookups and downloads consult it, and record their results in it.
 #[derive(Clone, Debug)]
 pub(crate) struct Health {
-    /// Exponentially weighted mean of how long answers to narinfo requests took.
+    /// The exponentially weighted mean of the response times of narinfo requests.
     pub(super) latency: Option<Duration>,
-    /// Plain bytes and seconds of the downloads, the older ones weighing less.
+    /// The uncompressed bytes and the seconds of all downloads, in which older downloads weigh less.
     downloaded: (f64, f64),
     breaker: Breaker,
     /// Whether a late response arrived since the last failure.
@@ -28,9 +28,9 @@ pub(crate) struct Health {
     /// Whether `nix-cache-info` was forbidden, so that a 403 or 404 does not mean a missing path.
     pub(super) forbids_all: bool,
     access_checked_at: Option<Instant>,
-    /// When the failures in a row began; `None` if the last request did not fail.
+    /// The start of the current series of failures, or `None` if the last request did not fail.
     pub(super) failing_since: Option<Instant>,
-    /// Stays after recovery.
+    /// The message of the last error. It is kept after a recovery.
     pub(super) last_error: Option<String>,
     /// Whether that error says that the URL or the credentials are wrong.
     pub(super) is_refused: bool,
@@ -54,13 +54,13 @@ impl Default for Health {
 }
 
 impl Health {
-    /// Whether a request may be sent now. An open breaker admits at most one probe per
-    /// [`PAUSE_MAX`], even if the probe never completes.
+    /// Returns whether a request may be sent now. An open breaker admits at most one probe per [`PAUSE_MAX`], even if
+    /// the probe never completes.
     pub(crate) fn admits(&mut self, now: Instant) -> bool {
         self.breaker.admits(now)
     }
 
-    /// Whether requests are blocked.
+    /// Returns whether requests are blocked.
     pub(crate) fn is_open(&self) -> bool {
         self.breaker.open_until().is_some()
     }
@@ -69,12 +69,12 @@ impl Health {
         !self.is_open() && !self.invalid
     }
 
-    /// Whether the last request failed.
+    /// Returns whether the last request failed.
     pub(crate) fn is_failing(&self) -> bool {
         self.failing_since.is_some()
     }
 
-    /// Whether to find out now what such an answer means. True at most once per [`PAUSE_MAX`].
+    /// Returns whether to check now if a 403 or 404 means a refusal. This is true at most once per [`PAUSE_MAX`].
     pub(super) fn admits_access_check(&mut self, now: Instant) -> bool {
         let is_due = self
             .access_checked_at
@@ -85,7 +85,7 @@ impl Health {
         is_due
     }
 
-    /// Whether the upstream is unusable. A merely slow one still serves the NARs it advertised.
+    /// Returns whether the upstream is unusable. A merely slow one still serves the NARs that it advertised.
     pub(crate) fn is_dead(&self) -> bool {
         self.is_open() && !self.slow
     }
@@ -100,18 +100,18 @@ impl Health {
         }
     }
 
-    /// Records a download that was one of `running`.
+    /// Records a download that was one of `running` concurrent downloads.
     pub(super) fn downloaded(&mut self, nar_size: u64, running: u32, took: Duration) {
         let (bytes, seconds) = &mut self.downloaded;
         *bytes = *bytes * 0.9 + nar_size as f64 * f64::from(running);
         *seconds = *seconds * 0.9 + took.as_secs_f64();
     }
 
-    /// How long a download would take as one of `running`; `None` before the first.
+    /// Estimates how long a download would take as one of `running`. Returns `None` before the first download.
     pub(super) fn download_time(&self, nar_size: u64, running: u32) -> Option<Duration> {
         let (bytes, seconds) = self.downloaded;
         let transfer = nar_size as f64 * f64::from(running) * seconds / bytes;
-        // A new connection, a narinfo and the request itself.
+        // The round trips are those of a new connection, a narinfo and the request itself.
         let round_trips = self.latency? * 6;
         Some(round_trips.saturating_add(Duration::try_from_secs_f64(transfer).ok()?))
     }

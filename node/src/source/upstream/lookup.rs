@@ -1,4 +1,4 @@
-//! Looks narinfos up at the upstreams of a cache, by priority.
+//! Looks up narinfos at the upstreams of a cache, in the order of their priority.
 //!
 //! A request to an overloaded upstream is repeated for a few seconds. Every other failure is a miss.
 
@@ -28,14 +28,14 @@ use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::spawn;
 use crate::sys::tls::client_config;
 
-/// Finds narinfos at the upstreams, and remembers hits and misses.
+/// Finds narinfos for the `UpstreamSource`, and caches hits and misses. Every result has a trusted signature.
 pub(super) struct Lookups {
     pub(super) upstreams: Vec<Upstream>,
-    /// An upstream that answers later is paused.
+    /// An upstream that responds later than this is paused.
     pub(super) deadline: Duration,
     nar_size_max: u64,
     state: Mutex<LookupState>,
-    /// One permit per lookup.
+    /// Limits the concurrent lookups.
     permits: Arc<Semaphore>,
     /// Ends stalled work at shutdown.
     pub(super) closing: CancellationToken,
@@ -43,20 +43,18 @@ pub(super) struct Lookups {
     pub(super) stop: CancellationToken,
 }
 
-/// A path of a cache: [`Cache::serial`] and hash part.
+/// Identifies a path of a cache by [`Cache::serial`] and the path's hash part.
 type Key = (u32, StorePathHash);
 
 struct LookupState {
-    /// Lookups in flight.
+    /// The lookups in flight.
     lookups: BTreeMap<Key, RunningLookup>,
-    /// Cached hits.
     known: Recent<Key, Arc<Narinfo>>,
-    /// Cached hits by cache and NAR, retained longer because clients cache narinfos. After that,
-    /// the path in the NAR's URL is finished up again.
+    /// The hits by cache and NAR, which are retained longer because clients cache narinfos. After that, the path in the
+    /// NAR's URL is looked up again.
     nars: Recent<(u32, NarHash), Arc<Narinfo>>,
-    /// Cached misses.
     absent: Recent<Key, ()>,
-    /// NARs that an upstream advertised but did not deliver correctly.
+    /// The NARs that an upstream advertised but did not deliver correctly, by the upstream's index.
     skipped: Recent<(usize, NarHash), ()>,
 }
 
@@ -103,7 +101,7 @@ impl Lookups {
         }
     }
 
-    /// The path, if an upstream of the cache has it.
+    /// Returns the path's narinfo, if an upstream of the cache has it.
     ///
     /// Concurrent callers share one lookup and its deadline, so an overdue lookup is not waited
     /// for. A retry renews the deadline. Dropping the future does not stop the lookup, and its
@@ -122,8 +120,8 @@ impl Lookups {
     /// Finds the path with this NAR on one of the cache's upstreams, using a cached result if
     /// possible.
     ///
-    /// Takes at most [`NAR_LOOKUP_MAX`], longer than a narinfo lookup, because the client was
-    /// already promised the NAR. Dropping the future is safe.
+    /// This takes at most [`NAR_LOOKUP_MAX`], which is longer than a narinfo lookup, because the client already has the
+    /// narinfo and expects the NAR. Dropping the future is safe.
     pub(super) async fn path_with_nar(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
@@ -135,7 +133,7 @@ impl Lookups {
         if found.info.nar_hash == *nar {
             return Some(found);
         }
-        // Upstreams may have different builds of one path.
+        // Upstreams may have different NARs for one path.
         let is_it = |info: &PathInfo| info.nar_hash == *nar && may_show(cache, info);
         let tried = BTreeSet::from([found.upstream]);
         let other = self.another(&found, &tried, is_it);
@@ -173,7 +171,7 @@ impl Lookups {
         }
     }
 
-    /// A cached upstream hit with this NAR, if any.
+    /// Returns a cached hit with this NAR, if there is one.
     pub(super) fn nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<Narinfo>> {
         if self.of(cache).is_empty() {
             return None;
@@ -184,15 +182,16 @@ impl Lookups {
         found.filter(|found| may_show(cache, &found.info))
     }
 
-    /// Indices of the cache's upstreams.
+    /// Returns the indices of the cache's upstreams.
     pub(super) fn of(&self, cache: &Cache) -> Vec<usize> {
         let name = &cache.name;
         let public = cache.settings.public;
-        let serves = |index: &usize| self.upstreams[*index].config.serves(name, public);
-        (0..self.upstreams.len()).filter(serves).collect()
+        (0..self.upstreams.len())
+            .filter(|index| self.upstreams[*index].config.serves(name, public))
+            .collect()
     }
 
-    /// A cached hit, if still usable.
+    /// Returns a cached hit, if it is still usable.
     fn known(&self, cache: &Cache, key: &Key) -> Option<Arc<Narinfo>> {
         let found = self.state().known.find(key, Instant::now()).cloned()?;
         let is_good = self.is_usable(&found)
@@ -201,13 +200,13 @@ impl Lookups {
         is_good.then_some(found)
     }
 
-    /// Whether this upstream's copy of the NAR is not marked bad.
+    /// Returns whether this upstream's copy of the NAR is not marked as bad.
     pub(super) fn is_usable(&self, found: &Narinfo) -> bool {
         let key = (found.upstream, found.info.nar_hash);
         self.state().skipped.find(&key, Instant::now()).is_none()
     }
 
-    /// Joins or starts a lookup; `None` for a cached miss, or if too many are in flight.
+    /// Joins or starts a lookup. Returns `None` for a cached miss, or if too many lookups are in flight.
     fn start(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
@@ -256,7 +255,7 @@ impl Lookups {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
         let mut groups = groups(&query.asked, priority);
         let deadline = self.deadline;
-        // Just before callers time out, so their next query sees the updated health.
+        // Upstreams count as late just before callers time out, so that their next query sees the updated health.
         let late_at = Instant::now() + deadline - deadline / 10;
         let mut requests = JoinSet::new();
         let mut found = None;
@@ -354,7 +353,7 @@ impl Lookups {
         is_good.then_some(found)
     }
 
-    /// Queries untried upstreams for the same path, in turn, until a result satisfies `is_it`.
+    /// Queries the untried upstreams for the same path, in turn, until a result satisfies `is_match`.
     pub(super) async fn another(
         &self,
         first: &Narinfo,
@@ -424,7 +423,7 @@ impl LookupState {
         }
     }
 
-    /// Notes the outcome of a look-up.
+    /// Ends a lookup, and caches its hit, or its miss if every upstream has confirmed that.
     fn finished(&mut self, key: Key, found: Option<&Arc<Narinfo>>, all_lack_it: bool) {
         self.lookups.remove(&key);
         let now = Instant::now();
@@ -443,7 +442,7 @@ impl LookupState {
     }
 }
 
-/// Groups upstreams by priority, in query order. Pure.
+/// Groups upstreams by priority, in the order in which they are queried.
 fn groups(asked: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<usize>> {
     let mut groups: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
     for &index in asked {
@@ -454,19 +453,18 @@ fn groups(asked: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<usiz
 
 /// Each priority group gets a head start of the deadline divided by this.
 const HEAD_START: u32 = 4;
-/// Concurrent lookups; any more are treated as misses.
+/// Limits the concurrent lookups. Further lookups are treated as misses.
 const LOOKUPS_MAX: usize = 1024;
-/// Timeout of a lookup for a NAR request. Exceeds the default upstream timeout.
+/// Limits a lookup for a NAR request. This exceeds the default timeout of an upstream.
 const NAR_LOOKUP_MAX: Duration = Duration::from_secs(20);
 /// How long a hit is cached.
 const KNOWN_FOR: Duration = Duration::from_secs(600);
 const NARS_KNOWN_FOR: Duration = Duration::from_secs(24 * 3600);
-/// Limits on cached hits: count and approximate bytes.
+/// These limit the number of cached hits and their approximate bytes.
 const KNOWN_MAX: usize = 16 << 10;
 const KNOWN_BYTES: usize = 32 << 20;
 const ABSENT_MAX: usize = 64 << 10;
-/// Cap on how long an upstream is skipped for a wrong or missing NAR; below it, the negative TTL
-/// applies.
+/// An upstream is skipped for a wrong or missing NAR for the negative TTL, but at most for this long.
 const SKIPPED_FOR_MAX: Duration = Duration::from_secs(600);
 const SKIPPED_MAX: usize = 4096;
 
@@ -474,7 +472,6 @@ const SKIPPED_MAX: usize = 4096;
 mod tests {
     use super::*;
 
-    /// Upstreams are queried by priority, equal priorities in parallel.
     #[test]
     fn upstreams_are_asked_by_priority_and_equal_ones_at_once() {
         let priorities = [40, 10, 40, -1, 50];

@@ -1,4 +1,4 @@
-//! A narinfo of an upstream, and the query that found it.
+//! A narinfo that was found at an upstream cache, and the query that found it.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use url::Url;
 /// An upstream's narinfo with a verified signature.
 pub(super) struct Narinfo {
     pub(super) info: PathInfo,
-    /// Index of the upstream.
+    /// The index of the upstream in `NarinfoLookups::upstreams`.
     pub(super) upstream: usize,
     /// The NAR's URL.
     pub(super) url: Url,
@@ -21,20 +21,20 @@ pub(super) struct Narinfo {
 }
 
 impl Narinfo {
-    /// Approximate memory use in bytes.
+    /// Returns the approximate memory use in bytes.
     pub(super) fn weight(&self) -> usize {
         let info = &self.info;
         FOUND_BYTES + info.references.len() * REFERENCE_BYTES + info.other_lines.len()
     }
 }
 
-/// A narinfo query.
+/// A query for one path's narinfo. Its result keeps it, so that a failed download can query the other upstreams.
 pub(super) struct NarinfoQuery {
     pub(super) hash: StorePathHash,
     pub(super) store_dir: StoreDir,
-    /// All eligible upstreams.
+    /// The indices of all upstreams that serve the cache.
     pub(super) asked: Vec<usize>,
-    /// When it was asked, or will be asked again of an overloaded upstream.
+    /// The time at which the query was sent, or will be sent again to an overloaded upstream.
     pub(super) asked_at: Mutex<Instant>,
 }
 
@@ -46,6 +46,6 @@ impl NarinfoQuery {
     }
 }
 
-/// Approximate bytes per hit and per reference.
+/// These estimate the memory of a narinfo, and of each of its references.
 const FOUND_BYTES: usize = 1 << 10;
 const REFERENCE_BYTES: usize = 128;

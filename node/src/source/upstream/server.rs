@@ -21,19 +21,20 @@ use crate::sys::clock::unix_now;
 use crate::sys::http_client::{Client, FailureKind, FetchError, Retries};
 use crate::sys::log::chain;
 
+/// Sends the requests to one upstream, and records their results in its health, its metrics and the log.
 pub(super) struct Upstream {
     pub(super) config: UpstreamConfig,
-    /// The http URL of its files.
+    /// The HTTP URL below which the upstream's files are.
     pub(super) root: Url,
     pub(super) keys: TrustedKeys,
     pub(super) client: Client,
-    /// As configured, or as advertised by the upstream.
+    /// The priority as configured, or else as the upstream advertises it. Lower values are queried first.
     pub(super) priority: AtomicI32,
     pub(super) health: Mutex<Health>,
     pub(super) metrics: UpstreamMetrics,
     /// Whether an untrusted narinfo was already logged.
     pub(super) logged_untrusted: AtomicBool,
-    /// Whether clients wait for its narinfos. If not, a timeout costs nobody time, and starts no long pause.
+    /// Whether clients wait for this upstream's narinfos. If not, a timeout delays nobody and starts no long pause.
     pub(super) delays_lookups: bool,
 }
 
@@ -66,12 +67,12 @@ impl Upstream {
         self.health.lock()
     }
 
-    /// Whether the breaker allows a query now.
+    /// Returns whether the circuit breaker allows a query now.
     pub(super) fn admits(&self) -> bool {
         self.health().admits(Instant::now())
     }
 
-    /// Whether the breaker allows downloading an advertised NAR now.
+    /// Returns whether the circuit breaker allows the download of an advertised NAR now.
     pub(super) fn admits_download(&self) -> bool {
         let mut health = self.health();
         !health.is_dead() || health.admits(Instant::now())
@@ -144,14 +145,14 @@ impl Upstream {
         }
     }
 
-    /// Whether the node does not sign in to it, and it serves a cache that is public now.
+    /// Returns whether the node uses the upstream without credentials, and for a cache that is public now.
     pub(super) fn is_public(&self, caches: &Caches) -> bool {
         let named = &self.config.caches;
         let mut known = named.iter().filter_map(|name| caches.find(name.as_str()));
         !self.config.is_private() && (named.is_empty() || known.any(|cache| cache.settings.public))
     }
 
-    /// Caches configured for this upstream that do not exist.
+    /// Returns the caches that are configured for this upstream but do not exist.
     pub(super) fn unknown_caches(&self, caches: &Caches) -> Vec<CacheName> {
         let named = self.config.caches.iter();
         let unknown = named.filter(|name| caches.find(name.as_str()).is_none());
@@ -189,8 +190,8 @@ impl Upstream {
         }
     }
 
-    /// The text of a narinfo, if the upstream has it, and the time of the last attempt. `None`
-    /// after a failure, which is recorded.
+    /// Returns the text of a narinfo, if the upstream has it, and the duration of the last attempt. Returns `None`
+    /// after a failure, which it records.
     ///
     /// An upstream that failed before gets one attempt, so a dead one delays Nix only once.
     pub(super) async fn narinfo(
@@ -231,7 +232,7 @@ impl Upstream {
         }
     }
 
-    /// After `time_limit`, records a timeout but still waits for the response.
+    /// Sends one request. After `time_limit` it records a timeout, but still waits for the response.
     async fn attempt(&self, url: &Url, time_limit: Duration) -> Result<Bytes, FetchError> {
         let mut reply = pin!(self.client.required(url, NarInfo::LEN_MAX));
         if let Ok(text) = timeout(time_limit, &mut reply).await {
@@ -241,7 +242,7 @@ impl Upstream {
         reply.await
     }
 
-    /// attic-node answers 404 to everything if a token is not accepted.
+    /// Returns whether the status may be a refusal. attic-node responds 404 to everything if a token is not accepted.
     fn may_be_refusal(&self, error: &FetchError) -> bool {
         match error.status() {
             Some(403) => true,
@@ -250,7 +251,7 @@ impl Upstream {
         }
     }
 
-    /// Tells a cache that refuses this node from one that gives the same answer for missing files only.
+    /// Returns whether the upstream refuses even `nix-cache-info`. If not, its 403 or 404 means a missing file.
     async fn forbids_all(&self, time_limit: Duration) -> bool {
         if self.health().admits_access_check(Instant::now()) {
             let info = timeout(time_limit, self.cache_info()).await;
@@ -260,7 +261,7 @@ impl Upstream {
         self.health().forbids_all
     }
 
-    /// A build log or a realisation. Most caches have none, so a failure does not count against one.
+    /// Fetches a build log or a realisation. Most caches have none, so a failure does not count against the upstream.
     pub(super) async fn blob(&self, key: &str, len_max: usize) -> Option<Bytes> {
         if !self.health().is_healthy() {
             return None;
@@ -325,7 +326,7 @@ pub(super) async fn fetch_priorities(upstreams: &[Upstream]) -> Duration {
 
 /// The priority of an upstream that has not advertised one.
 const PRIORITY_UNKNOWN: i32 = 40;
-/// About the time for which Nix itself retries.
+/// This is about the time for which Nix itself retries.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(5);
 const PRIORITIES_EVERY: Duration = Duration::from_secs(24 * 3600);
 const PRIORITIES_AGAIN: Duration = Duration::from_secs(60);

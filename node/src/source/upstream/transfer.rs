@@ -1,4 +1,4 @@
-//! Downloads a NAR from the upstreams.
+//! Downloads a NAR from the upstreams, or through a *delegate*: a member that fetches it once for the local network.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -29,17 +29,17 @@ use crate::source::upstream::lookup::Lookups;
 use crate::source::upstream::narinfo::Narinfo;
 use crate::sys::task::blocking;
 
-/// What all downloads from upstreams share.
+/// The state that all downloads from upstreams share.
 pub(super) struct UpstreamContext {
     pub(super) lookups: Arc<Lookups>,
     pub(super) publisher: Publisher,
     pub(super) delegates: Current<Arc<Delegates>>,
-    /// One permit per NAR that is read from an upstream.
+    /// Limits the NARs that are read from an upstream.
     pub(super) direct: Permits,
-    /// One permit per NAR that is requested from peers first. Its holder may wait on an upstream or
-    /// on peers that do, but those never wait for one of these permits.
+    /// Limits the NARs that are requested from peers first. A transfer with such a permit may wait for an upstream, or
+    /// for peers that wait for one. Those never wait for one of these permits, so there is no deadlock.
     pub(super) delegated: Permits,
-    /// False for a public cache.
+    /// Whether the NARs are stored. This is false for a public cache.
     pub(super) keeps: bool,
 }
 
@@ -50,6 +50,7 @@ pub(crate) enum Delegation {
     Forbidden,
 }
 
+/// A NAR that a lookup has found at an upstream.
 pub(super) struct UpstreamNar {
     context: Arc<UpstreamContext>,
     cache: Arc<Cache>,
@@ -74,7 +75,7 @@ impl UpstreamNar {
         }
     }
 
-    /// The chunks of the NAR, if another path that the cache's readers can read has brought it here. Blocks.
+    /// Returns the NAR's stored chunks, if it is here for another path that the cache's readers may read. This blocks.
     fn stored_chunks(&self, download: &Download) -> Result<Option<Vec<Block>>, StoreError> {
         let store = download.store();
         let info = &self.narinfo.info;
@@ -94,7 +95,7 @@ impl UpstreamNar {
         Ok(nar.map(|nar| nar.manifest().chunks().iter().map(Block::stored).collect()))
     }
 
-    /// A pass-through has none: a delegate's bytes would all have to wait in memory. Blocks.
+    /// Returns the peers to try first, and blocks. A download that is not stored has none: its bytes would fill memory.
     fn delegates(&self, download: &Download) -> VecDeque<Delegate> {
         let Some(id) = self.cache.settings.shared_as else {
             return VecDeque::new();
@@ -172,9 +173,10 @@ impl RemoteNar for UpstreamNar {
     }
 }
 
+/// Reads the NAR on a blocking thread and appends it to the download. Another run can replace a wrong NAR.
 struct UpstreamTransfer {
     nar: Arc<UpstreamNar>,
-    /// Kept between runs, as it knows whom to blame.
+    /// The reader is kept between runs, because it knows which sources to blame.
     reader: Option<FailoverReader>,
     wrong_nars: u32,
     _delegated: Option<OwnedSemaphorePermit>,
@@ -252,7 +254,7 @@ impl UpstreamTransfer {
         outcome
     }
 
-    /// Waits for a permit.
+    /// Creates the reader, after waiting for a download permit.
     async fn open(&mut self, download: &Download, delegates: VecDeque<Delegate>) -> FailoverReader {
         let UpstreamNar {
             context, narinfo, ..
@@ -275,7 +277,7 @@ impl UpstreamTransfer {
     }
 }
 
-/// Blocks until the whole NAR is in the download.
+/// Appends the NAR to the download, and blocks until it is complete.
 fn read_all(
     reader: &mut FailoverReader,
     download: &Download,
@@ -286,7 +288,7 @@ fn read_all(
         let mut plain = Vec::with_capacity(download.spec.nar_size.min(BLOCK_LEN) as usize);
         let read = reader.take(BLOCK_LEN).read_to_end(&mut plain);
         let len = read.map_err(DownloadError::unavailable)? as u64;
-        // Such as an error page, which another upstream can replace before a client has got it.
+        // This catches an error page early, so that another upstream can replace it before a client gets it.
         if std::mem::take(&mut is_first) && !plain.starts_with(NAR_MAGIC) {
             return Err(DownloadError::WrongNar);
         }
@@ -326,11 +328,11 @@ const NAR_MAGIC: &[u8] = b"\x0d\0\0\0\0\0\0\0nix-archive-1";
 const BLOCK_LEN: u64 = 256 << 10;
 /// Up to this size, a wrong NAR is replaced by that of another upstream before a client sees it.
 const VERIFIED_FIRST_MAX: u64 = 1 << 20;
-/// The members can always replace a public cache's NAR, so more is worth holding back.
+/// The members can always replace a public cache's NAR, so more of it is worth withholding.
 const PUBLIC_VERIFIED_FIRST_MAX: u64 = 8 << 20;
 const WRONG_NARS_MAX: u32 = 3;
-/// Long, because the requested range may be at the end of the NAR; a stalled upstream times out
-/// much earlier. Nix gives up after five minutes.
+/// This is long because the requested range may be at the end of the NAR. A stalled upstream times out much earlier,
+/// and Nix gives up after five minutes.
 const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
 const LINGER: Duration = Duration::from_secs(10);
 const STALLED_MAX: Duration = Duration::from_secs(2);

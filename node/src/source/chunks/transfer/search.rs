@@ -1,4 +1,4 @@
-//! Finds the peers that may have chunks of a NAR, and gives each its tier.
+//! Finds the peers that may have chunks of a NAR, and gives each its tier (its distance from this node).
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::source::chunks::peer::Peer;
 use crate::source::chunks::transfer::ChunkSession;
 
 impl ChunkSession {
-    /// Asks each possible source which sections it has (a `Have` query): holders, and peers that may be downloading.
+    /// Sends a `Have` query for its sections to each possible source: the holders, and peers that may be downloading.
     pub(super) fn find_peers(&mut self) {
         for holder in self.crowded_holders() {
             self.context.crowds.note(holder);
@@ -44,7 +44,7 @@ impl ChunkSession {
         self.seek_delegate();
     }
 
-    /// Only while no holder delivers, as requests to the bucket are billed.
+    /// Looks for a peer that reads the bucket for this node. That is billed, so it happens only if no holder delivers.
     fn seek_delegate(&mut self) {
         let has_holder = self
             .peers
@@ -61,7 +61,7 @@ impl ChunkSession {
         if let Some(node) = found
             && let Some(tier) = self.context.holders.tier(&node)
         {
-            // Its earlier answer is from before the offer, or from before a read of the bucket failed.
+            // The delegate's earlier reply dates from before it offered the NAR, or before a read of the bucket failed.
             if self.peers.get(&node).is_some_and(Peer::lacks_chunks)
                 && self.repeated_queries < REPEATED_QUERIES_MAX
             {
@@ -80,7 +80,7 @@ impl ChunkSession {
         }
     }
 
-    /// A peer reports the chunks that it gains, but the bucket does not.
+    /// Repeats the query to the bucket, which unlike a peer does not report the chunks that it gains.
     fn query_bucket_again(&mut self) {
         let request = Request::Have(self.nar.object());
         if let Some(bucket) = self.peers.get_mut(&BUCKET)
@@ -126,9 +126,9 @@ impl ChunkSession {
         }
     }
 
-    /// The wired holders, if the other wired downloaders outnumber them.
+    /// Returns the wired holders, if the other wired downloaders outnumber them.
     ///
-    /// A holder names only those that came before this node, so the peers that ask this node count too.
+    /// A holder names only the downloaders that came before this node, so the peers that query this node count too.
     fn crowded_holders(&self) -> Vec<NodeId> {
         let is_wired = |node: &NodeId| self.context.holders.tier(node) == Some(Tier::Lan);
         let crowd = self.downloaders.iter().copied().filter(is_wired).count();
@@ -152,7 +152,7 @@ impl ChunkSession {
             peer.set_tier(tier);
             return;
         }
-        // The bucket has chunks of private caches, which only a NAR that `reuses` chunks may take.
+        // The bucket has chunks of private caches, so only a transfer with `may_reuse` may read from it.
         let is_barred = tier == Tier::Origin && !self.reuses;
         if node == self.context.exchange.me() || is_barred || self.peers.len() >= PEERS_MAX {
             return;
@@ -165,7 +165,7 @@ impl ChunkSession {
     }
 }
 
-/// The tier to use for a source. Unless the `nearest` holder is near and wired, Wi-Fi counts as wired.
+/// Returns the tier to use for a source. Unless the `nearest` holder is near and wired, Wi-Fi counts as wired.
 fn beside(tier: Tier, nearest: Option<Tier>) -> Tier {
     if tier == Tier::Wireless && !matches!(nearest, Some(Tier::Lan | Tier::Crowded)) {
         Tier::Lan
@@ -174,8 +174,8 @@ fn beside(tier: Tier, nearest: Option<Tier>) -> Tier {
     }
 }
 
-/// Whether a NAR is worth the messages to another node that fetches it. `nearest` is the tier of
-/// its nearest holder. Beside a wired one, that takes 32 KiB, or 4 MiB if the other node is not wired.
+/// Returns whether a NAR is worth the messages to another node that fetches it. If the `nearest` holder is wired, the
+/// NAR must have 32 KiB, or 4 MiB if the other node is not wired.
 fn is_worth_trading(nar: &AnnouncedNar, other: Tier, nearest: Option<Tier>) -> bool {
     let (_, len) = nar.file;
     match nearest {
@@ -185,7 +185,7 @@ fn is_worth_trading(nar: &AnnouncedNar, other: Tier, nearest: Option<Tier>) -> b
     }
 }
 
-/// Maximum peers queried per NAR.
+/// At most this many peers are queried for one NAR.
 const PEERS_MAX: usize = SOURCES_MAX;
-/// Each new answer keeps the transfer waiting, so a chunk that never comes would hold it for ever.
+/// Each new reply keeps the transfer waiting, so without this limit a chunk that never comes would block it for ever.
 const REPEATED_QUERIES_MAX: u32 = 8;

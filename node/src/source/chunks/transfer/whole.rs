@@ -1,7 +1,7 @@
-//! Fetches a NAR of a few kilobytes with one request, instead of four and a scheduler.
+//! Fetches a NAR of a few kilobytes with a single request, which saves the usual four requests and the scheduler.
 //!
-//! The link sends the requests and answers of many such NARs in one batch. If the holder refuses or
-//! is late, the transfer goes on in the usual way.
+//! The link sends the requests and replies of many such NARs in one batch. If the holder refuses or is late, the
+//! transfer continues in the usual way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::source::chunks::manifest_requests::ManifestRequests;
 use crate::source::chunks::transfer::ChunkSession;
 
 impl ChunkSession {
-    /// Asks a near holder for manifest and chunks at once, unless deltas or neighbours would save more.
+    /// Requests the manifest and the chunks at once from a near holder, unless deltas or neighbours would save more.
     pub(super) fn request_whole(&self, requests: &mut ManifestRequests) -> Option<CallId> {
         let (_, len) = self.nar.file;
         if len >= SMALL_LEN.start || self.nar.nar_size > NAR_LEN_MAX {
@@ -29,7 +29,7 @@ impl ChunkSession {
         }
         let exchange = &self.context.exchange;
         let holders = self.context.holders.of(&self.nar);
-        // Only the scheduler can switch from a slow holder to another. So it gets all but tiny NARs if it has a choice.
+        // Only the scheduler can switch away from a slow holder. So with several holders, it fetches all but tiny NARs.
         let peers = holders.iter().filter(|(_, tier)| *tier < Tier::Origin);
         if peers.count() > 1 && !self.download.is_tiny() {
             return None;
@@ -46,7 +46,7 @@ impl ChunkSession {
         Some(id)
     }
 
-    /// Hands the frames that follow the manifest to the download. Returns whether all came and were right.
+    /// Passes the frames that follow the manifest to the download. Returns whether all arrived and were valid.
     pub(super) async fn receive_whole(
         &mut self,
         node: NodeId,
@@ -106,8 +106,8 @@ impl ChunkSession {
 
 /// Bounds the number of chunks, however well they compress.
 const NAR_LEN_MAX: u64 = 512 << 10;
-/// A delta saves less time than its requests take. `is_slow` would not do here: many small NARs keep
-/// both nodes so busy that any link looks slow.
+/// Up to this transfer time, a delta saves less than its requests take. `is_slow` is no use here, because many small
+/// NARs keep both nodes so busy that any link looks slow.
 const TIME_MAX: Duration = Duration::from_millis(20);
 /// The chunks soon follow the manifest, unless the holder withholds them.
 const WAIT_MAX: Duration = Duration::from_secs(20);

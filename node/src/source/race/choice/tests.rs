@@ -1,3 +1,5 @@
+//! Tests the choice between the members and a public cache, with simulated downloads at given rates.
+
 use super::Distance::{Far, Near};
 use super::Side::{Members, PublicCache};
 use super::*;
@@ -58,19 +60,19 @@ fn each_situation_has_its_sides() {
     }
 }
 
-/// An endless download.
+/// An endless download that feeds a speed meter in steps of 10 ms.
 struct Fetch {
     meter: Meter,
     now: Instant,
-    /// NAR bytes for each that the members transfer.
+    /// The NAR bytes for each byte that the members transfer.
     ratio: u64,
     is_awaited: bool,
-    /// Steps for which the public cache is yet to send nothing.
+    /// The number of steps for which the public cache still sends nothing.
     handshake: u32,
     lacks_side: bool,
-    /// Neighbours that download from the members too.
+    /// The number of neighbours that download from the members too.
     others: u32,
-    /// Neighbours that began before this node.
+    /// The number of neighbours that began before this node.
     ahead: u32,
 }
 
@@ -89,7 +91,7 @@ impl Fetch {
         }
     }
 
-    /// `rates` are in MB/s. Returns the public cache's share of the bytes.
+    /// Runs with the `rates` of members and public cache, in MB/s. Returns the public cache's share of the bytes.
     fn run(&mut self, seconds: u32, rates: [u64; 2]) -> f64 {
         let mut all = Tally::default();
         for _ in 0..seconds * 100 {
