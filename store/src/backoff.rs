@@ -12,7 +12,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The pause after a failure that `earlier` failures in a row have preceded.
+    /// The pause after a failure, given the number of consecutive failures before it.
     pub fn pause(self, earlier: u32) -> Duration {
         let factor = 2_u32.saturating_pow(earlier);
         self.first.saturating_mul(factor).min(self.max)

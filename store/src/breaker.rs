@@ -17,7 +17,7 @@ pub struct Breaker {
     open_until: Option<Instant>,
 }
 
-/// When a [`Breaker`] opens, and for how long.
+/// When a [`CircuitBreaker`] opens, and for how long.
 #[derive(Clone, Copy, Debug)]
 pub struct BreakerPolicy {
     /// Consecutive failures that open the breaker.
@@ -62,7 +62,7 @@ impl Breaker {
         *self = Breaker::new(self.policy);
     }
 
-    /// Counts a failure.
+    /// Counts a failure, and opens the breaker once there are enough in a row.
     pub fn failed(&mut self, now: Instant) {
         self.count(now);
         if let Some(doublings) = self.failures.checked_sub(self.policy.failures_max) {

@@ -112,7 +112,7 @@ pub async fn each_object(
     }
 }
 
-/// Part of a listing.
+/// One page of a bucket's listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// Objects by ascending key.

@@ -1,4 +1,4 @@
-//! `nix-cache-info`: a binary cache's metadata file.
+//! Parses and prints `nix-cache-info`, the metadata file of a binary cache.
 
 use std::fmt;
 
@@ -12,12 +12,12 @@ pub struct CacheInfo {
     pub store_dir: StoreDir,
     /// Whether clients may query paths in bulk.
     pub want_mass_query: bool,
-    /// Rank among caches: the lowest is asked first.
+    /// The rank among caches: Nix queries the lowest first.
     pub priority: i32,
 }
 
 impl CacheInfo {
-    /// Longest text that [`CacheInfo::parse`] reads, in bytes.
+    /// The longest text that [`parse`](Self::parse) reads, in bytes.
     pub const LEN_MAX: usize = 64 << 10;
 
     /// Parses like Nix: unknown lines are skipped, values are trimmed and the last duplicate wins.

@@ -1,4 +1,4 @@
-//! Names of caches.
+//! The validated name of a binary cache, as it appears in URLs.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,39 +1,40 @@
-//! The thresholds of the size cap, as shares of it.
+//! The fill levels of a store's size cap at which a node changes its behaviour. A *promise* is a member's commitment to
+//! keep a path; a *handover* passes it to another member.
 
-/// A share of the size cap, in percent. Eviction itself begins just below the cap: see `Pressure`.
+/// A fill level, in percent of the size cap. Eviction itself begins just below the cap: see `EvictionThresholds`.
 #[derive(Clone, Copy, Debug)]
 pub enum CapShare {
-    /// A member takes copies while the paths that it may not evict stay within this.
+    /// A member accepts copies while the paths that it may not evict stay within this level.
     Promises = 60,
-    /// Above this it hands them over, down to `Promises`. The gap keeps paths from moving back.
+    /// Above this level it hands such paths over, down to `Promises`. The gap keeps paths from moving back.
     Handover = 70,
-    /// Above this size of the store, idle uploads are dropped sooner, which spares paths.
+    /// Above this store size, idle uploads are dropped sooner, so that fewer paths are evicted.
     ShortOfSpace = 75,
-    /// A push waits for a handover if it exceeds this together with what may not be evicted.
+    /// A push waits for a handover if it exceeds this level together with the paths that may not be evicted.
     PushFits = 80,
-    /// Above this size of the store, garbage is collected ahead of its time.
+    /// Above this store size, garbage is collected ahead of schedule.
     Collection = 95,
     /// A store exceeds this only if its cap was lowered.
     Whole = 100,
 }
 
 impl CapShare {
-    /// The share in bytes. Without a cap, nothing exceeds it.
+    /// The threshold in bytes. Without a cap, it is `u64::MAX`.
     pub fn of(self, cap: Option<u64>) -> u64 {
         cap.map_or(u64::MAX, |cap| cap / 100 * self as u64)
     }
 }
 
-/// The store's own thresholds, in bytes. They depend on the length of a pack too.
+/// The store sizes, in bytes, at which collection and eviction start and stop. They depend on the pack length too.
 #[cfg(feature = "backends")]
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pressure {
     /// Writes are refused above this size.
     pub(crate) cap: u64,
-    /// Collection starts above this size. Below it there is room to rewrite a pack.
+    /// Collection starts above this size. Below it there is space to rewrite a pack.
     pub(crate) start: u64,
-    /// Up to this size, eviction waits for garbage that cannot be freed yet. Above it there may
-    /// soon be no room to rewrite a pack, and only fully dead packs could be freed.
+    /// Up to this size, eviction waits for garbage that cannot be freed yet. Above it there may soon be no space to
+    /// rewrite a pack, and only fully dead packs could be freed.
     critical: u64,
     /// Collection stops below this size.
     pub(crate) target: u64,
@@ -58,8 +59,8 @@ impl Pressure {
 
     /// Bytes to evict from a store of `total` bytes before writing `len` more.
     ///
-    /// `held_back` is the garbage in packs currently in use. It will be freed later, so below the
-    /// critical size nothing is evicted in its place.
+    /// `deferred_garbage` is the garbage in packs currently in use. It will be freed later, so below the critical size
+    /// nothing is evicted instead of it.
     pub(crate) fn wanted(&self, total: u64, len: u64, held_back: u64) -> u64 {
         let excess = total.saturating_sub(self.target);
         let beyond = if total + len > self.critical {

@@ -1,8 +1,7 @@
 //! Content-defined chunking of a NAR stream.
 //!
-//! [`Chunker`] is FastCDC (Xia et al., 2020, normalisation level 1) over the plain NAR, fed in
-//! pieces of any size. [`ChunkerParams`] are versioned and recorded in every manifest, so NARs
-//! chunked with older parameters stay readable.
+//! [`Chunker`] is FastCDC (Xia et al., 2020, normalisation level 1) over the plain NAR, fed in slices of any size.
+//! [`ChunkerParams`] are versioned and recorded in every manifest, so NARs chunked with older parameters stay readable.
 //!
 //! See the crate documentation for the measurement that chose the parameters.
 
@@ -40,8 +39,8 @@ impl ChunkerParams {
 /// Cuts a byte stream into chunks.
 ///
 /// The cuts depend on the bytes and the parameters alone, never on how the bytes were split over
-/// calls. A chunk is passed on as soon as its end is certain, or 32 KiB later. Holds at most four maximum
-/// chunks of input.
+/// calls. A chunk is passed on as soon as its end is certain, or 32 KiB later. At most four chunks of the maximum
+/// length are buffered.
 pub struct Chunker {
     params: ChunkerParams,
     pending: Vec<u8>,

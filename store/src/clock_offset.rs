@@ -1,4 +1,4 @@
-//! The difference between two clocks, in words.
+//! Formats the difference between two clocks for error messages.
 
 use std::fmt::{self, Display, Formatter};
 

@@ -2,7 +2,7 @@
 //!
 //! 1. **Evict** (only near the size cap) the least recently used paths, referrers before their
 //!    references. Pinned closures ([`crate::liveness`]) and guarded paths
-//!    ([`Store::guard_eviction`]) are exempt, and existing garbage counts as freed.
+//!    ([`Store::set_eviction_guard`]) are exempt, and existing garbage counts as freed.
 //! 2. **Drop** unreferenced NARs: immediately if they were published, otherwise after the upload
 //!    grace period.
 //! 3. **Condemn** packs with enough dead bytes, unless a lease pins them. *Then* re-read the live
@@ -112,8 +112,8 @@ impl Store {
         });
     }
 
-    /// The least recently used paths accepted by `may` whose files add up to `bytes`, with their
-    /// NARs. Ignores the eviction guard.
+    /// The least recently used paths accepted by `may_evict` whose files add up to `bytes`, with their NARs. Ignores
+    /// the eviction guard.
     pub fn evictable(
         &self,
         bytes: u64,
@@ -122,7 +122,7 @@ impl Store {
         self.inner.evictable(bytes, may)
     }
 
-    /// Evicts those of these paths that the eviction guard lets go, pinned or not. Their attachments stay.
+    /// Evicts those of these paths that the eviction guard allows, even pinned ones. Their attachments stay.
     pub fn evict_paths(&self, cache: &CacheName, mut hashes: Vec<StorePathHash>) -> Result<()> {
         let _alone = self.inner.publishing.write();
         hashes.retain(|hash| self.inner.clearance(cache, hash) == Clearance::Granted);
@@ -137,8 +137,7 @@ impl Store {
 }
 
 impl Inner {
-    /// Shrinks the store below the pressure's target, as far as pins and leases allow, so that `len`
-    /// bytes fit.
+    /// Shrinks the store below the target size, as far as pins and leases allow, so that `len` more bytes fit.
     pub(crate) fn shrink(&self, pressure: Pressure, len: u64) -> Result<()> {
         let _housekeeping = self.housekeeping.lock();
         self.measure_size();
@@ -163,7 +162,7 @@ impl Inner {
         freed.fetch_add(report.freed_bytes, Ordering::Relaxed);
     }
 
-    /// Predicts [`Inner::collect`] without these paths. Estimates only the first eviction round.
+    /// Predicts [`collect`](Self::collect) without these paths. Estimates only the first eviction round.
     fn dry_run(&self, options: &CollectOptions, without: &PathSet) -> Result<CollectReport> {
         let bytes_before = self.packs.size_bytes();
         let new_report = |scan: &PathScan| CollectReport {
@@ -223,9 +222,9 @@ impl Inner {
         Ok(report)
     }
 
-    /// Rewrites the packs with enough garbage. A full collection repeats while it frees space: a
-    /// removal record is dead only once no other pack holds a row as old as the removed one, so
-    /// packs with both rows and removals keep each other's removals alive until merged.
+    /// Rewrites the packs with enough garbage. A full collection repeats while it frees space: a removal record is dead
+    /// only once no other pack has a row as old as the removed one, so packs with both rows and removals keep each
+    /// other's removals alive until merged.
     fn collect_packs(
         &self,
         options: &CollectOptions,
@@ -246,7 +245,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Seals idle packs. A pack that cannot be sealed for lack of space is skipped this time.
+    /// Seals idle packs. A pack that cannot be sealed on a full disk is skipped this time.
     fn seal_for_collection(&self) -> Result<()> {
         match self.seal_idle() {
             Err(StoreError::NoSpace { what, .. }) => {
@@ -357,9 +356,8 @@ impl Inner {
         Ok((granted, unconfirmed))
     }
 
-    /// The least recently used paths accepted by `may` whose files add up to `excess` bytes. Skips
-    /// paths with a leased NAR: a push in flight just published them, and evicting them frees
-    /// nothing.
+    /// The least recently used paths accepted by `may_evict` whose files add up to `excess` bytes. Skips paths with a
+    /// leased NAR: a push in flight just published them, and evicting them frees nothing.
     fn evictable(
         &self,
         excess: u64,
@@ -392,8 +390,8 @@ impl Inner {
         }
     }
 
-    /// All evictable paths of all caches, least recently used first. A path whose NAR is `held` is
-    /// treated as pinned, with its closure.
+    /// All evictable paths of all caches, least recently used first. A path whose NAR `is_leased` is treated as pinned,
+    /// with its closure.
     fn eviction_order(
         &self,
         held: impl Fn(&NarHash) -> bool,
@@ -471,7 +469,7 @@ impl Inner {
         })
     }
 
-    /// Tells whether a NAR is unleased and past its grace period.
+    /// Returns a predicate for whether a NAR is unleased and past its grace period.
     fn is_unheld(&self) -> impl Fn(&NarHash, &NarRow) -> bool {
         let over_since = self.timeline.time_before(self.options.upload_grace);
         move |hash, row| {
@@ -483,7 +481,7 @@ impl Inner {
     fn drop_nars(&self) -> Result<PathScan> {
         let PathScan { unreferenced, rows } = self.scan_paths(&HashSet::new())?;
         let mut candidates = Vec::from_iter(unreferenced);
-        // Of a NAR whose manifest has vanished, only the mark is left.
+        // A NAR whose manifest has vanished is listed only in the set of damaged NARs.
         candidates.extend(self.damaged.read().iter());
         let mut dropped = BTreeSet::new();
         let is_unheld = self.is_unheld();
@@ -511,8 +509,8 @@ impl Inner {
         })
     }
 
-    /// Every chunk that a lease holds or a NAR or a small object needs, and the manifests of
-    /// the NARs. Leaves out the NARs in `without`.
+    /// Every chunk that a lease, a NAR or a small object needs, and the manifests of the NARs. Leaves out the NARs in
+    /// `without`.
     pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveSet> {
         let mut live = LiveSet::default();
         // Read leases first. A lease that ends meanwhile leaves a NAR or object, found below.
@@ -570,7 +568,6 @@ struct PathScan {
 struct Cleared {
     /// Garbage bytes left in packs that are in use.
     held_back: u64,
-    /// Bytes freed.
     freed: u64,
 }
 
@@ -581,7 +578,7 @@ const DROPPED_AT_ONCE: usize = 256;
 const DROPPED_LEN: u64 = 16 << 10;
 /// The first round frees nearly everything, the second the records that the first merged.
 const FULL_ROUNDS_MAX: usize = 4;
-/// Each takes the paths that come next, in place of those that the one before has refused.
+/// The most confirmation rounds. Each takes the next paths in line, to replace those that the previous one refused.
 const CONFIRMATIONS_MAX: usize = 3;
 /// Eviction overestimates the space freed when chunks are shared; extra rounds compensate.
 const EVICTION_ROUNDS_MAX: usize = 16;

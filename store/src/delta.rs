@@ -14,7 +14,7 @@ use crate::manifest::ManifestEntry;
 /// The longest region: the longest chunk or piece, with its margins.
 pub const REGION_LEN_MAX: u32 = 768 << 10;
 
-/// Bytes of a base's plain NAR.
+/// A byte range of the base's uncompressed NAR, against which one delta is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Region {
     /// The first byte.
@@ -52,7 +52,7 @@ pub fn encode(region: &[u8], plain: &[u8], len_to_beat: usize) -> Option<Vec<u8>
     context.ref_prefix(region).ok()?;
     let mut delta = Vec::with_capacity(zstd::zstd_safe::compress_bound(plain.len()));
     context.compress2(&mut delta, plain).ok()?;
-    // Callers count a delta by its length, and may hold many.
+    // Callers count a delta by its length, and may keep many in memory.
     delta.shrink_to_fit();
     (delta.len() < len_to_beat).then_some(delta)
 }
@@ -70,8 +70,8 @@ pub fn decode(region: &[u8], delta: &[u8], len: usize) -> Option<Vec<u8>> {
 
 /// The region for each chunk of a NAR.
 ///
-/// `offset_in_base` finds the chunks that occur once in the base. They are anchors, as are both
-/// ends, and the place of any other chunk is interpolated between the two anchors around it.
+/// `offset_in_base` finds the chunks that occur once in the base. They are anchors, as are both ends, and the offset of
+/// any other chunk is interpolated between the two anchors around it.
 pub fn chunk_regions(
     chunks: &[ManifestEntry],
     base_size: u64,
@@ -97,7 +97,7 @@ pub fn chunk_regions(
     regions
 }
 
-/// The region for a part of a NAR of which nothing else is known: its place, scaled by the two sizes.
+/// The region for a part of a NAR whose chunks are unknown: its offset, scaled by the ratio of the two sizes.
 pub fn scaled_region(part: Range<u64>, nar_size: u64, base_size: u64) -> Region {
     let offset = scaled(part.start, nar_size, base_size);
     Region::around(offset, part.end - part.start, SCALED_MARGIN, base_size)
@@ -110,7 +110,7 @@ fn gap_regions(
     base_size: u64,
 ) -> impl Iterator<Item = Region> {
     let gap_len: u64 = chunks.iter().map(|entry| u64::from(entry.raw_len)).sum();
-    // If the anchors have changed places, only the first says anything about what follows it.
+    // If the anchors are in reverse order in the base, only the first says anything about what follows it.
     let base_len = between.end.checked_sub(between.start).unwrap_or(gap_len);
     let mut position = 0;
     chunks.iter().map(move |entry| {

@@ -1,4 +1,4 @@
-//! Errors of the backends, by what the caller can do about them.
+//! The errors of the on-disk store and of NAR imports, grouped by what the caller can do about them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ pub(crate) type Result<T, E = StoreError> = std::result::Result<T, E>;
 /// A store operation failed.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// The disk, a quota or the size cap leaves no room. Nothing was changed; reads still work.
+    /// The disk, a quota or the size cap leaves no space. Nothing was changed; reads still work.
     #[error("no space left: {what}")]
     NoSpace {
         /// Describes the write that did not fit.
@@ -58,7 +58,7 @@ pub enum StoreError {
     /// The index failed; it can be rebuilt from the packs.
     #[error("index")]
     Index(#[source] sled::Error),
-    /// The index holds a row that does not decode; it can be rebuilt from the packs.
+    /// The index has a row that does not decode; it can be rebuilt from the packs.
     #[error("index row {0} does not decode")]
     IndexRow(&'static str),
     /// The files of the index changed, or it cannot be read; it can be rebuilt from the packs.
@@ -145,7 +145,7 @@ impl From<sled::Error> for StoreError {
     }
 }
 
-/// Whether a write failed for lack of space.
+/// Whether a write failed because the disk or a quota is full, or the file is too large.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),

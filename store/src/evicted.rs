@@ -20,7 +20,6 @@ use crate::cache_name::CacheName;
 use crate::lock::Mutex;
 use crate::store_path::StorePathHash;
 
-/// Recently evicted paths.
 #[derive(Debug, Default)]
 pub(crate) struct Evicted {
     state: Mutex<EvictionTimes>,
@@ -37,7 +36,7 @@ struct EvictionTimes {
 }
 
 impl Evicted {
-    /// Loads the file written by [`Evicted::save`]. Empty if the file is unreadable.
+    /// Loads the file written by [`save`](Self::save). Empty if the file is unreadable.
     pub(crate) fn load(dir: &Path) -> Evicted {
         let saved = fs::read(dir.join(FILE)).ok();
         let rows = saved.and_then(|saved| postcard::from_bytes::<Vec<(u64, Key)>>(&saved).ok());

@@ -1,4 +1,4 @@
-//! Little-endian fields of fixed layouts. The caller has checked that the bytes are there.
+//! Reads little-endian fields at fixed offsets of a byte slice. Each function panics if the slice is too short.
 
 pub(crate) fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     *bytes[at..].first_chunk().expect("the layout has the field")

@@ -4,9 +4,9 @@
 //! length and no dictionary, frames laid end to end are a valid `.nar.zst`: a node serves a NAR by
 //! concatenating what it stores, without decompressing or recompressing anything.
 //!
-//! Frames are deterministic. [`Codec`] pins the compressor's level and flags, and `Cargo.lock` its
-//! version, so every node turns a chunk into the same bytes and a download begun at one node can be
-//! resumed at another. A golden vector in the tests fails when an update would change the bytes.
+//! Frames are deterministic. [`FrameCodec`] pins the compressor's level and flags, and `Cargo.lock` its version, so
+//! every node turns a chunk into the same bytes and a download begun at one node can be resumed at another. A golden
+//! vector in the tests fails when an update would change the bytes.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -64,7 +64,7 @@ pub struct FrameEncoder {
 }
 
 impl FrameEncoder {
-    /// An encoder for [`Codec::CURRENT`].
+    /// An encoder for [`FrameCodec::CURRENT`].
     pub fn new() -> FrameEncoder {
         FrameEncoder::of_level(V1_LEVEL)
     }
@@ -205,8 +205,8 @@ pub(crate) fn check_frame(frame: &[u8], raw_len: usize) -> Result<(), FrameError
     }
 }
 
-/// Whether a frame is a single segment of this length, as those of [`Codec::V1`] are. A client
-/// then needs no larger window to decode it.
+/// Whether a frame is a single segment of this length, as those of [`FrameCodec::V1`] are. A client then needs no
+/// larger window to decode it.
 pub fn states_len(frame: &[u8], raw_len: u32) -> bool {
     let is_single_segment = frame
         .get(4)
@@ -290,7 +290,7 @@ mod tests {
     }
 
     /// One input, one frame, on every machine. A change here is a change of the format and
-    /// needs a new [`Codec`].
+    /// needs a new [`FrameCodec`].
     #[test]
     fn same_chunk_gives_the_same_frame_bytes_everywhere() {
         let text: Vec<u8> = (0u32..20_000)

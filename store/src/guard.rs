@@ -1,16 +1,16 @@
-//! The callbacks by which the owner of a store protects paths from eviction.
+//! The callbacks by which the program that uses a store protects paths from eviction.
 
 use crate::cache_name::CacheName;
 use crate::store_path::StorePathHash;
 
-/// The answer of the [eviction guard](crate::Store::guard_eviction) for a path.
+/// The decision of the [eviction guard](crate::Store::set_eviction_guard) for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clearance {
     /// The path may be evicted.
     Granted,
-    /// It probably may, but the guard has to confirm that first.
+    /// The path can probably be evicted, but the guard has to confirm that first.
     Unconfirmed,
-    /// It must stay.
+    /// The path must stay.
     Refused,
 }
 

@@ -1,4 +1,4 @@
-//! The outgoing HTTP client, below the S3 SDK and below the node's downloads.
+//! The outgoing HTTP client that both the S3 SDK and the node's downloads use.
 //!
 //! It speaks HTTP/1.1, plain or over TLS, and on request HTTP/2. It reuses connections,
 //! follows no redirect and repeats no request that was sent.
@@ -143,7 +143,7 @@ fn classify(error: HyperError) -> HttpError {
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes that a response may be ahead of its reader: about what the kernel allows a TCP connection.
 const STREAM_WINDOW: u32 = 4 << 20;
-/// So large that responses with slow readers never hold up the others.
+/// The window of a whole HTTP/2 connection. It is so large that responses with slow readers never block the others.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 /// A dead HTTP/2 connection would otherwise get every new request, as after a router has restarted.
 const PING_AFTER: Duration = Duration::from_secs(2);

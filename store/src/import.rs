@@ -1,4 +1,4 @@
-//! NAR import.
+//! Imports NARs into the store: cuts them into chunks, compresses those, and writes them with a manifest.
 //!
 //! A NAR is *imported* once its chunks and manifest are stored: it can be read by its hash, but no
 //! cache shows it until a path is published with it. There are three ways in:
@@ -6,7 +6,7 @@
 //! - [`Store::import`] takes a NAR stream in one pass: parse, SHA-256, cut, and on the pool's
 //!   threads BLAKE3, look-up and zstd;
 //! - [`Store::put_frames`] takes chunks, already framed, and [`Store::assemble`] makes a NAR
-//!   of stored chunks, hashing and parsing the whole;
+//!   of stored chunks, hashing and parsing all of it;
 //! - [`Store::import_verified`] takes a download that was hashed and parsed as it arrived.
 //!
 //! Memory per import: the manifest and a window of 16 chunks, regardless of NAR size.
@@ -59,7 +59,7 @@ pub enum Assembled {
 }
 
 impl Store {
-    /// Imports a NAR from a stream. The lease holds its chunks.
+    /// Imports a NAR from a stream. The lease keeps its chunks alive.
     ///
     /// The thread must not be killed midway. Any error, including one from `nar`, leaves only
     /// garbage for the next collection.
@@ -115,7 +115,7 @@ impl Store {
 
     /// Assembles a NAR from stored chunks by reading, hashing and parsing all of them.
     ///
-    /// `seen` gets every chunk in order with its plain bytes.
+    /// `on_chunk` gets every chunk in order with its plain bytes.
     /// After an error, nothing is visible.
     pub fn assemble(
         &self,
@@ -164,7 +164,7 @@ impl Store {
     }
 }
 
-/// Whole-NAR state of an import: hashes, parser and chunk list.
+/// Accumulates a NAR during its import: hashes, parser and chunk list.
 struct NarState {
     nar_size_max: u64,
     nar_size: u64,
@@ -283,7 +283,7 @@ impl<T: Send + 'static> Tasks<T> {
 }
 
 impl<T> Drop for Tasks<T> {
-    /// Waits for the tasks in flight: they hold the store.
+    /// Waits for the tasks in flight, because they keep the store open.
     fn drop(&mut self) {
         for task in self.0.drain(..) {
             let _ = task.recv();
@@ -406,7 +406,7 @@ impl Inner {
         listing: &Listing,
     ) -> Result<Imported, ImportError> {
         let listing = match listing.json() {
-            // A listing is stored even when there is no room for another NAR.
+            // A listing is stored even when the size cap leaves no space for another NAR.
             Some(json) => self.store_small(lease, json.as_bytes(), Cap::Ignored)?,
             None => Vec::new(),
         };
@@ -485,7 +485,7 @@ impl Inner {
         entries.into_iter().collect()
     }
 
-    /// The bytes that [`Inner::store_small`] stored; `None` if a chunk is gone.
+    /// The bytes that [`store_small`](Self::store_small) stored; `None` if a chunk is gone.
     pub(crate) fn read_small(&self, ids: impl Iterator<Item = ChunkId>) -> Result<Option<Vec<u8>>> {
         let lease = self.lease();
         let mut decoder = frame::FrameDecoder::new();

@@ -1,10 +1,11 @@
-//! The index of rows and manifest locations, kept in sled and rebuilt from packs after any loss.
+//! The store's index, kept in sled: paths, pins and other metadata *rows*, and the location of each NAR's manifest. It
+//! is derived from the packs, and rebuilt from them after any loss.
 //!
 //! Only this module uses sled. Every row carries its sequence number and every removal leaves a
 //! numbered tombstone, so applying rows is idempotent and order-independent.
 //!
 //! sled keeps a prefix of its history over a crash. Rows are applied before their pack is marked
-//! as [applied](Index::mark_applied), so a marked pack never needs to be read again.
+//! as [applied](StoreIndex::mark_applied), so a marked pack never needs to be read again.
 
 mod families;
 mod keys;
@@ -42,7 +43,7 @@ use seal::{Seal, Sealed};
 pub use summary::CacheTotals;
 use summary::{SizedPath, Summaries, Summary};
 
-/// A NAR the store holds.
+/// The index's row for a stored NAR: its sizes, and the location of its manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NarRow {
     /// Bytes of the NAR.
@@ -51,7 +52,7 @@ pub struct NarRow {
     pub file_hash: FileHash,
     /// Bytes of its `.nar.zst`.
     pub file_size: u64,
-    /// Chunks it consists of.
+    /// The number of its chunks.
     pub chunks: u32,
     /// When it was imported, in seconds since 1970.
     pub imported_at: u64,
@@ -132,7 +133,7 @@ pub(crate) struct Index {
     accessed: Tree,
     damaged: Tree,
     bad_copies: Tree,
-    /// Held to read and replace a row of `nars`.
+    /// Locked while a row of `nars` is read and replaced.
     replacing_nar: Mutex<()>,
     /// Whether the files were unchanged since a clean close.
     pub(crate) was_sealed: bool,
@@ -219,7 +220,7 @@ impl Index {
         self.db.context.global_error().is_ok()
     }
 
-    /// Builds `nar_of` from `paths` if needed: an index may predate that tree.
+    /// Builds `paths_by_nar` from `paths` if needed: an index may predate that tree.
     fn complete_nar_of(&self) -> Result<()> {
         if self.nar_of.contains_key(COMPLETE)? {
             return Ok(());
@@ -238,7 +239,7 @@ impl Index {
         self.reserve.ensure(len * LOG_FACTOR)
     }
 
-    /// Like [`Index::make_room`], for writes that remove or shrink rows.
+    /// Like [`reserve_space`](Self::reserve_space), for writes that remove or shrink rows.
     pub(crate) fn make_room_to_remove(&self, len: u64) -> Result<()> {
         self.reserve.ensure_for_removal(len * LOG_FACTOR)
     }
@@ -248,8 +249,6 @@ impl Index {
         self.db.flush()?;
         Ok(())
     }
-
-    // Rows.
 
     /// Applies a row, unless a later one for its key was applied before.
     pub(crate) fn apply(&self, row: &Row) -> Result<()> {
@@ -279,8 +278,8 @@ impl Index {
         }
     }
 
-    /// The stale `nar_of` entry is removed before `paths` changes. A crash can then only leave an
-    /// entry missing, which replaying the row restores.
+    /// Stores a path's row. The stale `paths_by_nar` entry is removed before `paths` changes. A crash can then only
+    /// leave an entry missing, which replaying the row restores.
     fn put_path(&self, path: &PathRow, seq: u64) -> Result<()> {
         let hash = path.info.path.hash();
         let key = keys::path(&path.cache, hash);
@@ -323,7 +322,7 @@ impl Index {
         Ok(())
     }
 
-    /// Runs `change` on a path's row, and has the cache's summary follow.
+    /// Runs `change` on a path's row, and updates the cache's summary to match.
     fn replace_path(
         &self,
         cache: &CacheName,
@@ -357,7 +356,7 @@ impl Index {
         Ok((&row.info, nar.map(|nar| nar.file_size)))
     }
 
-    /// Counts the cache first if that was not done, a page at a time so that writers can go on.
+    /// Reads a cache's summary. An incomplete one is counted first, a page at a time so that writers can go on.
     fn with_summary<T>(&self, cache: &CacheName, read: impl FnOnce(&Summary) -> T) -> Result<T> {
         loop {
             let mut summaries = self.summaries.by_cache.lock();
@@ -379,7 +378,7 @@ impl Index {
         }
     }
 
-    /// Includes damaged NARs.
+    /// The number and size of a cache's paths, including those with damaged NARs.
     pub(crate) fn totals(&self, cache: &CacheName) -> Result<CacheTotals> {
         self.with_summary(cache, |summary| summary.totals)
     }
@@ -423,7 +422,7 @@ impl Index {
         Ok(families.of(cache, path))
     }
 
-    /// Reads more paths for [`Index::family`], once that was called. Returns whether any are left.
+    /// Reads more paths for [`family`](Self::family), once that was called. Returns whether any are left.
     pub(crate) fn scan_families(&self) -> Result<bool> {
         self.scan_page(&mut self.families.lock())
     }
@@ -482,7 +481,7 @@ impl Index {
     }
 
     /// Drops the index state of a row that leaves the packs because it is no longer
-    /// [current](Index::is_current): an obsolete tombstone, or the upload name of a dropped NAR.
+    /// [current](Self::is_current): an obsolete tombstone, or the upload name of a dropped NAR.
     pub(crate) fn forget(&self, row: &Row) -> Result<()> {
         if let Some((kind, key)) = removal_key(&row.change)
             && self.removal(kind, &key)? == Some(row.seq)
@@ -634,7 +633,7 @@ impl Index {
         self.paths.iter().map(|row| decode_row(&row?.1, "path"))
     }
 
-    /// As [`Index::all_paths`], with the sequence numbers of their rows.
+    /// Like [`all_paths`](Self::all_paths), with the sequence numbers of their rows.
     pub(crate) fn numbered_paths(&self) -> impl Iterator<Item = Result<(PathRow, u64)>> {
         self.paths.iter().map(|row| {
             let Numbered { seq, row } = decode(&row?.1, "path")?;
@@ -729,12 +728,10 @@ impl Index {
         row.map(|row| decode_row(&row, "upload")).transpose()
     }
 
-    /// The number of the row that [`Index::upload`] finds.
+    /// The sequence number of the row that [`upload`](Self::upload) finds.
     pub(crate) fn upload_seq(&self, cache: &CacheName, file: &str) -> Result<Option<u64>> {
         seq_at(&self.uploads, &keys::named(cache, file))
     }
-
-    // NARs.
 
     /// Records a manifest, unless a later import of the NAR is already recorded.
     pub(crate) fn put_nar(&self, hash: &NarHash, mut row: NarRow) -> Result<()> {
@@ -791,8 +788,6 @@ impl Index {
         Ok(())
     }
 
-    // Packs.
-
     /// Marks a sealed pack all of whose rows are applied.
     pub(crate) fn mark_applied(&self, pack: PackId, range: SeqRange) -> Result<()> {
         self.packs.insert(pack.as_bytes(), encode(&range))?;
@@ -817,8 +812,6 @@ impl Index {
         }
         Ok(())
     }
-
-    // Damage.
 
     /// Marks or clears a NAR as not servable.
     pub(crate) fn set_damaged(&self, hash: &NarHash, damaged: bool) -> Result<()> {
@@ -862,8 +855,6 @@ impl Index {
         self.bad_copies.iter().map(row).collect()
     }
 
-    // Access times.
-
     /// Records when access times were lost, in seconds since 1970.
     pub(crate) fn set_rebuilt_at(&self, at: u64) -> Result<()> {
         self.accessed.insert(REBUILT, &at.to_be_bytes())?;
@@ -875,7 +866,7 @@ impl Index {
         Ok(number_at(&self.accessed, &REBUILT)?.unwrap_or(0))
     }
 
-    /// Notes when a path was last served, in seconds since 1970.
+    /// Records when a path was last served, in seconds since 1970.
     pub(crate) fn set_accessed(
         &self,
         cache: &CacheName,
@@ -975,7 +966,7 @@ const SCANNED_AT_ONCE: usize = 8192;
 /// Log bytes per byte of rows, allowing for several trees and rewritten pages.
 const LOG_FACTOR: u64 = 4;
 
-/// Marker key: `nar_of` covers every path. Cannot collide with a cache's keys.
+/// Marker key: `paths_by_nar` covers every path. Cannot collide with a cache's keys.
 const COMPLETE: [u8; 1] = [0];
 /// Key in `accessed` for the time since which access times are complete. Cannot collide with a
 /// path's key.

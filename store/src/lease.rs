@@ -1,17 +1,17 @@
-//! Leases keep chunks alive before anything refers to them.
+//! Leases protect chunks from garbage collection before anything refers to them.
 //!
 //! A chunk that an upload found or just wrote belongs to no path yet. The upload's [`Lease`] keeps
 //! it live: its pack may be rewritten, but the chunk is copied along.
 //!
-//! Collection and uploads share one table and lock. An upload holds a chunk *and then* uses it;
-//! collection condemns a pack *and then* reads the referenced and held chunks. So one always sees
-//! the other: a chunk held first is copied out of the condemned pack, and an unheld chunk in a
-//! condemned pack counts as absent, so the upload resends it.
+//! Collection and uploads share one table and lock. An upload retains a chunk *and then* uses it; collection *condemns*
+//! a pack (marks it for deletion) *and then* reads the referenced and retained chunks. So one always sees the other: a
+//! chunk retained first is copied out of the condemned pack, and any other chunk in a condemned pack counts as absent,
+//! so the upload resends it.
 //!
-//! Readers use locations rather than chunk ids, so they pin whole packs, which prevents condemning
-//! them. Uploads also pin packs once too many chunks are held ([`CHUNKS_MAX`]).
+//! Readers use locations rather than chunk ids, so they pin whole packs, which prevents condemning them. Uploads also
+//! pin packs once too many chunks are retained ([`LEASED_CHUNKS_MAX`]).
 //!
-//! A NAR imported under a lease is held by it as well, until a path is published with it.
+//! A lease also retains each NAR imported under it, until a path is published with that NAR.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::hash::{ChunkId, NarHash};
 use crate::lock::Mutex;
 use crate::pack_id::PackId;
 
-/// Holds the chunks of an upload in flight; releases them when the last clone is dropped.
+/// Retains the chunks of an upload in flight, and releases them when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Lease {
     holder: Arc<Holder>,
@@ -45,13 +45,13 @@ pub(crate) struct LeaseTable {
 struct Holdings {
     /// The number of the next lease.
     next: u64,
-    /// The chunks that each lease holds; leases that hold none are not listed.
+    /// The chunks that each lease retains; leases without any are not listed.
     chunks: BTreeMap<u64, HashSet<ChunkId>>,
     /// Total chunks across all leases.
     chunks_len: usize,
     /// How many leases pin a pack; never zero.
     pins: BTreeMap<PackId, usize>,
-    /// How many leases hold a NAR; never zero.
+    /// How many leases retain a NAR; never zero.
     nars: BTreeMap<NarHash, usize>,
     condemned: BTreeSet<PackId>,
 }
@@ -73,7 +73,7 @@ impl Lease {
         }
     }
 
-    /// Holds a NAR, protecting its paths and their closures from eviction.
+    /// Retains a NAR, protecting its paths and their closures from eviction.
     pub(crate) fn hold(&self, nar: NarHash) {
         let mut nars = self.holder.nars.lock();
         if nars.insert(nar) {
@@ -81,11 +81,11 @@ impl Lease {
         }
     }
 
-    /// Holds a chunk stored in `pack`. Returns `false` if the pack is condemned or `is_there`
-    /// returns false; the caller must then not rely on this copy.
+    /// Retains a chunk stored in `pack`. Returns `false` if the pack is condemned or `exists` returns false; the caller
+    /// must then not rely on this copy.
     ///
-    /// `is_there` runs under the table's lock, so the pack cannot be deleted before the chunk is
-    /// held. A chunk this lease already holds stays live in any pack.
+    /// `exists` runs under the table's lock, so the pack cannot be deleted before the chunk is retained. A chunk that
+    /// this lease already retains stays live in any pack.
     pub(crate) fn hold_chunk(
         &self,
         id: &ChunkId,
@@ -167,7 +167,7 @@ impl LeaseTable {
         self.state.lock().pins.contains_key(pack)
     }
 
-    /// Calls `each` for every held chunk. It runs under the table's lock and must not block.
+    /// Calls `each` for every retained chunk. It runs under the table's lock and must not block.
     pub(crate) fn for_each_chunk(&self, each: impl FnMut(&ChunkId)) {
         self.state.lock().chunks.values().flatten().for_each(each);
     }
@@ -185,8 +185,7 @@ impl LeaseTable {
     }
 }
 
-/// Limit on individually held chunks across all leases: about 50 MB of memory for 64 GB of NARs in
-/// flight.
+/// The most individually retained chunks across all leases: about 50 MB of memory for 64 GB of NARs in flight.
 const CHUNKS_MAX: usize = 1 << 20;
 
 #[cfg(test)]

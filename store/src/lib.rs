@@ -6,8 +6,7 @@
 //!
 //! Five words to know:
 //!
-//! - a **chunk** is a piece of a NAR, cut by content ([`chunker`]) and named by its BLAKE3
-//!   ([`ChunkId`]);
+//! - a **chunk** is a part of a NAR, cut by content ([`chunker`]) and named by its BLAKE3 ([`ChunkId`]);
 //! - a **frame** is a chunk compressed by itself ([`mod@frame`]); frames end to end are a `.nar.zst`;
 //! - a **manifest** lists the chunks of one NAR ([`manifest`]);
 //! - a **record** is a frame, a manifest or a change of metadata with a self-describing header

@@ -1,11 +1,11 @@
 //! Decides which paths of a cache may be removed, and in which order.
 //!
-//! Pure rules over plain data; the store gathers the data and acts on the answer.
+//! These rules do no I/O; the store gathers the data and acts on the result.
 //!
 //! - A path is kept while it is in a pin's closure.
 //! - Access times propagate from referrer to reference: a library is as recent as the most recent
 //!   program that needs it. LRU eviction therefore never removes the references of a remaining
-//!   path. Neither does retention ([`Uses`]), unless configured to ([`Reach`]).
+//!   path. Neither does retention ([`PathUseGraph`]), unless configured to ([`ProtectionScope`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -36,7 +36,7 @@ pub type Candidates = BTreeMap<StorePathHash, Candidate>;
 
 /// The paths that `roots` reach through references, the roots included.
 ///
-/// Unknown paths are skipped: a cache need not hold all that its paths refer to.
+/// Unknown paths are skipped: a cache need not contain all that its paths refer to.
 pub fn closure(
     candidates: &Candidates,
     roots: impl IntoIterator<Item = StorePathHash>,
@@ -136,8 +136,8 @@ impl Uses {
         })
     }
 
-    /// The paths last used before `time`, ascending. Excludes pinned closures and, depending on
-    /// `reach`, the closures of paths used since.
+    /// The paths last used before `time`, ascending. Excludes pinned closures and, depending on `scope`, the closures
+    /// of paths used since.
     pub fn unused_since(
         mut self,
         time: u64,
@@ -210,7 +210,7 @@ impl Uses {
     }
 }
 
-/// One path of [`Uses::summaries`].
+/// One path's result in [`PathUseGraph::summaries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UseSummary {
     /// The number of other paths that refer to it.
@@ -221,7 +221,7 @@ pub struct UseSummary {
     pub protected_at: Option<u64>,
 }
 
-/// The result of [`Uses::unused_since`].
+/// The result of [`PathUseGraph::unused_since`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unused {
     /// The unused paths, ascending.

@@ -1,4 +1,5 @@
-//! Fails the sockets whose local address has gone. The kernel would keep them until they time out.
+//! Detects that the machine has lost an IP address, as after a change of network, and fails the sockets that use it.
+//! The kernel would keep them until they time out.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -14,16 +15,16 @@ use if_watch::IfEvent;
 use if_watch::tokio::IfWatcher;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// The addresses that sockets use, each with port 0. Cheap to clone.
+/// Tracks the local addresses that sockets use, each with port 0. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct LocalAddresses(Arc<Mutex<BTreeMap<SocketAddr, CancellationToken>>>);
 
-/// Ends with an error when an address has gone.
+/// A future that resolves to an error when its address is gone.
 #[derive(Debug)]
 pub struct AddressLoss(Pin<Box<WaitForCancellationFutureOwned>>);
 
 impl LocalAddresses {
-    /// The loss of the local address of a socket.
+    /// Returns a future for the loss of a socket's local address.
     pub fn loss_of(&self, mut address: SocketAddr) -> AddressLoss {
         address.set_port(0);
         let token = self.lock().entry(address).or_default().clone();
@@ -47,8 +48,8 @@ impl LocalAddresses {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tries each address, since the event for a point-to-point link names its other end. The named
-    /// one is lost even if it is back: the next network may hand out the same address.
+    /// Fails the lost addresses. Each is tested by binding, since the event for a point-to-point link names its other
+    /// end. The address in the event is lost even if it is back: the next network may hand out the same one.
     fn fail_lost(&self, event: Option<IfEvent>) {
         self.lock().retain(|address, token| {
             let is_named =

@@ -5,9 +5,9 @@
 //! recoverable from pack footers. So the table is a small log-structured merge tree:
 //!
 //! - Recent entries, including all entries of open packs, are in memory ([`state`]).
-//! - [`Locator::maintain`] writes complete packs to a *run* ([`run`]): sorted [pages](page), with a
-//!   [filter] and a fence of first ids in memory. A lookup reads one page of the run that has the
-//!   chunk, and a page of one in a hundred of the others.
+//! - [`ChunkLocator::maintain`] writes complete packs to a *run* ([`run`]): a file of sorted [pages](page). Its Bloom
+//!   [filter] and its *fence* (the first id of each page) stay in memory. A lookup reads one page of the run that has
+//!   the chunk, and a page of one in a hundred of the others.
 //! - Runs are merged so that they stay few ([`mod@merge`]).
 //! - A deleted pack's entries are skipped at once and left out of the next merge; there are no
 //!   tombstones. Copies of a chunk in several packs are all kept, so a live one is always found.
@@ -18,10 +18,9 @@
 //! six minutes to fill instead of 32 s; fjall 3.1 answered 139,000 with its filters in memory; sled
 //! 0.34 needed 11 GiB of memory for six million keys.
 //!
-//! The table need not be durable. A torn, damaged or unrecognised run is deleted at open, or when a
-//! lookup or merge hits the damage. [`Locator::covered`] then omits its packs, and the caller
-//! reinserts them immediately or after the next open. A page that fails its checksum is an error,
-//! never a miss.
+//! The table need not be durable. A torn, damaged or unrecognised run is deleted at open, or when a lookup or merge
+//! hits the damage. [`ChunkLocator::covered_packs`] then omits its packs, and the caller reinserts them immediately or
+//! after the next open. A page that fails its checksum is an error, never a miss.
 
 mod error;
 mod filter;
@@ -60,14 +59,14 @@ pub(crate) use crate::locator::location::Location;
 #[derive(Debug)]
 pub(crate) struct Locator {
     dir: PathBuf,
-    /// [`Locator::maintain`] writes a run once complete packs have this many entries in memory.
+    /// [`maintain`](Self::maintain) writes a run once complete packs have this many entries in memory.
     /// Each takes about 110 bytes, twice that during the write.
     memory_entries: usize,
     /// Held briefly, never across I/O.
     state: RwLock<LocatorState>,
     /// Held while writing runs.
     maintenance: Mutex<()>,
-    /// Callers of [`Locator::flush`] waiting for a merge to stop.
+    /// The number of callers of [`flush`](Self::flush) that wait for a merge to stop.
     flushing: AtomicUsize,
 }
 
@@ -118,9 +117,9 @@ impl Locator {
 
     /// Finds a live copy of a chunk.
     ///
-    /// **Errors**: [`LocatorError::Damaged`] or [`LocatorError::Read`] if it may be in a page that
-    /// cannot be read. [`covered`](Self::covered) lacks the packs of that run from then on; once
-    /// they were inserted again, lookups succeed.
+    /// **Errors**: [`LocatorError::Damaged`] or [`LocatorError::Read`] if it may be in a page that cannot be read.
+    /// [`covered_packs`](Self::covered_packs) then omits the packs of that run; once they are inserted again, lookups
+    /// succeed.
     pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<Location>, LocatorError> {
         loop {
             let snapshot = match self.read().find(id) {
@@ -136,7 +135,7 @@ impl Locator {
         }
     }
 
-    /// Looks up several chunks; the answers are in the order of `ids`.
+    /// Looks up several chunks; the results are in the order of `ids`.
     pub(crate) fn lookup_many(
         &self,
         ids: &[ChunkId],
@@ -193,8 +192,6 @@ impl Locator {
         self.read().len()
     }
 }
-
-// Lookup.
 
 impl Locator {
     /// Searches newest run first. An unreadable run is an error only if no other run has the chunk.

@@ -1,5 +1,5 @@
-//! Locks that pass a panic on: after a thread panicked under one, the store must not write on with
-//! half-changed state.
+//! Wrappers of the standard locks that panic when poisoned. After a thread has panicked under a lock, the store must
+//! not keep writing with half-changed state.
 
 use std::sync::{self, MutexGuard, RwLockReadGuard, RwLockWriteGuard};
 

@@ -11,7 +11,7 @@
 //! |---|---|---|
 //! | 0 | 4 | magic `AMF1` |
 //! | 4 | 1 | [`ChunkerParams`] |
-//! | 5 | 1 | [`Codec`] |
+//! | 5 | 1 | [`FrameCodec`] |
 //! | 6 | 2 | zero |
 //! | 8 | 32 | NarHash |
 //! | 40 | 8 | NAR bytes |
@@ -26,7 +26,7 @@
 //! | 0 | 32 | [`ChunkId`] |
 //! | 32 | 4 | chunk bytes |
 //! | 36 | 4 | frame bytes |
-//! | 40 | 8 | [frame check](crate::frame::check) |
+//! | 40 | 8 | [frame checksum](crate::frame::checksum) |
 
 use thiserror::Error;
 

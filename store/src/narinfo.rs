@@ -2,7 +2,7 @@
 //!
 //! One malformed line makes some clients abort a whole build. Text from peers and uploaders is
 //! therefore always parsed and reprinted with [`NarInfo::print`]. Unknown lines are preserved if
-//! harmless ([`OtherLines`]). The parser accepts Nix's output in any line order. It is stricter
+//! harmless ([`UnknownLines`]). The parser accepts Nix's output in any line order. It is stricter
 //! than Nix where clients disagree: it rejects duplicate fields, lines without `: `, carriage
 //! returns and invalid UTF-8.
 
@@ -330,7 +330,7 @@ struct Draft {
 }
 
 impl Draft {
-    /// Takes one line with its newline.
+    /// Parses one line, including its newline.
     fn line(&mut self, line: usize, text: &str, store_dir: &StoreDir) -> Result<(), NarInfoError> {
         let wrong = |fault| Err(NarInfoError::Line { line, fault });
         let Some(text) = text.strip_suffix('\n') else {

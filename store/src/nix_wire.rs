@@ -1,4 +1,4 @@
-//! The numbers and texts of Nix's protocols: those of its daemon and of its build hook.
+//! Reads and writes the numbers and strings of Nix's wire protocols: those of its daemon and of its build hook.
 //!
 //! **Shape**: a number is 64 bits, little-endian. A text is its length, its bytes, and zeros up to a
 //! multiple of 8. A list is its length and its items. **Source**: `serialise.cc` of Nix.
@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Read};
 /// **Errors** of all methods: those of the source; [`ErrorKind::UnexpectedEof`] if it ends early.
 #[derive(Clone, Copy, Debug)]
 pub struct WireReader<R> {
-    /// Has been read exactly as far as the values that were returned.
+    /// The underlying reader. It is never read beyond the values that were returned.
     pub source: R,
     text_len_max: u64,
 }

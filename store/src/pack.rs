@@ -145,7 +145,7 @@ impl PackFile {
         Ok(Some(out))
     }
 
-    /// The record at `offset` with its body; `None` if it is damaged, not of `kind` and `key`, or on
+    /// Reads the record that `at` describes, with its body. `None` if it is damaged, has another kind or key, or is on
     /// a part of the disk that cannot be read.
     pub(crate) fn read_record(&self, at: &FooterEntry) -> Result<Option<(RecordHeader, Vec<u8>)>> {
         let bytes = self.read_at(at.record_len() as usize, at.offset)?;
@@ -282,7 +282,7 @@ fn write_again(pack: &PackFile, part: Range<u64>) -> Result<()> {
     Ok(())
 }
 
-/// The record at `offset`, if its header is undamaged and the file holds all of it.
+/// The record at `offset`, if its header is undamaged and the file contains all of it.
 fn header_at(pack: &PackFile, offset: u64, file_len: u64) -> Result<Option<FooterEntry>> {
     let mut head = [0; HEADER_LEN];
     if file_len.saturating_sub(offset) < HEADER_LEN as u64 {

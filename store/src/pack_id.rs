@@ -1,4 +1,4 @@
-//! Names of packs.
+//! The identifier of a pack, a file or bucket object that contains many chunks.
 
 use std::fmt;
 use std::str::FromStr;

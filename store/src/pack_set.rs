@@ -16,7 +16,7 @@ use crate::pack::{FooterEntry, PackFile, pack_path};
 use crate::pack_id::PackId;
 use crate::record::PackSalt;
 
-/// The packs' folder.
+/// The folder of a store's pack files.
 ///
 /// Each import checks out its own writer, so a NAR's chunks stay contiguous under concurrent
 /// imports. A returned writer is reused until its pack is full.
@@ -71,7 +71,7 @@ impl PackSet {
         self.state.lock().packs.keys().copied().collect()
     }
 
-    /// The packs that no writer holds: these never change again.
+    /// The packs that have no writer, and so never change again, with their lengths.
     pub(crate) fn sealed(&self) -> BTreeMap<PackId, u64> {
         let state = self.state.lock();
         let mut sealed = state.packs.clone();
@@ -136,7 +136,7 @@ impl PackSet {
         self.state.lock().idle.push(writer);
     }
 
-    /// The idle packs that [`PackSet::take_idle`] would take, with their records.
+    /// The idle packs that [`take_idle`](Self::take_idle) would take, with their records.
     pub(crate) fn idle(&self) -> Vec<(Arc<PackFile>, Vec<FooterEntry>)> {
         let state = self.state.lock();
         let idle = state.idle.iter();
@@ -149,7 +149,7 @@ impl PackSet {
         std::mem::take(&mut self.state.lock().idle)
     }
 
-    /// Notes that a writer's pack is sealed and durable.
+    /// Records that a writer's pack is sealed and durable.
     pub(crate) fn sealed_now(&self, writer: PackWriter) {
         self.grown(writer.file().id, writer.len());
         self.state.lock().open.remove(&writer.file().id);
@@ -161,7 +161,7 @@ impl PackSet {
         open.values().map(|open| Arc::clone(&open.file)).collect()
     }
 
-    /// Notes a chunk that was appended to an open pack.
+    /// Records a chunk that was appended to an open pack.
     pub(crate) fn note_chunk(&self, id: PackId, chunk: ChunkId, record_len: u64) {
         if let Some(open) = self.state.lock().open.get_mut(&id) {
             open.chunks.push((chunk, record_len));
@@ -175,7 +175,7 @@ impl PackSet {
         chunks.copied().collect()
     }
 
-    /// Notes the sequence number of a row about to be written to an open pack.
+    /// Records the sequence number of a row about to be written to an open pack.
     pub(crate) fn note_seq(&self, id: PackId, seq: u64) {
         if let Some(open) = self.state.lock().open.get_mut(&id) {
             open.seqs = open.seqs.with(seq);

@@ -18,7 +18,7 @@ type Task = Box<dyn FnOnce(&mut Scratch) + Send>;
 
 /// Threads that run tasks in no particular order.
 ///
-/// The queue holds one task per thread and [`Pool::submit`] blocks when it is full, so memory in
+/// The queue holds one task per thread and [`submit`](Self::submit) blocks when it is full, so memory in
 /// flight is bounded by the callers' windows plus two tasks per thread.
 pub(crate) struct Pool {
     tasks: Option<SyncSender<Task>>,

@@ -1,13 +1,13 @@
-//! The members that have pushed a path. Stored paths and the cluster's records both carry them.
+//! Records which members pushed a store path first. Stored paths and the cluster's records both carry this.
 
 use serde::{Deserialize, Serialize};
 
-/// One member's first push of a build.
+/// One member's first push of a path version (a store path with one particular NAR).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pusher {
     /// The member's id.
     pub node: [u8; 32],
-    /// Its name for itself at the time. Empty if that is not known.
+    /// The name that the member gave itself at the time. Empty if that is not known.
     pub name: String,
     /// Whether it was the node of a CI job.
     pub is_job: bool,
@@ -17,13 +17,13 @@ pub struct Pusher {
     pub at: u64,
     /// How long the build took, if the pusher knew.
     pub build_seconds: Option<u32>,
-    /// The other members on whose word this rests, the latest last. Empty if the pusher has signed it.
+    /// The other members that have passed this claim on, the latest last. Empty if the pusher has signed it.
     pub witnesses: Vec<[u8; 32]>,
 }
 
-/// The first two members that pushed a build, in the order of time.
+/// The first two members that pushed a path version, earliest first.
 ///
-/// The first is the one to name. The second shows that the path does not rest on the first alone.
+/// The first is the one to display. The second shows that the path does not depend on trust in the first alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<Pusher>")]
 pub struct Pushers(Vec<Pusher>);
@@ -65,7 +65,7 @@ impl Pushers {
         self.extend([pusher]);
     }
 
-    /// These pushers, as a record that `author` has signed states them.
+    /// Marks these pushers as claimed by a record that `author` has signed: it becomes a witness for all others.
     pub fn stated_by(mut self, author: &[u8; 32]) -> Pushers {
         for pusher in &mut self.0 {
             if pusher.node == *author {
@@ -103,7 +103,7 @@ impl From<Vec<Pusher>> for Pushers {
 }
 
 impl Pusher {
-    /// Another member chooses these values, and people read them on a terminal.
+    /// Limits and cleans the fields, because another member chooses them and people read them on a terminal.
     fn shorten(&mut self) {
         for text in [&mut self.name, &mut self.subject] {
             text.retain(|c| c == ' ' || c.is_ascii_graphic() || c.is_alphanumeric());

@@ -1,9 +1,8 @@
-//! Reading NARs back.
+//! Reads stored NARs from the packs, as `.nar.zst` or uncompressed.
 //!
-//! A [`NarReader`] locates every chunk of its NAR up front. Its [`BlockReader`]s yield blocks of
-//! about [`BLOCK_LEN`] bytes, with one read for adjacent chunks. Every frame is checked against the
-//! manifest, so corrupt bytes are never served: the block fails, the copy is quarantined and the
-//! NAR is hidden.
+//! A [`NarReader`] locates every chunk of its NAR up front. Its [`NarBlockReader`]s yield blocks of about [`BLOCK_LEN`]
+//! bytes, with one read for each *run* of adjacent chunks. Every frame is checked against the manifest, so corrupt
+//! bytes are never served: the block fails, the copy is quarantined and the NAR is hidden.
 //!
 //! Opening also checks that every required pack exists and is long enough. Bit rot is detected only
 //! when its block is read: the downloads in flight (or else the next one) are cut short, and later
@@ -41,7 +40,7 @@ pub struct NarReader {
     _lease: Lease,
 }
 
-/// The output format of a [`BlockReader`].
+/// The output format of a [`NarBlockReader`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     /// Concatenated frames: the `.nar.zst`.
@@ -79,7 +78,7 @@ impl Store {
     /// Reads a chunk's frame, verifying only its record's checksums. `None` if no intact copy is
     /// stored. Blocks on disk I/O.
     ///
-    /// A chunk may be collected unless a lease holds it.
+    /// A chunk may be collected unless a lease retains it.
     pub fn frame(&self, id: &ChunkId) -> Result<Option<Bytes>> {
         for _ in 0..COPIES_MAX {
             let Some(at) = self.inner.lookup(id)? else {
@@ -159,7 +158,7 @@ impl BlockReader {
         self.next_block_within(BLOCK_LEN)
     }
 
-    /// As [`BlockReader::next_block`], with blocks of `len_max` bytes at most, or of one chunk.
+    /// Like [`next_block`](Self::next_block), with blocks of `len_max` bytes at most, or of one chunk.
     pub fn next_block_within(&mut self, len_max: usize) -> Result<Option<Bytes>> {
         if self.range.is_empty() || self.position >= self.range.end {
             return Ok(None);
@@ -240,7 +239,7 @@ impl BlockReader {
         {
             return Ok(bytes);
         }
-        // Slow path: each frame by itself, after a blank header.
+        // Slow path: read each frame by itself, and put a blank header before it.
         let mut bytes = Vec::new();
         for (entry, at) in entries.iter().zip(at) {
             bytes.extend([0; HEADER_LEN]);
@@ -302,7 +301,7 @@ fn strip_headers(mut records: Vec<u8>, entries: &[ManifestEntry]) -> Vec<u8> {
     records
 }
 
-/// Whether `bytes` are exactly the records that hold these chunks.
+/// Whether `bytes` are exactly the records of these chunks.
 fn run_intact(bytes: &[u8], entries: &[ManifestEntry], salt: &PackSalt) -> bool {
     let mut rest = bytes;
     for entry in entries {

@@ -16,8 +16,8 @@
 //! | 48 | 8 | XXH3 of the body |
 //! | 56 | 8 | tag: BLAKE3 of bytes 0 to 55, keyed with the pack's salt |
 //!
-//! The salt ([`PackSalt`]) is known only to the pack's writer. Bodies hold untrusted data; the salt
-//! prevents forging bytes that recovery of a torn pack would accept as a record.
+//! The salt ([`PackSalt`]) is known only to the pack's writer. Bodies contain untrusted data; the salt prevents forging
+//! bytes that recovery of a torn pack would accept as a record.
 
 use std::ops::Not;
 
@@ -47,7 +47,7 @@ pub enum RecordKind {
     Chunk = 1,
     /// An [`ImportedManifest`]; the key is the NarHash.
     Manifest = 2,
-    /// A [`Row`]; the key is zero.
+    /// A [`MetadataRow`]; the key is zero.
     Row = 3,
     /// The list of a sealed pack's records; the key is zero.
     Footer = 4,
@@ -84,7 +84,7 @@ impl std::fmt::Debug for PackSalt {
     }
 }
 
-/// A record header.
+/// The fixed-size header that precedes each record's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordHeader {
     /// The type of the body.
@@ -95,7 +95,7 @@ pub struct RecordHeader {
     pub raw_len: u32,
     /// Bytes of the body.
     pub body_len: u32,
-    /// [Check](crate::frame::check) of the body.
+    /// The [checksum](crate::frame::checksum) of the body.
     pub body_check: u64,
 }
 
@@ -195,7 +195,7 @@ pub struct Row {
     pub change: Change,
 }
 
-/// The change in a [`Row`]. Never reorder or remove variants; add new ones at the end.
+/// The change in a [`MetadataRow`]. Never reorder or remove variants; add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// A path is added to a cache, or replaced.
@@ -249,8 +249,8 @@ impl Change {
 
 /// A path as a cache publishes it.
 ///
-/// **Shape**: [`PathRow::info`]'s other lines, `pushed_at` and `pushers` come last, and only if they say something. Rows of
-/// older versions end before them, and older versions read no further.
+/// **Shape**: the unknown lines of [`PathRow::info`], `pushed_at` and `pushers` come last, and only if they differ from
+/// their defaults. Rows of older versions end before them, and older versions read no further.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "StoredPath")]
 pub struct PathRow {
@@ -262,7 +262,7 @@ pub struct PathRow {
     pub published_at: u64,
     /// When the path was pushed, here or to the member whose copy this is.
     pub pushed_at: u64,
-    /// The members that pushed this build first, as far as they were known when it was stored.
+    /// The members that pushed this path version first, as far as they were known when it was stored.
     pub pushers: Pushers,
 }
 

@@ -1,4 +1,4 @@
-//! Pure queries on a cache's reference graph.
+//! Answers queries about which store paths of a cache refer to which: closures and referrers. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,8 +53,8 @@ impl References {
 
 /// Finds the referrers of a path, without reading every path.
 ///
-/// It holds four bytes for each reference and only grows, so it names candidates, which the caller
-/// looks up. A search through a million paths takes a few milliseconds.
+/// It keeps four bytes for each reference and only grows, so it returns candidates, which the caller must check. A
+/// search through a million paths takes a few milliseconds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReferrerIndex<K> {
     /// Each referrer with the number of its entries in `references`.
@@ -72,7 +72,7 @@ impl<K> Default for ReferrerIndex<K> {
 }
 
 impl<K> ReferrerIndex<K> {
-    /// Adds a path, which `referrer` names to the caller.
+    /// Adds a path. `referrer` is the key by which searches return it.
     pub fn add(&mut self, referrer: K, info: &PathInfo) {
         let before = self.references.len();
         let others = info.references.iter().filter(|path| **path != info.path);
@@ -129,7 +129,7 @@ impl<K> ReferrerIndex<K> {
 /// The prefixes of the paths that are searched for.
 struct Prefixes {
     counts: BTreeMap<[u8; 4], u32>,
-    /// Spares most references the look-up in `counts`.
+    /// A bitmap by the first two bytes, which saves most references the lookup in `counts`.
     filter: Vec<bool>,
 }
 

@@ -1,11 +1,11 @@
-//! Randomness that can be repeated, for tests and simulations.
+//! A seeded random number generator, so that tests and simulations can be repeated.
 
 use std::env;
 use std::hash::{BuildHasher, RandomState};
 
 use crate::split_mix::SplitMix64;
 
-/// A stream of random numbers which its starting value fixes.
+/// A stream of random numbers that is determined by its seed.
 ///
 /// Good enough to choose moments and bytes; not for secrets.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ impl Seed {
         self.bits() % end
     }
 
-    /// True this share of the time.
+    /// Returns `true` with probability `share`.
     pub fn chance(&mut self, share: f64) -> bool {
         // 53 bits are what an f64 holds exactly.
         ((self.bits() >> 11) as f64) < share * (1u64 << 53) as f64

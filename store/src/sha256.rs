@@ -4,7 +4,7 @@ use std::fmt;
 
 use ring::digest::{Context, SHA256};
 
-/// Computes SHA-256 of bytes that arrive in pieces.
+/// An incremental SHA-256 hasher.
 #[derive(Clone)]
 pub struct Sha256(Context);
 
@@ -16,12 +16,12 @@ impl Sha256 {
         hasher.finish()
     }
 
-    /// Adds the next piece.
+    /// Hashes the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The hash of all pieces so far.
+    /// The hash of all bytes so far.
     pub fn finish(&self) -> [u8; 32] {
         let digest = self.0.clone().finish();
         digest.as_ref().try_into().expect("SHA-256 has 32 bytes")

@@ -1,6 +1,6 @@
 //! Ed25519 signatures in Nix's text forms, and verification against trusted keys.
 //!
-//! A signature covers a [`Fingerprint`]: the store path, its NAR hash and size, and its references.
+//! A signature covers a [`PathFingerprint`]: the store path, its NAR hash and size, and its references.
 //! The URL and compression are not covered, so a cache may move and recompress a signed NAR.
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Random numbers that follow from a seed.
+//! SplitMix64, a small pseudo-random generator whose output is determined by its seed.
 
 /// A generator for tie-breaking, sampling and tests; not for secrets.
 ///

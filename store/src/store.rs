@@ -135,7 +135,7 @@ impl Store {
         self.inner.index()?.flush()
     }
 
-    /// Grows when paths go that no caller has named: by eviction, expiry or damage.
+    /// A counter that grows whenever paths disappear without a caller removing them: by eviction, expiry or damage.
     pub fn generation(&self) -> u64 {
         self.evicted_paths() + self.inner.losses.load(Ordering::Acquire)
     }
@@ -153,7 +153,7 @@ impl Store {
         nars.into_iter().for_each(|nar| lease.hold(nar));
     }
 
-    /// Like [`Store::hold`], but returns `false` instead of waiting for an eviction and its syncs.
+    /// Like [`Store::retain_nars`], but returns `false` instead of waiting for an eviction and its syncs.
     pub fn try_hold(&self, lease: &Lease, nar: NarHash) -> bool {
         let Some(_shared) = self.inner.publishing.try_read() else {
             return false;
@@ -177,7 +177,7 @@ impl Store {
         Ok(self.inner.locator.maintain()? || has_more_paths)
     }
 
-    /// Returns whether each chunk must be uploaded. The lease holds the chunks already present.
+    /// Returns whether each chunk must be uploaded. The lease retains the chunks already present.
     pub fn missing(&self, lease: &Lease, ids: &[ChunkId]) -> Result<Vec<bool>> {
         let found = self.inner.lookup_many(ids)?;
         let is_held = |(id, at): (&ChunkId, Option<Location>)| {

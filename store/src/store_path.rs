@@ -98,7 +98,8 @@ impl StorePath {
         &self.name
     }
 
-    /// Equal for all versions of one output of a package, as `gcc-13.2-lib` and `gcc-14.1-lib`.
+    /// A hash of the name without version numbers. It is equal for all versions of one output of a package, such as
+    /// `gcc-13.2-lib` and `gcc-14.1-lib`.
     pub fn family(&self) -> u64 {
         let is_version = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());
         let words = self.name.split('-').filter(|word| !is_version(word));
@@ -206,7 +207,7 @@ fn is_name_character(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.' | '_' | '?' | '=')
 }
 
-/// A base name is a file name, 255 bytes, and builders append `.lock` and the like to it.
+/// A base name is a file name of at most 255 bytes, and builders append `.lock` and the like to it.
 const NAME_LEN_MAX: usize = 211;
 
 const DIR_LEN_MAX: usize = 1024;

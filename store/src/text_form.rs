@@ -1,4 +1,4 @@
-//! Shared parts of the types that have a text form.
+//! Macros and an error type for the newtypes that are printed and parsed as text, such as hashes and keys.
 
 /// A text is malformed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! Full integrity verification.
+//! Verifies the integrity of a whole store.
 //!
 //! Checks every record's header and checksum, every chunk's BLAKE3, and then every NAR's SHA-256.
 //! Damaged data is reported and taken out of use, as after a failed read, so a re-push heals it.
@@ -55,7 +55,7 @@ pub struct VerifyReport {
     pub healed_nars: u64,
 }
 
-/// A NAR that cannot be served whole.
+/// A NAR that cannot be served completely.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamagedNar {
     /// The NAR.
@@ -100,7 +100,7 @@ impl Store {
             at.done += 1;
             progress(at);
         }
-        // A NAR whose manifest has vanished is marked, and not listed.
+        // A NAR whose manifest has vanished is marked as damaged, but is no longer in the index.
         let mut bad: BTreeSet<NarHash> = store.damaged.read().iter().copied().collect();
         for hash in &nars {
             bad.remove(hash);
@@ -188,8 +188,8 @@ impl Inner {
 
     /// Counts damaged records by whether something needs them.
     ///
-    /// A damaged row cannot be identified, so all damaged rows count as needed while the index has
-    /// a row that no pack holds.
+    /// A damaged row cannot be identified, so all damaged rows count as needed while the index has a row that is in no
+    /// pack.
     fn assess_damage(&self, scan: &PackScan, report: &mut VerifyReport) -> Result<()> {
         if scan.damaged.is_empty() {
             return Ok(());

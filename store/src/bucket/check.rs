@@ -1,4 +1,4 @@
-//! Tests a server's consistency guarantees.
+//! Tests the consistency guarantees of an S3 server.
 //!
 //! Garbage collection of a bucket requires read-after-write consistency on every connection: a
 //! written object is readable and listed, and a deleted object is neither. [`check`] writes, lists
@@ -19,7 +19,7 @@ use crate::clock_offset::ClockOffset;
 pub struct CheckReport {
     /// The common prefix of the check's keys.
     pub folder: String,
-    /// One step per guarantee, in the order of [`Guarantee::ALL`].
+    /// One result per guarantee, in the order of [`ConsistencyGuarantee::ALL`].
     pub steps: Vec<Step>,
     /// The failed write that ended the check, if any.
     pub write_error: Option<BucketError>,
@@ -32,11 +32,11 @@ pub struct CheckReport {
 /// The result for one guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// The guarantee tested.
+    /// The guarantee that was tested.
     pub guarantee: Guarantee,
     /// Number of times it was tested.
     pub tries: u32,
-    /// The outcome.
+    /// Whether it held.
     pub verdict: Verdict,
 }
 
@@ -164,11 +164,11 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> CheckReport {
     }
 }
 
-/// The steps of a report, in the order of [`Guarantee::ALL`].
+/// Accumulates the results of a check, in the order of [`ConsistencyGuarantee::ALL`].
 struct Findings([Step; 8]);
 
 impl Findings {
-    /// Counts a try. The verdict is the first violation, or else the first failure.
+    /// Counts a try. The status is the first violation, or else the first failure.
     fn add(&mut self, guarantee: Guarantee, finding: Result<(), Verdict>) {
         let step = &mut self.0[guarantee as usize];
         let verdict = finding.err().unwrap_or(Verdict::Holds);
@@ -187,7 +187,7 @@ impl From<BucketError> for Verdict {
     fn from(error: BucketError) -> Verdict {
         let reason = error.to_string();
         match error {
-            // An inconsistent response still counts as a response.
+            // The server did respond, but wrongly, so these errors are violations.
             BucketError::InvalidResponse { .. }
             | BucketError::NotFound { .. }
             | BucketError::TooLong { .. }
@@ -404,12 +404,12 @@ fn unknown(reason: &str) -> Verdict {
     Verdict::Unknown { reason }
 }
 
-/// Unsorted, with characters that sort before, between and after the slash and digits.
+/// The names of the test objects: unsorted, with characters that sort before, between and after the slash and digits.
 ///
 /// As with packs and journals, no name begins with that of a folder beside it. SeaweedFS lists folder
 /// by folder, and would put `a/b` before `a-b`.
 const NAMES: [&str; 7] = ["m", "a-b", "d/b", "z_", "a.b", "B0", "a0"];
-/// Retention uses the server's timestamps and is unsafe with a larger offset.
+/// The largest tolerated clock offset. Retention uses the server's timestamps and is unsafe with a larger one.
 const CLOCK_SECONDS_MAX: u64 = 3600;
 /// Far more pages than a check needs.
 const PAGES_MAX: usize = 1000;

@@ -18,9 +18,8 @@ pub struct BucketIndex {
 }
 
 impl BucketIndex {
-    /// Opens or creates the index in `dir`. The caller must ensure that only one process has it
-    /// open.
-    /// After an error, the directory may be removed, and filled again.
+    /// Opens or creates the index in `dir`. The caller must ensure that only one process has it open. After an error,
+    /// the directory may be removed and filled again.
     pub fn open(dir: &Path) -> Result<BucketIndex, LocatorError> {
         Locator::open(dir).map(|locator| BucketIndex { locator })
     }
@@ -44,8 +43,8 @@ impl BucketIndex {
         self.locator.drop_pack(pack);
     }
 
-    /// Hides a copy that seems damaged until its pack is [trusted](Self::trust) again or the index
-    /// is reopened. Other copies of the key remain visible.
+    /// Hides a copy that seems damaged until its pack is [restored](Self::restore_copies) or the index is reopened.
+    /// Other copies of the key remain visible.
     pub fn forget_copy(&self, key: &[u8; 32], at: &BucketPlace) {
         self.locator
             .forget(&ChunkId::from_bytes(*key), &location(at));

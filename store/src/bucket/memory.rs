@@ -3,9 +3,8 @@
 //! Futures are always ready, so a simulation may poll them once. No clock or system randomness is
 //! used: the same requests hit the same faults.
 //!
-//! Requests through a [`MemoryBucket`] take effect immediately and in order unless a [`Fault`]
-//! applies. [`MemoryBucket::beside`] creates another client of the same objects, with its own
-//! faults.
+//! Requests through a [`MemoryBucket`] take effect immediately and in order unless an [`InjectedFault`] applies.
+//! [`MemoryBucket::new_shared_client`] creates another client of the same objects, with its own faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::ready;
@@ -50,15 +49,15 @@ pub enum Fault {
 /// The probability of each fault, in thousandths. The remaining requests have no fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Chances {
-    /// Probability of [`Fault::RequestLost`].
+    /// Probability of [`InjectedFault::RequestLost`].
     pub request_lost: u32,
-    /// Probability of [`Fault::AnswerLost`].
+    /// Probability of [`InjectedFault::ResponseLost`].
     pub answer_lost: u32,
-    /// Probability of [`Fault::Late`].
+    /// Probability of [`InjectedFault::Late`].
     pub late: u32,
-    /// Probability of [`Fault::Repeated`].
+    /// Probability of [`InjectedFault::Repeated`].
     pub repeated: u32,
-    /// Probability of [`Fault::Busy`].
+    /// Probability of [`InjectedFault::Busy`].
     pub busy: u32,
     /// Maximum delay of a late or repeated request, in requests.
     pub delay_max: u32,
@@ -446,7 +445,6 @@ impl Client {
         }
     }
 
-    /// A number below `end`.
     fn below(&mut self, end: u32) -> u32 {
         (self.random.bits() % u64::from(end.max(1))) as u32
     }

@@ -124,7 +124,7 @@ impl PackBuilder {
         self.bytes.len()
     }
 
-    /// Adds a chunk. The caller must have verified that `frame` holds it.
+    /// Adds a chunk. The caller must have verified that `frame` contains it.
     pub fn add_chunk(&mut self, id: &ChunkId, raw_len: u32, frame: &[u8]) {
         self.add(RecordKind::Chunk, *id.as_bytes(), raw_len, frame);
     }
@@ -137,7 +137,7 @@ impl PackBuilder {
 
     fn add(&mut self, kind: RecordKind, key: [u8; 32], raw_len: u32, body: &[u8]) {
         let header = RecordHeader::new(kind, key, raw_len, body);
-        // Far below 4 GiB: a pack is full at 16 MiB, and the longest record has 128.
+        // The offset fits a `u32`: a pack is full at 16 MiB, and the longest record has 128 MiB.
         self.entries
             .push(FooterEntry::new(&header, self.bytes.len() as u32));
         self.bytes.extend_from_slice(&header.encode(&self.salt));
@@ -191,7 +191,7 @@ pub fn read_pack_end(len: u64, end: &[u8]) -> PackEnd {
     }
 }
 
-/// Bytes at the end of a pack that nearly always hold all of its footer.
+/// The number of bytes at the end of a pack that nearly always contain all of its footer.
 pub const PACK_END_LEN: u64 = 32 << 10;
 
 pub(super) fn places(
@@ -233,7 +233,7 @@ pub fn is_manifest(key: &[u8; 32], bytes: &[u8]) -> bool {
     blake3::hash(bytes).as_bytes() == key
 }
 
-/// Decompresses a frame and checks that it holds chunk `id`.
+/// Decompresses a frame and checks that it is chunk `id`.
 pub fn holds_chunk(id: &ChunkId, raw_len: u32, bytes: &[u8]) -> bool {
     let chunk = frame::FrameDecoder::new().decode(bytes, raw_len as usize);
     chunk.is_ok_and(|chunk| ChunkId::of(&chunk) == *id)

@@ -3,8 +3,8 @@
 //! The SDK's retries, its timeouts (except for connecting) and the checksums that non-AWS servers
 //! may not support are disabled. Instead:
 //!
-//! - a [`Policy`] retries with full-jitter backoff, for a bounded time; a write only if it was
-//!   throttled, or refused with an access key that has been renewed since;
+//! - an [`S3RetryPolicy`] retries with full-jitter backoff, for a bounded time; a write only if it was throttled, or
+//!   refused with an access key that has been renewed since;
 //! - a limiter allows 4 to 64 requests in flight, growing on success and halving when the server is
 //!   busy;
 //! - a circuit breaker opens after five consecutive failures and admits one probe every 5 s; other
@@ -270,7 +270,7 @@ impl S3Bucket {
         error
     }
 
-    /// Returns how long the upload took.
+    /// Uploads an object in one attempt, and returns how long that took.
     async fn put_once(&self, target: Target<'_>, body: Bytes) -> Result<Duration, Failure> {
         let began = Instant::now();
         let put = self.client.put_object().bucket(&self.options.bucket);
@@ -346,7 +346,7 @@ impl S3Bucket {
         Ok(listed.map_err(|reason| invalid_response(target, reason))?)
     }
 
-    /// Converts a list response. `full` is the prefix that its keys must have.
+    /// Converts a list response. Its keys must begin with `full_prefix`.
     fn page(
         &self,
         output: ListObjectsV2Output,

@@ -1,14 +1,13 @@
-//! A compact set of live chunks, NARs or records.
+//! The set in which garbage collection marks the chunks, NARs and records that are still in use.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use crate::fields::u64_at;
 use crate::pack_id::PackId;
 
-/// Hashes by their first eight bytes.
+/// A compact set that keeps only the first eight bytes of each hash. It is filled, sealed, and then queried.
 ///
-/// On a prefix collision a dead one may appear live, never the reverse. Ten million chunks take
-/// 80 MB.
+/// On a prefix collision a dead item may appear live, never the reverse. Ten million chunks take 80 MB.
 #[derive(Default)]
 pub(crate) struct LiveSet {
     prefixes: Vec<u64>,

@@ -26,7 +26,7 @@ impl Pace {
 }
 
 impl Inner {
-    /// Notes that a record of `len` bytes was copied; ends the step when it is long enough.
+    /// Counts a copied record of `len` bytes. At the end of a step, syncs and pauses.
     pub(super) fn keep_pace(&self, pace: &mut Pace, len: u64) -> Result<()> {
         pace.copied += len;
         if pace.copied < STEP {

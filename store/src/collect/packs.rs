@@ -1,4 +1,5 @@
-//! Choosing packs to rewrite, and rewriting them.
+//! The part of garbage collection that frees disk space: it chooses packs with enough dead records, copies their live
+//! records, and deletes them. A *condemned* pack is one that no new lease may use.
 
 use std::collections::BTreeSet;
 
@@ -65,7 +66,7 @@ enum LiveBy {
 }
 
 impl Inner {
-    /// Rewrites the packs with enough garbage; under pressure, only until the target is reached.
+    /// Rewrites the packs with enough garbage; with `thresholds`, only until the target size is reached.
     ///
     /// Returns the garbage bytes that cannot be freed yet because their packs are in use.
     pub(super) fn rewrite_packs(
@@ -128,7 +129,8 @@ impl Inner {
         self.is_live(pack, entry, live, LiveBy::Copy, 0)
     }
 
-    /// Dry run of [`Inner::rewrite_packs`], as if the unreferenced NARs were dropped and all packs sealed.
+    /// Dry run of [`rewrite_packs`](Self::rewrite_packs), as if the unreferenced NARs were dropped and all packs
+    /// sealed.
     pub(super) fn dry_run_packs(
         &self,
         options: &CollectOptions,
@@ -187,10 +189,10 @@ impl Inner {
         };
     }
 
-    /// Whether there is room below the cap to copy a pack's live records.
+    /// Whether there is space below the cap to copy a pack's live records.
     ///
-    /// An oversized pack or store predates the cap, and there may never be room below it. The pack
-    /// is rewritten anyway, even in the disk's reserve, since that frees more than it takes.
+    /// An oversized pack or store predates the cap, and there may never be space below it. The pack is rewritten
+    /// anyway, even in the disk's reserve, since that frees more than it takes.
     fn may_copy_from(&self, victim: &PackUsage) -> bool {
         if victim.live_bytes == 0 {
             return true;

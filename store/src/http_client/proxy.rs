@@ -47,7 +47,7 @@ pub(super) struct Connector {
     watcher: Option<Arc<AddressWatcher>>,
 }
 
-/// Follows the machine's addresses from the first connection that leaves it.
+/// Watches the machine's addresses. Its task starts with the first connection that is not to the loopback.
 #[derive(Debug, Default)]
 struct AddressWatcher {
     addresses: LocalAddresses,

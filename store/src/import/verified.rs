@@ -15,14 +15,14 @@ use crate::store::Store;
 use crate::store::append::{Appender, Cap, Stored};
 
 impl Store {
-    /// Stores the NAR of `manifest`. The lease holds its chunks.
+    /// Stores the NAR of `manifest`. The lease keeps its chunks alive.
     ///
-    /// The caller has checked each chunk against its id, and all against the NAR's hash. `frame_at`
-    /// returns the frame at a position whose chunk the store lacks. That is stored as it is, and
-    /// served for every NAR with the chunk. So the manifest's author must be trusted for all caches.
+    /// The caller has checked each chunk against its id, and all against the NAR's hash. `frame_at` returns the frame
+    /// at a position whose chunk is missing from the store. That frame is stored unchanged, and served for every NAR
+    /// with the chunk. So the manifest's author must be trusted for all caches.
     ///
-    /// **Errors**: [`ImportError::OtherFrames`] if the frames lack the manifest's file hash, and
-    /// then none is stored. Any other leaves only garbage.
+    /// **Errors**: [`ImportError::FrameMismatch`] if the frames do not have the manifest's file hash, and then none is
+    /// stored. Any other error leaves only garbage.
     pub fn import_verified<E: From<ImportError>>(
         &self,
         lease: &Lease,
@@ -52,7 +52,7 @@ impl Store {
                 missing.push(position);
             }
         }
-        // A frame's checksum is no defence against its sender.
+        // A sender can forge a frame's checksum, so the SHA-256 of all frames is checked before any is stored.
         if file_hash.finish() != *manifest.file_hash().as_bytes() {
             return Err(ImportError::OtherFrames.into());
         }
@@ -96,7 +96,7 @@ impl Store {
         Ok(stored)
     }
 
-    /// `None` if the store has no intact copy of the chunk.
+    /// Reads the stored frame and checks it against `entry`. `None` if the store has no intact copy of the chunk.
     fn stored_frame(
         &self,
         lease: &Lease,

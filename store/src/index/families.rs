@@ -1,7 +1,8 @@
-//! The newest paths of each [family](crate::StorePath::family), in at most 20 MiB of memory.
+//! Remembers the newest paths of each [family](crate::StorePath::family) (the versions of one package), in at most 20
+//! MiB of memory. They are the candidate bases for deltas.
 //!
-//! The table is filled at the first need, a page at a time, and then follows every change. Its
-//! entries are hints: one may name a path that is gone, and old ones are dropped for newer.
+//! The table is filled on first use, a page at a time, and then follows every change. Its entries are hints: one may
+//! name a path that is gone, and old ones are dropped for newer.
 
 use std::collections::HashMap;
 
@@ -15,7 +16,7 @@ pub const FAMILY_NAR_LEN_MIN: u64 = 4 << 10;
 
 #[derive(Default)]
 pub(super) struct Families {
-    /// Each from new to old. Families whose keys end in the same bits share a bucket.
+    /// Each bucket is sorted from new to old. Families whose keys end in the same bits share a bucket.
     buckets: HashMap<u16, Vec<FamilyEntry>>,
     pub(super) scan: Scan,
 }
@@ -32,7 +33,7 @@ pub(super) enum Scan {
 
 struct FamilyEntry {
     key: u64,
-    /// The lower half of the time, which is enough for an order.
+    /// The low 32 bits of the time, which are enough for ordering.
     published_at: u32,
     hash: StorePathHash,
 }
@@ -67,7 +68,7 @@ impl Families {
         }
     }
 
-    /// From new to old.
+    /// The paths in the family of `path`, from new to old.
     pub(super) fn of(&self, cache: &CacheName, path: &StorePath) -> Vec<StorePathHash> {
         let key = key(cache, path);
         let bucket = self.buckets.get(&bucket_of(key)).into_iter().flatten();

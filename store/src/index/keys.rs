@@ -1,4 +1,4 @@
-//! Keys of the index.
+//! Builds the byte keys of the store's sled index.
 //!
 //! A key of a cache's row starts with the cache's name and a zero byte, which no name contains, so
 //! a prefix scan finds exactly one cache's rows.
@@ -31,7 +31,7 @@ pub(super) fn nar(name: &CacheName, nar: &NarHash) -> Vec<u8> {
     [&cache(name)[..], nar.as_bytes()].concat()
 }
 
-/// A path of a cache, by its NAR.
+/// The key of a path in the secondary index by cache and NAR.
 pub(super) fn nar_of(path: &PathRow) -> Vec<u8> {
     let mut key = nar(&path.cache, &path.info.nar_hash);
     key.extend_from_slice(path.info.path.hash().as_bytes());
@@ -43,7 +43,7 @@ pub(super) fn named(cache: &CacheName, name: &str) -> Vec<u8> {
     [cache.as_str().as_bytes(), &[0], name.as_bytes()].concat()
 }
 
-/// A generation of a pin.
+/// The key of one generation of a pin.
 pub(super) fn pin(cache: &CacheName, name: &str, path: &StorePath) -> Vec<u8> {
     [&named(cache, name)[..], &[0], path.hash().as_bytes()].concat()
 }
@@ -53,12 +53,12 @@ pub(super) fn removal(kind: u8, key: &[u8]) -> Vec<u8> {
     [&[kind][..], key].concat()
 }
 
-/// A record in a pack.
+/// The key of one copy of a chunk, by its location in a pack.
 pub(super) fn copy(pack: PackId, offset: u32) -> Vec<u8> {
     [&pack.as_bytes()[..], &offset.to_be_bytes()].concat()
 }
 
-/// Reads what [`copy`] wrote.
+/// Reads what [`chunk_copy`] wrote.
 pub(super) fn parse_copy(key: &[u8]) -> Option<(PackId, u32)> {
     let (pack, offset) = key.split_first_chunk::<16>()?;
     let offset = u32::from_be_bytes(offset.try_into().ok()?);

@@ -1,4 +1,4 @@
-//! Catches sled's panics on damaged files.
+//! Turns the panics of sled, the index's database, on damaged files into errors.
 
 use std::any::Any;
 use std::cell::Cell;

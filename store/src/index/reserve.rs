@@ -20,7 +20,7 @@ pub(super) struct Reserve {
     file: File,
     /// Bytes to keep allocated.
     len: u64,
-    /// Held while more is allocated.
+    /// Locked while more is allocated.
     growing: Mutex<()>,
 }
 
@@ -44,7 +44,7 @@ impl Reserve {
         self.ensure_beyond(len, self.len / 2)
     }
 
-    /// Like [`Reserve::ensure`], for removals, which need leave only a quarter of the reserve.
+    /// Like [`ensure`](Self::ensure), for removals, which need leave only a quarter of the reserve.
     pub(super) fn ensure_for_removal(&self, len: u64) -> Result<()> {
         self.ensure_beyond(len, self.len / 4)
     }

@@ -1,4 +1,4 @@
-//! A checksum over the files of a closed index.
+//! The *seal*: a checksum over the files of the sled index, written when it is closed and verified when it is opened.
 //!
 //! sled mistakes corruption for a torn write, and may silently drop later rows, panic or hang.
 //! Files that changed since sled closed them are therefore never opened.
@@ -29,7 +29,7 @@ pub(super) enum Sealed {
 }
 
 impl Seal {
-    /// For the index in `dir`, which is open and therefore not sealed.
+    /// Creates the guard for the open index in `dir`, and removes any old seal.
     pub(super) fn new(dir: &Path) -> Seal {
         let _ = fs::remove_file(dir.join(FILE));
         Seal {
@@ -51,7 +51,7 @@ impl Seal {
         }
     }
 
-    /// `None` also for an empty file, as after a power cut.
+    /// Reads the seal. Returns `None` if it is missing, or empty as after a power cut.
     pub(super) fn read(dir: &Path) -> Option<[u8; 8]> {
         fs::read(dir.join(FILE)).ok()?.try_into().ok()
     }

@@ -33,7 +33,7 @@ pub struct CacheTotals {
 pub(super) struct Summary {
     pub(super) totals: CacheTotals,
     pub(super) referrers: ReferrerIndex<StorePathHash>,
-    /// NARs that paths name and the store lacks. If one returns, `file_bytes` is wrong.
+    /// NARs that paths name but that are missing from the store. If one returns, `file_bytes` is wrong.
     pub(super) absent: BTreeSet<NarHash>,
     /// The last path counted so far.
     pub(super) counted: Option<StorePathHash>,
@@ -74,7 +74,7 @@ impl Summary {
     }
 }
 
-/// The summaries that were begun. Must be dropped after the seal.
+/// The summaries of all caches, complete or not. Must be dropped after the index's seal is written.
 pub(super) struct Summaries {
     index_dir: PathBuf,
     /// Locked while a path's row changes.
@@ -82,7 +82,7 @@ pub(super) struct Summaries {
 }
 
 impl Summaries {
-    /// Takes the saved summaries, if they were saved under this `seal`.
+    /// Loads the saved summaries, if they were saved under this `seal`, and removes their file.
     pub(super) fn open(index_dir: &Path, seal: Option<[u8; 8]>) -> Summaries {
         let saved = fs::read(file(index_dir)).unwrap_or_default();
         let _ = fs::remove_file(file(index_dir));
@@ -113,10 +113,10 @@ impl Drop for Summaries {
     }
 }
 
-/// Beside the index, as earlier versions would take another file in it for damage.
+/// The file lies next to the index, because earlier versions would treat an extra file inside it as damage.
 fn file(index_dir: &Path) -> PathBuf {
     index_dir.with_file_name("summaries")
 }
 
-/// Fewer paths are counted in a few milliseconds.
+/// Summaries of fewer paths are not saved, as they are counted in a few milliseconds.
 pub(super) const SAVED_PATHS_MIN: u64 = 1024;

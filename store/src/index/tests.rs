@@ -1,3 +1,5 @@
+//! Tests of the store's sled index: row order, summaries and families.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -89,7 +91,7 @@ proptest! {
     }
 }
 
-/// An index that predates `nar_of` builds it from its paths.
+/// An index that predates `paths_by_nar` builds it from its paths.
 #[test]
 fn older_index_rebuilds_nar_of() {
     let dir = tempfile::tempdir().expect("temporary folder");

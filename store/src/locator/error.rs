@@ -1,4 +1,4 @@
-//! Errors of the locator table.
+//! Errors of the table that maps chunks to their locations in packs. It is stored in sorted files called *runs*.
 
 use std::io;
 use std::path::PathBuf;

@@ -10,7 +10,7 @@ use crate::hash::ChunkId;
 /// Uses 1.25 to 1.5 bytes of memory per id.
 #[derive(Debug)]
 pub(super) struct Filter {
-    /// Whole blocks.
+    /// The filter's bits, as a whole number of blocks.
     pub(super) words: Vec<u64>,
 }
 

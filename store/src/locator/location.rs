@@ -1,4 +1,4 @@
-//! Where a chunk is stored.
+//! The position of a stored chunk within a pack file.
 
 use crate::pack_id::PackId;
 

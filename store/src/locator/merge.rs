@@ -1,4 +1,4 @@
-//! Plans and performs merges of runs.
+//! Plans and performs merges of *runs*, the sorted files of the chunk location table, so that they stay few.
 //!
 //! The runs are kept in the order of their flushes. Only neighbours are merged, so that the order
 //! stays meaningful: a copy in a later run is the younger one.
@@ -66,7 +66,7 @@ pub(super) enum MergeError {
     Target(io::Error),
 }
 
-/// Writes one run with the entries of these neighbours that belong to packs in `live`.
+/// Writes one run with the entries of these adjacent runs that belong to packs in `live`.
 ///
 /// Memory: [`BUFFER_LEN`] per input run, plus the new run's filter and fence. `stop` is polled
 /// periodically.

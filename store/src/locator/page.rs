@@ -1,8 +1,8 @@
-//! Pages of a run: sorted entries of fixed width and a checksum.
+//! The pages of a *run* (a sorted file of the chunk location table): entries of fixed width, and a checksum.
 //!
-//! **Shape** 4096 bytes (little endian): 85 entries of 48 bytes – chunk id (32), number of the pack
-//! within the run, offset, raw length, frame length (4 each) –, XXH3 of them seeded with the run's
-//! [seed](super::run::Span::seed) (8), 8 zero bytes. The last page of a run is filled up with zeros.
+//! **Shape** 4096 bytes (little endian): 85 entries of 48 bytes – chunk id (32), number of the pack within the run,
+//! offset, raw length, frame length (4 each) –, XXH3 of them seeded with the run's [seed](super::run::FlushSpan::seed)
+//! (8), 8 zero bytes. The last page of a run is padded with zeros.
 
 use std::ops::Range;
 

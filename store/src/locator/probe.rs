@@ -1,4 +1,4 @@
-//! Exposes the locator table to benchmarks.
+//! Exposes the chunk location table to benchmarks, with plain arrays instead of the crate's private types.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use crate::hash::ChunkId;
 use crate::locator::{Location, Locator, LocatorError};
 use crate::pack_id::PackId;
 
-/// Pack, and offset, raw length and frame length.
+/// A pack id, then the chunk's offset, raw length and frame length.
 type ProbedLocation = ([u8; 16], [u32; 3]);
 
 /// A locator table for benchmarks only.

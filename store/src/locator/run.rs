@@ -1,7 +1,7 @@
-//! Runs: immutable sorted files of entries, and how they are read.
+//! Reads *runs*: the immutable sorted files that make up the chunk location table.
 //!
-//! A run holds either all of a pack's entries or none. Losing the file therefore just leaves its
-//! packs uncovered, and needs no separate detection.
+//! A run has either all of a pack's entries or none. Losing the file therefore just leaves its packs unindexed, and
+//! needs no separate detection.
 //!
 //! **Shape**, little endian: [pages](super::page) | fence: first 8 bytes of each page's first id (8
 //! a page, big-endian number) | filter (64 a block) | packs: id (16), entries (4) | trailer (64):
@@ -45,7 +45,7 @@ pub(super) struct Run {
     damaged: AtomicBool,
 }
 
-/// The part of a run after its pages.
+/// The *tail* of a run: the part after its pages, which stays in memory.
 #[derive(Debug)]
 pub(super) struct Tail {
     pub(super) entries: u64,
@@ -55,7 +55,7 @@ pub(super) struct Tail {
     pub(super) packs: Vec<RunPack>,
 }
 
-/// The flushes whose entries a run holds, by sequence number, both ends included.
+/// The range of flushes whose entries a run contains, by sequence number, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Span {
     pub(super) first: u64,
@@ -87,7 +87,7 @@ impl Run {
         Ok(read_tail(&file).map(|tail| Run::new(path.to_owned(), file, tail)))
     }
 
-    /// The first copy of a chunk that `serves` accepts, newest pack first.
+    /// The first copy of a chunk that `is_servable` accepts, newest pack first.
     pub(super) fn find(
         &self,
         id: &ChunkId,
@@ -192,7 +192,7 @@ impl Span {
     }
 }
 
-/// The fixed end of a run.
+/// The fixed-size end of a run, which gives the sizes of its other parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Trailer {
     pub(super) entries: u64,

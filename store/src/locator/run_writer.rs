@@ -1,4 +1,5 @@
-//! Writes a run entry by entry. Memory is bounded, except for the filter and fence.
+//! Writes a *run* (a sorted file of the chunk location table) entry by entry. Memory is bounded, except for the Bloom
+//! filter and the *fence*, which is the first id of each page.
 
 use std::hash::Hasher;
 use std::io::{self, BufWriter, Write};

@@ -1,7 +1,7 @@
-//! The table's in-memory state: recent entries, each pack's status, and the copies that must not be
-//! served.
+//! The in-memory state of the chunk location table: recent entries, the list of *runs* (sorted files on disk), each
+//! pack's status, and the copies that must not be served.
 //!
-//! Plain data without I/O; [`Locator`](super::Locator) holds it under one lock.
+//! It does no I/O; [`ChunkLocator`](super::ChunkLocator) keeps it under one lock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::take;
@@ -91,8 +91,6 @@ impl LocatorState {
         }
     }
 
-    // Packs.
-
     pub(super) fn insert(&mut self, id: ChunkId, at: Location) {
         let age = match self.packs.entry(at.pack).or_insert(PackStatus::Absent) {
             PackStatus::Complete { .. } | PackStatus::Covered | PackStatus::Dead => return,
@@ -166,8 +164,6 @@ impl LocatorState {
         packs.map(|(pack, _)| *pack).collect()
     }
 
-    // Lookup.
-
     /// Whether lookups may return this copy.
     pub(super) fn serves(&self, id: &ChunkId, at: &Location) -> bool {
         let forgotten = || self.forgotten.contains(&(*id, at.pack, at.offset));
@@ -202,8 +198,6 @@ impl LocatorState {
         let in_runs = self.runs.iter().map(|run| self.live_entries(run));
         self.filling.len() as u64 + complete.sum::<u64>() + in_runs.sum::<u64>()
     }
-
-    // Runs.
 
     pub(super) fn sound_runs(&self) -> impl Iterator<Item = &Arc<Run>> {
         self.runs.iter().filter(|run| !run.is_damaged())
@@ -339,7 +333,7 @@ impl Batch {
         (packs, self.entries.len() as u64)
     }
 
-    /// The entries by id, their packs numbered by place in `packs`.
+    /// The entries by id, with each pack given as its index in `packs`.
     pub(super) fn entries(&self, packs: &[PackId]) -> impl Iterator<Item = PageEntry> {
         let numbers: HashMap<PackId, u32> = packs.iter().copied().zip(0..).collect();
         self.entries.iter().filter_map(move |(key, at)| {

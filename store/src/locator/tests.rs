@@ -1,4 +1,4 @@
-//! Tests of the whole table, including a model-based test.
+//! Tests of the chunk location table, including a model-based test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,4 @@
-//! The NAR writer.
+//! Writes a NAR (Nix's archive format) as a stream, and checks that the calls form a valid tree.
 
 use crate::nar::grammar::{MAGIC, is_name, is_target, padding_len};
 

@@ -1,4 +1,4 @@
-//! The `.ls` listing of a NAR, written as the NAR is read.
+//! Builds the `.ls` listing of a NAR, a JSON description of its file tree, while the NAR is parsed.
 
 use std::fmt::{Display, Write as _};
 
@@ -34,7 +34,7 @@ pub enum Unlisted {
     NotUtf8,
 }
 
-/// Builds a [`Listing`]. The parser makes the calls in NAR order.
+/// Builds a [`NarListing`]. The parser makes the calls in NAR order.
 #[derive(Debug)]
 pub(super) struct ListingBuilder {
     json: Result<String, Unlisted>,
@@ -84,7 +84,7 @@ impl ListingBuilder {
         Listing(self.json)
     }
 
-    /// Appends a piece, abandoning the listing for good when it gets too long.
+    /// Appends text, and abandons the listing for good when it gets too long.
     fn push(&mut self, piece: impl Display) {
         let Ok(json) = &mut self.json else { return };
         write!(json, "{piece}").expect("writing to a String cannot fail");

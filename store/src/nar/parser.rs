@@ -1,4 +1,4 @@
-//! The streaming reader of NARs.
+//! A streaming parser that validates a NAR (Nix's archive format) and builds its file listing.
 
 use std::mem;
 
@@ -8,7 +8,7 @@ use crate::nar::grammar::{
 };
 use crate::nar::listing::{Listing, ListingBuilder};
 
-/// Reads a NAR in pieces of any size, without any I/O of its own.
+/// Reads a NAR in slices of any size, without any I/O of its own.
 ///
 /// Contents of files are skipped, not kept. Memory is bounded by [`NarLimits`]: the listing, and
 /// for each open directory its last name. How the bytes are split does not change the result. After
@@ -180,7 +180,7 @@ impl NarParser {
         Ok(Some(LEN_LEN + (len + padding_len(len)) as usize))
     }
 
-    /// Takes one whole string, its length and padding included.
+    /// Handles one complete string, including its length prefix and padding.
     fn on_string(&mut self, whole: &[u8]) -> Result<(), NarError> {
         let len = u64_at(whole, 0);
         let padded = &whole[LEN_LEN..];
@@ -388,5 +388,4 @@ impl Expect {
     }
 }
 
-/// Bytes of a string's length.
 const LEN_LEN: usize = 8;

@@ -11,7 +11,7 @@ use crate::signature::Signature;
 /// Unrecognised narinfo lines: fields from other Nix versions, such as `Provenance`, and
 /// non-ed25519 signatures. They are kept as text and affect no decision.
 ///
-/// **Shape** `Name: value` lines, sorted and unique, at most [`OtherLines::LEN_MAX`] bytes in
+/// **Shape** `Name: value` lines, sorted and unique, at most [`Self::LEN_MAX`] bytes in
 /// total. Text formats serialise a list. Binary formats omit them, because older versions cannot
 /// skip fields; a record that contains a path appends them at its end.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Reading a pack's list of records: from its footer, or by walking it.
+//! Lists the records of a pack file: from its footer, or by walking it if the footer is missing or damaged.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -15,7 +15,7 @@ use crate::record::{HEADER_LEN, MAGIC as RECORD_MAGIC, PackSalt, RecordKind};
 pub(crate) struct Contents {
     /// The pack's records in file order, excluding the footer.
     pub(crate) entries: Vec<FooterEntry>,
-    /// Bytes up to the end of the last whole record, footer and tail included if sealed.
+    /// Bytes up to the end of the last complete record, footer and tail included if sealed.
     pub(crate) len: u64,
     /// Whether it ends in a footer.
     pub(crate) sealed: bool,
@@ -128,7 +128,7 @@ fn walk(pack: &PackFile) -> Result<Contents> {
     Ok(contents)
 }
 
-/// The first record at or after `at` whose header is undamaged and which the file holds whole.
+/// The first record at or after `at` whose header is undamaged and which the file contains completely.
 ///
 /// The record normally starts at `at`. A damaged header hides its record's length, so the next
 /// header must be searched for. The salted tag keeps untrusted body bytes from passing as a header.

@@ -1,4 +1,4 @@
-//! The single writer of a pack.
+//! Appends records to a pack file and seals it with a footer. Each pack has a single writer.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -19,8 +19,8 @@ use crate::record::{PackSalt, RecordHeader};
 
 /// Appends records to a new pack.
 ///
-/// A partially written record (disk full) is truncated, so the pack holds only complete records and
-/// the writer stays usable.
+/// A partially written record (disk full) is truncated, so the pack has only complete records and the writer stays
+/// usable.
 pub(crate) struct PackWriter {
     file: Arc<PackFile>,
     len: u64,
@@ -93,7 +93,7 @@ impl PackWriter {
     }
 
     /// Writes the footer and makes the whole pack durable.
-    /// After an error, the pack is unsealed, but whole, and may be sealed again.
+    /// After an error, the pack is unsealed but intact, and may be sealed again.
     pub(crate) fn seal(&mut self) -> Result<()> {
         let end = footer(&self.entries, self.len, &self.file.salt);
         let unsealed_len = self.len;

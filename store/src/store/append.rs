@@ -29,7 +29,7 @@ impl<'a> Appender<'a> {
 
     /// Stores a frame unless an undamaged copy exists, and returns its location.
     ///
-    /// The lease holds the chunk. Durable after [`Inner::sync`].
+    /// The lease retains the chunk. It is durable after [`StoreInner::sync`].
     pub(crate) fn chunk(
         &mut self,
         lease: &Lease,
@@ -72,7 +72,7 @@ impl<'a> Appender<'a> {
         Ok(at)
     }
 
-    /// Stores a manifest and notes it in the index.
+    /// Stores a manifest and records it in the index.
     pub(crate) fn manifest(&mut self, manifest: &Manifest) -> Result<()> {
         self.store.writable_index()?.make_room(NAR_ROW_LEN)?;
         self.store.timeline.stamp();
@@ -180,7 +180,7 @@ impl Inner {
 
     /// Seals every idle pack.
     ///
-    /// No writer may hold unapplied rows, which is true between commits.
+    /// No writer may have unapplied rows, which is true between commits.
     pub(crate) fn seal_idle(&self) -> Result<()> {
         let mut outcome = Ok(());
         for writer in self.packs.take_idle() {

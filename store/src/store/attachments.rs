@@ -1,4 +1,4 @@
-//! Ties small objects, such as build logs, to paths. An object goes with the last of its paths.
+//! *Ties* small objects, such as build logs, to store paths. An object is deleted with the last of its paths.
 //!
 //! **Shape**: a tie is two empty objects, `attached/<hash part>/<key>` and
 //! `attached-to/<key>/<hash part>`, so that a prefix finds it from either end.
@@ -76,7 +76,7 @@ impl Store {
             .collect())
     }
 
-    /// The ties of new paths to build logs that are here already, as for a second output.
+    /// The ties of new paths to build logs that are already stored, as for a derivation's second output.
     pub(super) fn ties_to_logs(&self, rows: &[PathRow]) -> Result<Vec<Change>> {
         let index = self.inner.index()?;
         let mut changes = Vec::new();

@@ -1,7 +1,7 @@
 //! Emergency disk space, released when the disk is full.
 //!
-//! Opening the index and removing data both need a little space. On a full disk the ballast file is
-//! deleted to provide it, and recreated when there is room.
+//! Opening the index and removing data both need a little space. A preallocated file, named `ballast`, is deleted to
+//! provide it on a full disk, and recreated when there is space again.
 
 use std::fmt::Display;
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +13,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::error::{Result, StoreError, is_full};
 
-/// A ballast file of up to `len` bytes.
+/// A preallocated file of up to `len` bytes.
 pub(crate) struct Ballast {
     path: PathBuf,
     len: u64,
@@ -22,7 +22,7 @@ pub(crate) struct Ballast {
 }
 
 impl Ballast {
-    /// The ballast for the store in `dir`. Does not touch disk.
+    /// Creates the handle for the store in `dir`. Does not touch disk.
     pub(super) fn new(dir: &Path, len: u64) -> Ballast {
         Ballast {
             path: dir.join("ballast"),
@@ -31,14 +31,14 @@ impl Ballast {
         }
     }
 
-    /// Calls [`Ballast::grow`] if the file is missing or short. Cheap otherwise.
+    /// Calls [`grow`](Self::grow) if the file is missing or short. Cheap otherwise.
     pub(super) fn grow_if_short(&self) {
         if self.short.load(Ordering::Relaxed) {
             self.grow();
         }
     }
 
-    /// Grows the file as far as the disk allows. Ignores errors: the store works without ballast.
+    /// Grows the file as far as the disk allows. Ignores errors: the store works without it.
     pub(super) fn grow(&self) {
         self.short.store(self.bytes() < self.len, Ordering::Relaxed);
         if !self.short.load(Ordering::Relaxed) {
@@ -53,7 +53,7 @@ impl Ballast {
         else {
             return;
         };
-        // Other programs take what is left free, so small steps make the ballast last for more releases.
+        // Other programs take what is left free, so small steps make the file last for more releases.
         let step = LEN_MIN.max(self.len / 32);
         let mut len = self.len;
         while len >= LEN_MIN && fallocate(&file, FallocateFlags::empty(), 0, len).is_err() {
@@ -67,13 +67,12 @@ impl Ballast {
         fs::metadata(&self.path).map_or(0, |file| file.blocks() * BLOCK_LEN)
     }
 
-    /// Runs `work`. If it runs out of space, deletes the ballast, retries, and restores as much
-    /// ballast as fits.
+    /// Runs `work`. If it runs out of space, deletes the file, retries, and restores as much of the file as fits.
     pub(crate) fn with_release<T>(&self, work: impl FnMut() -> Result<T>) -> Result<T> {
         self.retry_if(work, |error| matches!(error, StoreError::NoSpace { .. }))
     }
 
-    /// Like [`Ballast::with_release`], for a file outside the store.
+    /// Like [`with_release`](Self::with_release), for a write outside the store.
     pub(super) fn with_release_for_file<T>(
         &self,
         write: impl FnMut() -> io::Result<T>,
@@ -101,5 +100,5 @@ impl Ballast {
 
 /// The unit of `st_blocks`.
 const BLOCK_LEN: u64 = 512;
-/// Smallest worthwhile ballast.
+/// The smallest file that is worth allocating.
 const LEN_MIN: u64 = 16 << 10;

@@ -1,4 +1,4 @@
-//! Measures disk usage and enforces the size cap.
+//! Measures the store's disk usage and enforces its size cap, by evicting paths or refusing writes.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -93,7 +93,7 @@ impl Store {
         self.inner.ballast.with_release_for_file(write)
     }
 
-    /// The bytes by which the store exceeds a share of its size cap.
+    /// The bytes by which the store exceeds a threshold of its size cap.
     pub fn bytes_above(&self, share: CapShare) -> u64 {
         let usage = self.usage();
         (usage.pack_bytes + usage.derived_bytes).saturating_sub(share.of(usage.size_cap))
@@ -123,7 +123,7 @@ impl Inner {
         self.measure_derived();
     }
 
-    /// Remeasures the index, locator table and ballast.
+    /// Remeasures the index, the locator table and the emergency space.
     fn measure_derived(&self) {
         let derived = ["index", "locator"].map(|name| dir_bytes(&self.dir.join(name)));
         let derived = derived.iter().sum::<u64>() + self.ballast.bytes();
@@ -151,7 +151,7 @@ impl Inner {
     /// Chunks never take disk usage past the cap: if garbage is stuck in packs in use, the chunk is
     /// refused. Writes that must not be refused (rows, manifests, listings, footers) and index
     /// growth can exceed it until the next measurement, by less than 1 % in total.
-    /// [`Inner::pressure`] leaves a margin for them.
+    /// [`eviction_thresholds`](Self::eviction_thresholds) leaves a margin for them.
     pub(crate) fn make_room(&self, len: u64) -> Result<()> {
         let Some(pressure) = self.pressure() else {
             return Ok(());
@@ -172,7 +172,7 @@ impl Inner {
         Err(StoreError::no_space(what, self.options.size_cap))
     }
 
-    /// Refuses chunks before the disk is completely full, leaving room for rows and removals.
+    /// Refuses chunks before the disk is completely full, leaving space for rows and removals.
     pub(crate) fn check_free_space(&self, len: u64) -> Result<()> {
         let (disk, free) = self.disk_space()?;
         let reserve = RESERVE_MAX.min(disk / 8);
@@ -183,7 +183,7 @@ impl Inner {
         Err(StoreError::disk_full(self.packs.root(), reserve))
     }
 
-    /// Whether `len` bytes fit on the disk if the reserve and the ballast are used too.
+    /// Whether `len` bytes fit on the disk if the reserve and the emergency space are used too.
     pub(crate) fn fits_into_reserve(&self, len: u64) -> bool {
         self.disk_space()
             .is_ok_and(|(_, free)| len <= free + self.ballast.bytes())

@@ -1,4 +1,4 @@
-//! Group commit: rows of concurrent callers become durable together.
+//! Writes metadata rows to the packs and the index by group commit: the rows of concurrent callers share one sync.
 
 use std::sync::mpsc::sync_channel;
 

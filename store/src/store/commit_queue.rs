@@ -1,4 +1,4 @@
-//! The queue of the group commit.
+//! The queue in which the metadata changes of concurrent callers wait to be written and synced together.
 
 use std::sync::mpsc::SyncSender;
 

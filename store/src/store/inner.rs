@@ -1,4 +1,4 @@
-//! The parts of an open store, and the look-ups that its operations have in common.
+//! The components of an open store, and the chunk lookups and damage marks that its operations share.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -70,16 +70,13 @@ pub(crate) struct Inner {
 pub(super) type Touches = Mutex<HashMap<(CacheName, StorePathHash), u64>>;
 
 impl Inner {
-    /// The index.
-    ///
-    /// Fails if it was closed after a write failed, and cannot be opened
-    /// again.
+    /// The current index. Fails if it was closed after a failed write, and cannot be reopened.
     pub(crate) fn index(&self) -> Result<Arc<Index>> {
         self.index.current().map_or_else(|| self.reopen_index(), Ok)
     }
 
-    /// Like [`Inner::index`], for writers. The caller must not already hold the index, because it
-    /// may have to be closed and reopened.
+    /// Like [`index`](Self::index), for writers. The caller must not already have a handle to the index, because it may
+    /// have to be closed and reopened.
     pub(crate) fn writable_index(&self) -> Result<Arc<Index>> {
         let index = self.index()?;
         // While the disk is full, keep the index open for reads.
@@ -117,12 +114,12 @@ impl Inner {
         }
     }
 
-    /// Locates a chunk and holds it under the lease. `None` if it must be stored (again).
+    /// Locates a chunk and retains it under the lease. `None` if it must be stored (again).
     pub(crate) fn locate(&self, lease: &Lease, id: &ChunkId) -> Result<Option<Location>> {
         Ok(self.lookup(id)?.filter(|at| self.hold(lease, id, at)))
     }
 
-    /// Holds the chunk found at `at`. Returns `false` if the caller must not rely on that copy.
+    /// Retains the chunk found at `at`. Returns `false` if the caller must not rely on that copy.
     pub(crate) fn hold(&self, lease: &Lease, id: &ChunkId, at: &Location) -> bool {
         lease.hold_chunk(id, at.pack, || self.packs.contains(at.pack))
     }

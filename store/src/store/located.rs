@@ -1,4 +1,4 @@
-//! The places of the chunks of a NAR, cached for recently read NARs.
+//! Caches the manifests and chunk locations of recently read NARs, so that repeated reads need no lookups.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -80,6 +80,6 @@ pub(crate) fn record_end(at: &Location) -> u64 {
     u64::from(at.offset) + HEADER_LEN as u64 + u64::from(at.frame_len)
 }
 
-/// 76 bytes each: 20 MB.
+/// A cached chunk takes 76 bytes, so this is 20 MB.
 const CACHED_CHUNKS_MAX: usize = 1 << 18;
 const CACHED_NARS_MAX: usize = 1024;

@@ -1,12 +1,12 @@
-//! Settings of a store.
+//! The settings with which an on-disk store is opened.
 
 use std::time::Duration;
 
 /// Store settings.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Size in bytes at which a pack is sealed; 16 to 64 MiB. Limited to a sixteenth of the size
-    /// cap, to leave room for rewriting a pack.
+    /// Size in bytes at which a pack is sealed; 16 to 64 MiB. Limited to a sixteenth of the size cap, to leave space
+    /// for rewriting a pack.
     pub pack_len_target: u64,
     /// Maximum bytes on disk, enforced by evicting the least recently used paths.
     pub size_cap: Option<u64>,

@@ -1,4 +1,4 @@
-//! The progress of a running collection.
+//! The progress report of a running garbage collection.
 
 /// A collection's progress in deleting and rewriting packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! Crash recovery: repairs packs and updates the index.
+//! Crash recovery when a store is opened: repairs torn packs, replays them into the index and the chunk locator, and
+//! marks incomplete NARs as damaged.
 
 use std::collections::BTreeSet;
 
@@ -49,13 +50,13 @@ pub(super) fn run(store: &Inner) -> Result<u64> {
         store.locator.forget(&id, &at);
     }
     *store.damaged.write() = index.damaged()?.into_iter().collect();
-    // The index does not say whose chunks a pack held.
+    // The index does not record which NARs had chunks in a vanished pack, so all must be checked.
     let incomplete = if vanished.is_empty() {
         check_nars(store, nars)?
     } else {
         check_all_nars(store, nars)?
     };
-    // Last, so that the next start checks again if this one is interrupted.
+    // This comes last, so that the next start checks again if this one is interrupted.
     for pack in &vanished {
         index.remove_pack(*pack)?;
     }
@@ -113,7 +114,7 @@ fn check_nars(store: &Inner, nars: BTreeSet<NarHash>) -> Result<u64> {
 
 /// Reads a pack into locator and index; returns its highest sequence number.
 ///
-/// Adds the NARs whose manifests it holds to `nars`.
+/// Adds the NARs whose manifests it contains to `nars`.
 fn replay_pack(
     store: &Inner,
     pack: PackId,

@@ -1,4 +1,5 @@
-//! Reads packs into the index and the locator table, where those lack them.
+//! Replays packs into the index and the chunk locator table, where their entries are missing. A pack is *applied* once
+//! the index has all its rows.
 
 use std::collections::{BTreeSet, HashSet};
 

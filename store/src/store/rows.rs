@@ -29,7 +29,7 @@ const EXPIRED_AT_ONCE: usize = 1024;
 impl Store {
     /// Publishes paths: all are durable and visible when this returns.
     ///
-    /// The lease that holds their NARs must live until then.
+    /// The lease that retains their NARs must live until then.
     ///
     /// **Errors**: [`StoreError::NarAbsent`] if a row's NAR is not here, or has another size; then
     /// no row is published. Otherwise any [`StoreError`], and a retry is safe.
@@ -38,9 +38,8 @@ impl Store {
         self.publish_shared(rows)
     }
 
-    /// Like [`Store::publish`], for paths uploaded one at a time after their references. Fails if a
-    /// reference was recently evicted, is still missing, and is not available according to
-    /// `is_elsewhere`.
+    /// Like [`Store::publish`], for paths uploaded one at a time after their references. Fails if a reference was
+    /// recently evicted, is still missing, and `is_available_elsewhere` returns false for it.
     ///
     /// References that were never stored are ignored, as they may be missing on purpose.
     ///
@@ -133,7 +132,7 @@ impl Store {
         Ok(self.inner.index()?.totals(cache)?.nar_bytes)
     }
 
-    /// The paths of a cache that may refer to one of `paths`. Some are gone, or do not.
+    /// The paths of a cache that may refer to one of `paths`. The result may include paths that are gone or do not.
     pub fn referrer_candidates(
         &self,
         cache: &CacheName,
@@ -180,7 +179,7 @@ impl Store {
         Ok(count)
     }
 
-    /// Commits even on a full disk.
+    /// Commits removals, using the emergency space if the disk is full.
     pub(super) fn commit_removals(&self, changes: &[Change]) -> Result<()> {
         let commit = || self.inner.commit(changes.to_vec());
         self.inner.ballast.with_release(commit)
@@ -369,7 +368,7 @@ impl Store {
     }
 
     /// A cache's paths last published or served before `time`, in seconds since 1970. Excludes
-    /// paths needed by a pin, a lease or, depending on `reach`, a path used since.
+    /// paths needed by a pin, a lease or, depending on `scope`, a path used since.
     pub fn unused_since(&self, cache: &CacheName, time: u64, reach: Reach) -> Result<Unused> {
         let mut uses = Uses::default();
         let index = self.inner.index()?;
@@ -419,7 +418,7 @@ impl Store {
         self.inner.timeline.jumped_within(period)
     }
 
-    /// Notes that the NAR of a path was read through a cache, as [`Store::touch`] does.
+    /// Records that the NAR of a path was read through a cache, as [`Store::touch`] does.
     pub fn touch_nar(&self, cache: &CacheName, nar: &NarHash, at: u64) -> Result<()> {
         for hash in self.inner.index()?.paths_with_nar(cache, nar) {
             self.touch(cache, &hash?, at);
@@ -441,7 +440,7 @@ impl Store {
             .collect()
     }
 
-    /// Notes that a path was served. Cheap; written out by [`Store::maintain`].
+    /// Records that a path was served. Cheap; written out by [`Store::maintain`].
     pub fn touch(&self, cache: &CacheName, hash: &StorePathHash, at: u64) {
         let mut pending = self.inner.touches.lock();
         if pending.len() < TOUCHES_MAX {
@@ -482,7 +481,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Persists access times, at most once per path every `grain` seconds.
+    /// Persists access times, at most once per path every `granularity` seconds.
     pub(crate) fn flush_touches(&self, grain: u64) -> Result<()> {
         // Defer access times when space is short.
         let index = self.index()?;

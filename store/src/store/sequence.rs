@@ -1,4 +1,4 @@
-//! Sequence numbers for rows.
+//! Allocates the store-wide sequence numbers that order metadata rows and manifests.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! Counters of disk usage.
+//! In-memory counters of the store's size on disk, and of what eviction and collection have freed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes on disk, kept current without asking the disk at every append.
+/// Bytes on disk, kept current without querying the disk at every append.
 #[derive(Default)]
 pub(crate) struct Size {
     pub(super) packs: AtomicU64,

@@ -52,7 +52,7 @@ struct Span {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Moment {
-    /// Seconds since 1970 by the clock.
+    /// The wall-clock time, in seconds since 1970.
     shown: u64,
     /// Seconds known to have elapsed.
     passed: u64,
@@ -196,7 +196,7 @@ impl Spans {
         current.is_some_and(|span| !std::mem::replace(&mut span.is_used, true))
     }
 
-    /// The latest time by the clock before which nothing is younger than `period`.
+    /// The latest wall-clock time before which no stored timestamp is younger than `period`.
     fn time_before(&self, now: Moment, period: Duration) -> u64 {
         let signed = |seconds: u64| i64::try_from(seconds).unwrap_or(i64::MAX);
         let period = signed(period.as_secs());

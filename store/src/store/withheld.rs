@@ -1,4 +1,5 @@
-//! Paths that must not be served, and whose removal the disk cannot take. In memory only.
+//! *Withholds* paths: hides those that must not be served when their removal cannot be written to disk. The list is
+//! kept in memory only.
 
 use crate::cache_name::CacheName;
 use crate::hash::NarHash;

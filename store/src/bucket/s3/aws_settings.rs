@@ -1,4 +1,4 @@
-//! Finds an access key in the places of AWS's tools.
+//! Finds an S3 access key where AWS's tools look for one: in the environment, a profile, or the machine's role.
 //!
 //! The SDK's default chain does the same, but reads the variables and files itself, and only as
 //! plain UTF-8.
@@ -98,7 +98,7 @@ async fn key_of_role(provider: &ProviderConfig, profile: &str) -> Result<Key, Sd
     }
 }
 
-/// Refuses a key that cannot stand in the headers of a request, where the SDK would panic.
+/// Rejects a key that is not valid in a request header, because the SDK would panic on it.
 pub(super) fn checked(key: Key, origin: &str) -> Result<Key, SdkError> {
     let parts = [
         ("access key ID", key.access_key_id()),

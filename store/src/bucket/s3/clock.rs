@@ -1,4 +1,4 @@
-//! How far the server's clock is from this machine's.
+//! Measures how far the S3 server's clock is from this machine's, using the `Date` header of its responses.
 
 use std::sync::Arc;
 use std::time::SystemTime;

@@ -1,4 +1,4 @@
-//! Lets the SDK send its requests through [`HttpClient`].
+//! Lets the AWS SDK send its requests through this crate's [`HttpClient`].
 
 use std::time::Duration;
 

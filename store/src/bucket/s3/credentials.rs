@@ -24,19 +24,19 @@ use crate::lock;
 #[derive(Clone)]
 pub struct Credentials {
     source: Arc<dyn Fn() -> future::ProvideCredentials<'static> + Send + Sync>,
-    /// Locked while the source is asked, so that concurrent requests ask it once.
+    /// Locked while the source is queried, so that concurrent requests query it only once.
     current: Arc<Mutex<Option<CurrentKey>>>,
-    /// The last keys that have signed a request, newest first. A response may repeat them.
+    /// The last keys that have signed a request, newest first. They are redacted from the server's messages.
     used: Arc<lock::Mutex<VecDeque<Key>>>,
 }
 
 struct CurrentKey {
     key: Key,
-    /// When it took the place of another key.
+    /// When this key replaced another.
     replaced_at: Option<Instant>,
-    /// When the source was last asked for another key.
+    /// When the source was last queried for a new key.
     asked_at: Option<Instant>,
-    /// Whether the source failed then.
+    /// Whether that query failed.
     has_failed: bool,
 }
 
@@ -63,8 +63,8 @@ impl Credentials {
         })
     }
 
-    /// The first that has a key of: environment, profile, web identity, container, instance. A role
-    /// is assumed in `region`. `read` runs on the caller's thread, each time that a key is needed.
+    /// Uses the first of these that has a key: environment, profile, web identity, container, instance. A role is
+    /// assumed in `region`. `read` runs on the caller's thread, each time that a key is needed.
     pub fn chain(
         region: &str,
         tls: ClientConfig,
@@ -94,7 +94,7 @@ impl Credentials {
         }
     }
 
-    /// Checks that no source is set up wrongly. A missing key passes, since it may yet come.
+    /// Fails if a source is misconfigured. A missing key is no error, since it may appear later.
     pub async fn check(&self) -> Result<(), CredentialsError> {
         match self.key().await {
             Err(error @ SdkError::InvalidConfiguration(_)) => Err(CredentialsError(error)),
@@ -102,13 +102,13 @@ impl Credentials {
         }
     }
 
-    /// A server's message without the key. The ID goes too: it is the secret if the two are swapped.
+    /// Removes recent keys from a server's message. That includes the ID, which is the secret if the two were swapped.
     pub(super) fn redact(&self, message: &str) -> String {
         let mut message = message.to_owned();
         for key in self.used.lock().iter() {
             let token = key.session_token().unwrap_or_default();
             for part in [key.secret_access_key(), key.access_key_id(), token] {
-                // A server splits the header at these characters, and may repeat one piece.
+                // A server splits the header at these characters, and may repeat one fragment.
                 let pieces = [part].into_iter().chain(part.split(['/', ',', '=']));
                 for piece in pieces.filter(|piece| piece.len() >= REDACTED_LEN_MIN) {
                     message = message.replace(piece, "[redacted]");
@@ -161,7 +161,7 @@ impl Credentials {
         current.replaced_at >= Some(began)
     }
 
-    /// Keeps the key if the source fails: it may still be good for other requests.
+    /// Queries the source for a new key. If that fails, the old key stays, as it may still work for other requests.
     async fn ask_again(&self, current: &mut CurrentKey) {
         let pause = match current.key.expiry() {
             Some(_) => TEMPORARY_KEY_PAUSE,
@@ -218,11 +218,11 @@ fn key(key_id: &str, secret: &str) -> Key {
 }
 
 const USED_MAX: usize = 4;
-/// A shorter text occurs in ordinary words.
+/// Shorter fragments are not redacted, because they occur in ordinary words.
 const REDACTED_LEN_MIN: usize = 5;
 const RENEW_BEFORE: Duration = Duration::from_secs(60);
 const SOURCE_TIME_MAX: Duration = Duration::from_secs(10);
-/// The least time between two looks for another key. Some servers refuse each missing object.
+/// The minimum time between two queries for a new key. Some servers deny every request for a missing object.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The same for a key that expires, whose source is a server or a program.
 const TEMPORARY_KEY_PAUSE: Duration = Duration::from_secs(20);

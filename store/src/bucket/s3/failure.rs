@@ -1,4 +1,4 @@
-//! Classifies failed requests. Pure.
+//! Classifies failed S3 requests: whether they may be retried, and whether they may have taken effect. Does no I/O.
 
 use std::error::Error;
 use std::io;
@@ -165,7 +165,7 @@ where
     }
 }
 
-/// A server that hands out keys may answer the next attempt, but a file stays as it is for longer.
+/// Classifies a failure to get an access key. A key server may work on retry, but a wrong configuration will not.
 fn without_key(target: Target<'_>, error: &CredentialsError) -> Failure {
     let reason = format!("no credentials for S3: {}", root_cause(error));
     if let CredentialsError::InvalidConfiguration(_) = error {
@@ -175,7 +175,7 @@ fn without_key(target: Target<'_>, error: &CredentialsError) -> Failure {
     Failure::NotSent(reason)
 }
 
-/// An error response.
+/// The parts of an S3 error response that its classification uses.
 #[derive(Clone, Debug, Default)]
 struct ErrorResponse {
     status: u16,
@@ -202,7 +202,8 @@ impl ErrorResponse {
         }
     }
 
-    /// S3 has no quotas, so each server has its own way to say this. Garage does only in words.
+    /// Whether the bucket is full. S3 has no quotas, so each server reports this its own way; Garage only in the
+    /// message.
     fn is_full(&self) -> bool {
         self.status == 507
             || self.code.ends_with("QuotaExceeded")
@@ -341,7 +342,7 @@ const DENIAL_CODES: [&str; 6] = [
 /// Above this offset, a denial is attributed to clock skew. Servers allow 15 minutes.
 const SKEW_SECONDS_MAX: u64 = 14 * 60;
 
-/// In characters.
+/// The most characters of a server's text that are kept.
 const TEXT_LEN_MAX: usize = 300;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Bucket options and SDK client setup.
+//! The settings of an S3 bucket, their validation, and the SDK client that is built from them.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Retry and timeout policy. Pure: randomness is an argument.
+//! Computes the retry delays and timeouts of S3 requests. Does no I/O, and takes randomness as an argument.
 
 use std::time::Duration;
 
@@ -39,8 +39,8 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// The full-jitter backoff after `attempt` (1-based): `share` of its bound, plus any delay the
-    /// server asked for, which is capped at `pause_max`.
+    /// The full-jitter backoff after `attempt` (1-based): `fraction` of its bound, plus any delay that the server
+    /// requested, which is capped at `pause_max`.
     pub(super) fn pause(
         &self,
         attempt: u32,

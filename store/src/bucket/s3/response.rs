@@ -1,4 +1,4 @@
-//! Validates responses against the request and for internal consistency.
+//! Validates S3 responses against their requests and for internal consistency, and reads their bodies.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -63,7 +63,7 @@ fn parse_content_range(text: &str) -> Option<(Range<u64>, Option<u64>)> {
     (first < end && total.is_none_or(|total| end <= total)).then_some((first..end, total))
 }
 
-/// Reads a body of exactly `len` bytes. Each piece must arrive within `pause_max`.
+/// Reads a body of exactly `len` bytes. Each fragment must arrive within `pause_max`.
 pub(super) async fn collect(
     target: Target<'_>,
     mut body: ByteStream,
@@ -84,7 +84,7 @@ pub(super) async fn collect(
             if piece.len() as u64 == len {
                 return Ok(piece);
             }
-            // The caller asked for this much in one buffer, so it fits.
+            // The caller requested this much in one buffer, so it fits.
             read.reserve(usize::try_from(len).unwrap_or(0).min(RESERVE_MAX));
         }
         read.extend_from_slice(&piece);

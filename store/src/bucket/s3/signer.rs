@@ -1,4 +1,4 @@
-//! Signs requests without a body, for a bucket that is read like any web server.
+//! Signs S3 requests that have no body, for a bucket that is read over plain HTTP instead of through the SDK.
 
 use std::error::Error;
 use std::time::{Instant, SystemTime};
@@ -25,7 +25,7 @@ impl Signer {
         Signer { source, region }
     }
 
-    /// Looks for another key after a refusal. Returns whether there is one since the request `began`.
+    /// Looks for another key after a refusal. Returns whether the key has changed since the request `began`.
     pub async fn renew(&self, began: Instant) -> bool {
         self.source.renew(began).await
     }

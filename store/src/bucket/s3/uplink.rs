@@ -1,4 +1,4 @@
-//! Upload speed measurement. Pure: time is an argument.
+//! Measures the speed of uploads to a bucket, from which their timeouts are computed.
 
 use std::time::Duration;
 
