@@ -26,17 +26,17 @@ use crate::link::Link;
 /// Longest frame, in bytes: a mebibyte and its header.
 pub const FRAME_LEN_MAX: usize = 1024 * 1024 + 128;
 
-/// A stream ends when the peer takes no byte for this long.
+/// A send fails if the peer accepts no byte for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
-/// Streams a node has open to one peer at a time, not counting those the peer opened.
+/// The most streams that a node may have open to one peer, not counting those that the peer opened.
 pub const STREAMS_OUT_MAX: usize = 4;
 
 /// Inbound streams per connection. Higher than the outbound limit, because a peer may open a new
 /// stream before we notice that it closed the previous one.
 const STREAMS_IN_MAX: usize = 8;
 
-/// Bytes written together with the length prefix, which would otherwise travel in a packet of its own.
+/// The size of a frame's first write. It includes the length prefix, which would otherwise be a packet of its own.
 const FIRST_WRITE_LEN: usize = 16 * 1024;
 
 /// An open bulk stream. Dropping it closes both directions and loses buffered frames. To ensure
@@ -92,7 +92,7 @@ impl Debug for BulkStream {
     }
 }
 
-/// The outgoing direction.
+/// The sending half of a [`BulkStream`].
 pub struct BulkSender {
     writer: WriteHalf<Stream>,
     /// The length and the beginning of the frame that is being sent.
@@ -150,15 +150,15 @@ async fn write_all(writer: &mut WriteHalf<Stream>, mut bytes: &[u8]) -> Result<(
     Ok(())
 }
 
-/// The incoming direction.
+/// The receiving half of a [`BulkStream`].
 pub struct BulkReceiver {
     reader: ReadHalf<Stream>,
     part: Part,
     /// Bytes of `part` that have arrived.
     filled: usize,
-    /// When the first byte of the present frame arrived.
+    /// When the first byte of the current frame arrived.
     begun_at: Option<Instant>,
-    /// Set if this node opened the stream, so that its bytes are answers.
+    /// Set if this node opened the stream. Received bytes are then replies, and count as progress on the link.
     link: Option<Link>,
     _slot: Arc<OwnedSemaphorePermit>,
 }

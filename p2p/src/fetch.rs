@@ -1,27 +1,26 @@
 //! Chooses the source for each chunk of a NAR, and when to stop waiting for it.
 //!
-//! A [`Fetch`] schedules the download of one NAR from any number of sources. It is a value: events
-//! go in, actions come out, time is an argument, randomness is a seed. The caller moves the bytes
-//! and verifies every chunk before it reports it. A *section* is a run of chunks.
+//! A [`FetchScheduler`] plans the download of one NAR from any number of sources. It does no I/O: it takes events and
+//! the time, returns actions, and draws its randomness from a seed. The caller moves the bytes and verifies every chunk
+//! before it reports it. A *section* is a run of chunks.
 //!
-//! - A client reads in order, so the [`WINDOW`] of sections at the reader comes first and in order.
-//!   Everything behind it, up to the read-ahead the caller allows, comes rarest first with ties
-//!   broken by the seed: so that nodes fetching the same NAR hold different pieces and can trade.
-//! - A request covers a block of one section. [`PeerTable`] bounds the bytes in flight per peer, and
-//!   [`ACTIVE_MAX`] the number of peers. The better of two random sources gets the request, so that
-//!   nodes with the same information do not all choose the same peer.
-//! - Downloads share a peer by [`Urgency`]. A request that is queued behind others is not late:
-//!   a source is judged by the [`Progress`](crate::progress::Progress) of its link.
-//! - A late request that the reader needs is repeated at a second source, within [`HEDGE_PERCENT`]
-//!   of the NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of
-//!   wrong bytes is banned.
-//! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks
-//!   one node to fetch each scarce section. The others wait, and take over if nothing moves.
-//! - Near sources come before far ones, by their [`Tier`]. A node announces an *intent* for the sections
-//!   that it asks of a far source, and its neighbours wait for them, so that each crosses their line once.
+//! - A client reads in order, so the [`WINDOW_SECTIONS`] sections at its position are fetched first, in order. The
+//!   others, up to the caller's read-ahead limit, are fetched rarest first, and the seed breaks ties. Nodes that fetch
+//!   the same NAR thus get different sections, and can trade them.
+//! - A request covers a block of one section. [`PeerStatsTable`] bounds the bytes in flight per peer, and
+//!   [`ACTIVE_SOURCES_MAX`] the number of peers. The better of two random sources gets the request, so that nodes with
+//!   the same information do not all choose the same peer.
+//! - Downloads share a peer by [`DownloadUrgency`]. A request that is queued behind others does not count as late: a
+//!   source is rated by the [`LinkProgress`](crate::progress::LinkProgress) of its link.
+//! - A late request that the reader needs is *hedged*, or repeated at a second source, within [`HEDGE_PERCENT`] of the
+//!   NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of wrong bytes is banned.
+//! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks one node to fetch
+//!   each scarce section. The others wait, and take over if it makes no progress.
+//! - Near sources come before far ones, by their [`SourceTier`]. A node announces an *intent* for the sections that it
+//!   requests from a far source. Its neighbours wait for those, so that each crosses their shared line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
-//! [`SOURCES_MAX`] and the bytes that may be under way.
+//! [`SOURCES_MAX`] and the bytes that may be in flight.
 
 mod chunks;
 mod event;
@@ -57,39 +56,38 @@ pub use event::{Action, BanReason, Event, FetchError, FetchStats, RequestId, Tie
 pub use intents::INTENT_LASTS;
 pub use sources::SOURCES_MAX;
 
-/// Sections at the reader that are fetched strictly in order.
+/// The number of sections, from the reader's position on, that are fetched strictly in order.
 pub const WINDOW: u32 = 4;
-/// The most sources that are asked at a time for one NAR.
+/// The most sources that have requests for one NAR at a time.
 pub const ACTIVE_MAX: usize = 6;
-/// How much of a NAR may be asked for twice.
+/// The percentage of a NAR's bytes that may be requested twice.
 pub const HEDGE_PERCENT: u64 = 3;
-/// No request is asked for twice before this long.
+/// The minimum age of a request before it is repeated at a second source.
 pub const HEDGE_AFTER_MIN: Duration = Duration::from_millis(50);
-/// A source that sends nothing for this long while it owes something has stalled.
+/// A source has stalled if it has open requests and sends nothing for this long.
 pub const STALLED_AFTER: Duration = Duration::from_secs(1);
-/// Without any source for something that is needed for so long, the download fails.
+/// A download fails if no source has any needed section for this long.
 pub const NO_SOURCE_AFTER: Duration = Duration::from_secs(5);
-/// A client's download fails without a single chunk for so long, however busy its sources are. Nix
-/// waits five minutes.
+/// A client's download fails if no chunk arrives for this long, however busy its sources are. Nix waits five minutes.
 pub const WAIT_MAX: Duration = Duration::from_secs(240);
 
 /// The parameters of a download.
 #[derive(Clone, Debug)]
 pub struct FetchOptions {
-    /// This node.
+    /// The id of this node, which is never used as a source.
     pub me: NodeId,
-    /// The NAR.
+    /// The hash of the NAR to download.
     pub nar: NarHash,
-    /// How it is cut.
+    /// How the NAR is divided into chunks and sections.
     pub layout: Arc<Layout>,
     /// Bytes of frames that may be fetched beyond the reader's chunk; `u64::MAX` when every chunk
     /// goes to disk. The reader's own section is always fetched.
     pub read_ahead: u64,
-    /// Breaks ties; different at every node, or all fetch in the same order.
+    /// Breaks ties. It must differ between nodes, or they all fetch in the same order.
     pub seed: u64,
 }
 
-/// The download of one NAR.
+/// The state machine that schedules the requests for the download of one NAR.
 #[derive(Debug)]
 pub struct Fetch {
     me: NodeId,
@@ -111,7 +109,8 @@ pub struct Fetch {
     urgency: Urgency,
     /// The download's entries in the queues of the peer table.
     queued_at: Vec<(Urgency, NodeId)>,
-    /// The last good reason to wait: a source was busy or kept for more urgent downloads, or a neighbour had an intent.
+    /// When the download last had a reason to wait: a source was busy or reserved for more urgent downloads, or a
+    /// neighbour had an intent.
     deferred_at: Duration,
     starved_since: Option<Duration>,
     sourceless_since: Option<Duration>,
@@ -122,7 +121,7 @@ pub struct Fetch {
 }
 
 impl Fetch {
-    /// A download that holds nothing and knows no source.
+    /// Creates a download that has no chunks and knows no source.
     pub fn new(now: Duration, options: FetchOptions) -> Fetch {
         let layout = options.layout;
         let whole = layout.bytes();
@@ -153,15 +152,15 @@ impl Fetch {
         }
     }
 
-    /// Marks chunks as held, and cancels no request for them. Sections that become complete are in
-    /// [`Fetch::held`], without an action.
+    /// Marks chunks as stored, but cancels no request for them. Sections that become complete appear in
+    /// [`FetchScheduler::stored_sections`], and cause no action.
     pub fn hold(&mut self, chunks: impl IntoIterator<Item = u32>) {
         for chunk in chunks {
             self.chunks.hold(chunk);
         }
     }
 
-    /// Whether a chunk has arrived, or was passed to [`Fetch::hold`].
+    /// Whether a chunk has arrived, or was passed to [`FetchScheduler::mark_stored`].
     pub fn has_chunk(&self, chunk: u32) -> bool {
         self.chunks.is_held(chunk)
     }
@@ -188,7 +187,7 @@ impl Fetch {
         std::mem::take(&mut self.actions)
     }
 
-    /// When to send [`Event::Tick`] if nothing else happens before; `None` once it is over.
+    /// When the caller must send [`FetchEvent::Tick`] unless another event comes first; `None` after the download.
     pub fn next_wake(&self) -> Option<Duration> {
         let checked_at = self.checked_at.unwrap_or_default();
         // Frequent checks only serve to send a request, or to move one to another source.
@@ -214,7 +213,7 @@ impl Fetch {
         std::mem::take(&mut self.actions)
     }
 
-    /// The sections of which every chunk is held.
+    /// The sections whose chunks are all stored.
     pub fn held(&self) -> &SectionSet {
         &self.chunks.held
     }
@@ -224,7 +223,7 @@ impl Fetch {
         self.stats
     }
 
-    /// Who waits for the download: a client, until an [`Event::Urgency`] says otherwise.
+    /// The download's priority. It is that of a waiting client until a [`FetchEvent::Urgency`] changes it.
     pub fn urgency(&self) -> Urgency {
         self.urgency
     }
@@ -330,7 +329,7 @@ impl Fetch {
         }
     }
 
-    /// A chunk from a source; returns whether the source has room again.
+    /// Records a chunk from a source. Returns whether another request may be possible.
     fn arrived(
         &mut self,
         now: Duration,
@@ -371,7 +370,7 @@ impl Fetch {
         self.requests.is_empty() || schedule::has_room(&peers.snapshot(now, &node))
     }
 
-    /// Marks a chunk as held and cancels other requests for it.
+    /// Marks a chunk as stored and cancels other requests for it.
     fn obtained(&mut self, now: Duration, chunk: u32, peers: &mut PeerTable) {
         if chunk >= self.layout.chunks() || self.chunks.is_held(chunk) {
             return;
@@ -391,7 +390,7 @@ impl Fetch {
         }
     }
 
-    /// A source is gone, with everything asked of it.
+    /// Forgets a source, its intent and all requests to it.
     fn lose(&mut self, node: NodeId, peers: &mut PeerTable) {
         for (request, _) in self.requests.matching(|request| request.node == node) {
             self.drop_request(node, request, peers);
@@ -416,7 +415,6 @@ impl Fetch {
         known
     }
 
-    /// Takes back everything asked of a source.
     fn withdraw(&mut self, node: NodeId, peers: &mut PeerTable) {
         for (request, _) in self.requests.matching(|request| request.node == node) {
             self.actions.push(Action::Cancel { node, request });
@@ -430,7 +428,7 @@ impl Fetch {
         }
     }
 
-    /// Chunks that were asked of `node` will not come from it.
+    /// Records that chunks which were requested from `node` will not come from it.
     fn released(&mut self, node: NodeId, chunks: &[u32], peers: &mut PeerTable) {
         for &chunk in chunks {
             let len = self.layout.chunk_len(chunk);
@@ -453,15 +451,15 @@ impl Fetch {
     }
 }
 
-/// How often requests are looked at while some are under way.
+/// How often stalls are checked for while requests are in flight.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
-/// How often, when none is or nothing can be done about them.
+/// The same interval while no request is in flight, or none could move to another source.
 const IDLE_CHECK_EVERY: Duration = Duration::from_millis(100);
-/// The least hedging budget of a NAR: a small one is worth a second request.
+/// The minimum hedging budget, so that a small NAR can still get a second request.
 const HEDGE_LEFT_MIN: u64 = 512 << 10;
 /// Bounds of the retry delay of a busy peer.
 const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 const RETRY_AFTER_ERROR: Duration = Duration::from_millis(500);
-/// Errors in a row that end a source.
+/// A source is removed after this many errors in a row.
 const ERRORS_MAX: u32 = 3;

@@ -1,4 +1,5 @@
-//! The node's interface to the cluster: a command handle and an [`Inbox`].
+//! The node's interface to the peer-to-peer network: a [`NetworkHandle`] for commands and a [`NetworkInbox`] for
+//! events.
 //!
 //! One task owns all connections and never waits for the node. If the node is too slow, events are
 //! dropped as documented on [`NetworkEvent`], except connects and disconnects. The task restarts
@@ -56,7 +57,7 @@ const STREAMS_MAX: usize = 256;
 const COMMANDS_MAX: usize = 256;
 
 /// A handle to the running network. The network ends when the last one is dropped, and when
-/// [`Network::shutdown`] is called.
+/// [`NetworkHandle::shutdown`] is called.
 #[derive(Clone, Debug)]
 pub struct Network {
     pub(crate) commands: mpsc::Sender<Command>,
@@ -69,8 +70,8 @@ pub struct Network {
 pub struct Inbox {
     /// Events, in the order in which they happened.
     pub events: mpsc::Receiver<NetworkEvent>,
-    /// Bulk streams that peers opened. In their own queue, a flood of messages cannot delay a
-    /// download. A stream is reset when the queue is full, and the peer tries again.
+    /// Bulk streams that peers opened. They have their own queue, so that a flood of messages cannot delay a download.
+    /// A stream is reset when the queue is full, and the peer tries again.
     pub streams: mpsc::Receiver<BulkStream>,
 }
 
@@ -114,16 +115,15 @@ impl Network {
         published.await.unwrap_or(Err(PublishError::Unavailable))
     }
 
-    /// Reports the verdict on a gossip message. Has no effect after about ten seconds or after a
-    /// restart.
+    /// Reports whether a gossip message is accepted. Has no effect after about ten seconds or after a restart.
     pub async fn report(&self, token: GossipToken, verdict: Verdict) {
         let _ = self.commands.send(Command::Report(token, verdict)).await;
     }
 
-    /// Sends a control request when its turn has come, and waits for the response as long as the
-    /// link makes progress. It is sent again if its connection is replaced.
+    /// Queues a control request, sends it, and waits for the reply as long as the link makes progress. The request is
+    /// sent again if its connection is replaced.
     ///
-    /// **Errors**: [`RequestError`]; the peer may have seen the request.
+    /// **Errors**: [`ControlRequestError`]; the peer may have seen the request.
     pub async fn request(
         &self,
         node: NodeId,
@@ -190,19 +190,19 @@ impl Network {
         let _ = self.commands.send(Command::Suggest(addresses)).await;
     }
 
-    /// Connects to nodes that are known to be on: directly if that is quick, else through a peer.
-    /// Returns when [`Status::is_seeking`] covers them.
+    /// Connects to nodes that are known to be online: directly if that is quick, otherwise through a relay. Returns
+    /// once [`NetworkStatus::is_seeking`] reflects the search.
     pub async fn seek(&self, nodes: Vec<NodeId>) {
         self.call(|reply| Command::Seek(nodes, reply)).await;
     }
 
-    /// Whether the cluster is too large for a full mesh.
+    /// Whether the cluster is too large for a full mesh, so that most members are dialed only when needed.
     pub fn dials_on_demand(&self) -> bool {
         self.status.borrow().standing.is_some()
     }
 
     /// In a large cluster, connects to one of these members, the first preferred. Waits up to
-    /// [`NEED_PATIENCE`], but not for members that have lately failed to answer.
+    /// [`ON_DEMAND_TIMEOUT`], but not for members that have recently been unreachable.
     pub async fn reach(&self, nodes: &[NodeId]) {
         if !self.dials_on_demand() {
             return;
@@ -222,19 +222,19 @@ impl Network {
         let _ = timeout(NEED_PATIENCE, dial).await;
     }
 
-    /// Like [`Network::reach`] without the wait, for a caller that repeats it while it needs them.
+    /// Like [`NetworkHandle::connect_to_any`], but does not wait. The caller repeats it while it needs the connection.
     pub fn need(&self, nodes: Vec<NodeId>) {
         let _ = self
             .commands
             .try_send(Command::Need(nodes, oneshot::channel().0));
     }
 
-    /// Names the members. Those that the last list had, and this one lacks, are no longer dialed.
+    /// Replaces the member list. Members that are no longer on it are no longer dialed.
     pub async fn set_members(&self, list: Arc<MemberList>) {
         let _ = self.commands.send(Command::SetMembers(list)).await;
     }
 
-    /// Names the peers that relay for this node only if no other can.
+    /// Sets the peers that are used as relays only if no other peer can relay.
     pub async fn spare_relays(&self, nodes: BTreeSet<NodeId>) {
         let _ = self.commands.send(Command::SpareRelays(nodes)).await;
     }
@@ -245,8 +245,8 @@ impl Network {
         let _ = self.commands.send(Command::Retry).await;
     }
 
-    /// Closes all connections to `node` and makes none for a while; a longer ban stands. At most
-    /// 1,024 bans are kept: beyond, the one that ends first is lifted.
+    /// Closes all connections to `node` and refuses new ones for `time`, unless a longer ban exists. At most 1,024 bans
+    /// are kept; beyond that, the one that ends first is lifted.
     pub async fn ban(&self, node: NodeId, time: Duration, why: impl Into<String> + Send) {
         let why = why.into();
         let _ = self.commands.send(Command::Ban(node, time, why)).await;
@@ -257,7 +257,7 @@ impl Network {
         Arc::clone(&self.status.borrow())
     }
 
-    /// Waits until the status is as `wanted`, or the network has ended.
+    /// Waits until the status satisfies `predicate`, or the network has ended.
     pub async fn until(&self, wanted: impl Fn(&Status) -> bool) {
         let mut status = self.status.clone();
         // Fails when there will be no other status.
@@ -269,7 +269,7 @@ impl Network {
         self.status.borrow().peers.clone()
     }
 
-    /// The ids of [`Network::peers`].
+    /// The ids of the connected peers, in order.
     pub fn peer_ids(&self) -> Vec<NodeId> {
         self.status
             .borrow()
@@ -279,7 +279,7 @@ impl Network {
             .collect()
     }
 
-    /// The listen addresses.
+    /// This node's listen addresses, including relayed and external ones.
     pub fn listen_addresses(&self) -> Vec<Multiaddr> {
         self.status.borrow().listen_addresses.clone()
     }

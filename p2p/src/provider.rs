@@ -1,7 +1,8 @@
-//! The serving side of the bulk stream.
+//! Serves NARs to other members: the responder's side of the bulk stream protocol. An *object* is a NAR with a
+//! particular chunking, and a *section* is a run of its chunks.
 //!
-//! A [`Provider`] does no I/O. It takes request frames, store results and stream progress, and
-//! returns lookups, reads and frames to send. It buffers only the manifests being sent.
+//! A [`ProviderScheduler`] does no I/O. It takes request frames, store results and stream progress, and returns
+//! lookups, reads and frames to send. It buffers only the manifests being sent.
 //!
 //! - At most [`SLOTS_MAX`] peers are served at a time. Others get a retry delay instead of being
 //!   queued. A peer yields its slot after [`TURN_LEN`] or [`TURN_TIME`] if others are waiting.
@@ -38,24 +39,24 @@ pub use requester::UNSENT_MAX;
 
 /// The most peers served at a time.
 ///
-/// Close to the number of sources per download ([`ACTIVE_MAX`](crate::fetch::ACTIVE_MAX)), so that
+/// Close to the number of sources per download ([`crate::fetch::ACTIVE_SOURCES_MAX`]), so that
 /// demand matches supply and a refused peer finds an idle source. More slots concentrate load on
 /// the first holders: in a simulated flash crowd of 32, the median is 1.6 times the ideal with 16
 /// slots, 1.3 with 8 and 1.2 with 6.
 pub const SLOTS_MAX: usize = 6;
 /// Slots available for replication. The rest are reserved for clients.
 pub const BACKGROUND_SLOTS_MAX: usize = 3;
-/// The most unanswered requests of one peer; more are refused as busy.
+/// The most open requests of one peer; more are refused as busy.
 pub const REQUESTS_MAX: usize = 64 + crate::wire::OBJECTS_MAX;
-/// The most objects one peer may watch; more are answered as not found.
+/// The most objects that one peer may watch; more get the reply "not found".
 pub const WATCHES_MAX: usize = 256;
-/// Bytes after which a peer makes room for others that wait.
+/// The bytes after which a peer gives up its slot, if others are waiting.
 pub const TURN_LEN: u64 = 64 << 20;
-/// The same for a slow peer.
+/// The time after which a slow peer does the same.
 pub const TURN_TIME: Duration = Duration::from_secs(10);
-/// The largest NAR that is sent whole for a [`Frame::GetMany`], in bytes of frames.
+/// The largest NAR that is sent for a [`Frame::GetMany`], in bytes of frames.
 pub const SMALL_LEN_MAX: u64 = 4 << 20;
-/// When a refused peer should ask again.
+/// The delay after which a refused peer should try again.
 pub const RETRY: Duration = Duration::from_millis(100);
 
 /// Serves all peers of a node.
@@ -67,7 +68,7 @@ pub struct Provider {
     lookups: BTreeMap<TaskId, Lookup>,
     reads: BTreeMap<TaskId, ReadUnderWay>,
     watchers: BTreeMap<Object, BTreeSet<(NodeId, RequestNumber)>>,
-    /// The last intent of each download and when it lapses, for watchers that come later.
+    /// The last intent of each of this node's downloads and when it expires, for peers that subscribe later.
     intents: BTreeMap<Object, (Vec<u32>, Duration)>,
     next_task: u64,
     /// When a peer was last refused a slot.
@@ -223,7 +224,7 @@ impl Provider {
         self.send(peer, Frame::NotFound { req, chunk: None });
     }
 
-    /// Peers with requests under way.
+    /// The number of peers with open requests.
     fn slots(&self) -> usize {
         let requesters = self.requesters.values();
         requesters
@@ -231,7 +232,7 @@ impl Provider {
             .count()
     }
 
-    /// Looks a requested object up, or refuses.
+    /// Starts the lookup for a request, or refuses it as busy.
     fn admit(&mut self, now: Duration, lookup: Lookup) {
         let Lookup { peer, req, .. } = lookup;
         let background = matches!(
@@ -249,7 +250,7 @@ impl Provider {
         self.look_up(lookup);
     }
 
-    /// Whether one more request of a peer is taken on.
+    /// Whether to accept one more request from a peer. An idle peer begins a new turn.
     fn has_slot(&mut self, now: Duration, peer: NodeId, background: bool) -> bool {
         let slots = self.slots();
         let contested = self.refused_at.is_some_and(|at| now < at + CONTESTED_FOR);
@@ -314,7 +315,7 @@ impl Provider {
         let peer = lookup.peer;
         let req = lookup.req;
         match lookup.wanted {
-            // More follows if this node begins to fetch it.
+            // The watch stays, so the peer is told if this node begins to fetch the object.
             Wanted::Have => self.respond_to_watch(peer, req, Have::Nothing),
             Wanted::Manifest | Wanted::Whole | Wanted::Chunks { .. } => self.not_found(peer, req),
         }
@@ -484,7 +485,7 @@ impl Provider {
         }
     }
 
-    /// A quantum for one peer; whether anything was done.
+    /// Serves about [`QUANTUM`] bytes to one peer. Returns whether anything was served.
     fn serve_one(&mut self, now: Duration, peer: NodeId, priority: Priority) -> bool {
         let mut given = 0;
         while given < QUANTUM

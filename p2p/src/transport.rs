@@ -20,5 +20,5 @@ mod tap;
 pub(crate) mod tcp;
 pub mod upgrade;
 
-/// It goes by the measured rate, so a lossy link does not slow it down.
+/// The default for TCP. BBR paces by the measured rate, so a lossy link does not slow it down.
 pub const DEFAULT_CONGESTION_CONTROL: &str = "bbr";

@@ -1,8 +1,8 @@
-//! Frames of the bulk stream: how nodes ask one another for chunks.
+//! The wire format of bulk streams, over which nodes request chunks from one another.
 //!
-//! Two nodes share one long-lived stream. Either may ask; a requester numbers its own requests, and
-//! every answer repeats the number, so many requests are under way at once and answers mix freely.
-//! Whether a number is the requester's or the responder's follows from the frame's type.
+//! Two nodes share one long-lived stream. Either may send requests. A requester numbers its own requests and every
+//! reply repeats the number, so many requests are in flight at once and their replies mix freely. The frame's type
+//! tells whether a number is the sender's or the receiver's.
 //!
 //! **Shape** of a frame, big endian: type `u8`, flags `u8`, request `u32`, payload length `u32`,
 //! payload. A payload is at most [`PAYLOAD_LEN_MAX`] bytes, and each type has a narrower bound that
@@ -11,9 +11,9 @@
 //!
 //! | type | frame | sent by | payload |
 //! |---|---|---|---|
-//! | 1 | [`Hello`] | both, once, first | protocol `u16`, capabilities `u32`, window `u32`, cluster 16 |
+//! | 1 | [`StreamHello`] | both, once, first | protocol `u16`, capabilities `u32`, window `u32`, cluster 16 |
 //! | 2 | [`Frame::HaveQuery`] | requester | object |
-//! | 3 | [`Frame::Have`] | responder | [`Have`] |
+//! | 3 | [`Frame::Have`] | responder | [`SectionAvailability`] |
 //! | 4 | [`Frame::HaveDelta`] | responder | sections, `u32` each |
 //! | 5 | [`Frame::Get`] | requester | object, priority `u8`, deadline `u32` ms, ranges (`u32`, `u32`) |
 //! | 6 | [`Frame::GetMany`] | requester | objects |

@@ -1,4 +1,4 @@
-//! Opens and accepts bulk streams on the connections of the swarm.
+//! The libp2p behaviour that opens and accepts bulk streams, the long-lived streams that carry chunks.
 //!
 //! Inbound streams reach the swarm's task as ordinary events, so they are never lost. A stream over
 //! the peer's limit is reset on arrival.
@@ -24,7 +24,7 @@ use crate::link::Link;
 
 const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/bulk/1");
 
-/// A caller that waits for a stream.
+/// A request to open a stream, with the channel on which its caller waits.
 #[derive(Debug)]
 pub(crate) struct Opener {
     pub(crate) link: Link,

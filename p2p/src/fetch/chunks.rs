@@ -1,20 +1,18 @@
-//! Tracks which chunks are held, requested or open (neither), by section (run of chunks).
+//! Tracks which chunks of a download are stored, requested or open (neither), by section (run of chunks).
 
 use std::sync::Arc;
 
 use crate::wire::{ChunkRange, Layout, RANGES_MAX, SectionSet};
 
-/// The state of every chunk of one NAR.
-///
-/// A chunk is open if it is neither held nor requested.
+/// The download state of every chunk of one NAR.
 #[derive(Debug)]
 pub(super) struct ChunkMap {
     layout: Arc<Layout>,
-    /// Number of requests for each chunk, or [`HELD`].
+    /// The number of requests for each chunk, or [`STORED`].
     requested: Vec<u8>,
-    /// Chunks of each section that are not held.
+    /// For each section, the number of chunks that are not stored.
     missing: Vec<u32>,
-    /// Chunks of each section that are open.
+    /// For each section, the number of open chunks.
     open: Vec<u32>,
     pub(super) held: SectionSet,
 }
@@ -37,7 +35,6 @@ impl ChunkMap {
         self.requested[chunk as usize] == HELD
     }
 
-    /// Number of requests for the chunk.
     pub(super) fn request_count(&self, chunk: u32) -> u8 {
         match self.requested[chunk as usize] {
             HELD => 0,
@@ -45,17 +42,16 @@ impl ChunkMap {
         }
     }
 
-    /// How many chunks of a section are open.
     pub(super) fn open_in(&self, section: u32) -> u32 {
         self.open[section as usize]
     }
 
-    /// Whether some chunks of a section are held or asked for.
+    /// Whether any chunk of a section is stored or requested.
     pub(super) fn is_started(&self, section: u32) -> bool {
         (self.open_in(section) as usize) < self.layout.chunks_of(section).len()
     }
 
-    /// Marks a chunk as held, unless it is out of range. Returns the section that this completes.
+    /// Marks a chunk as stored, unless it is out of range. Returns the section that this completes.
     pub(super) fn hold(&mut self, chunk: u32) -> Option<u32> {
         let request_count = std::mem::replace(self.requested.get_mut(chunk as usize)?, HELD);
         if request_count == HELD {
@@ -67,7 +63,7 @@ impl ChunkMap {
         (self.missing[section as usize] == 0 && self.held.insert(section)).then_some(section)
     }
 
-    /// Adds a request for the chunk, which must not be held.
+    /// Adds a request for the chunk, which must not be stored.
     pub(super) fn add_request(&mut self, chunk: u32) {
         let requested = &mut self.requested[chunk as usize];
         if *requested == 0 {
@@ -76,7 +72,7 @@ impl ChunkMap {
         *requested = (*requested + 1).min(HELD - 1);
     }
 
-    /// Removes a request for the chunk. Does nothing if it is held.
+    /// Removes a request for the chunk. Does nothing if the chunk is stored.
     pub(super) fn release(&mut self, chunk: u32) {
         let requested = &mut self.requested[chunk as usize];
         match *requested {
@@ -110,7 +106,7 @@ impl ChunkMap {
     }
 }
 
-/// Ascending chunks as runs.
+/// Merges ascending chunk indexes into ranges.
 pub(super) fn ranges(chunks: &[u32]) -> Vec<ChunkRange> {
     let mut ranges: Vec<ChunkRange> = Vec::new();
     for &first in chunks {

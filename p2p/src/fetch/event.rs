@@ -1,4 +1,4 @@
-//! The events and actions of a download.
+//! The inputs (events) and outputs (actions) of the state machine that schedules a NAR's download from other nodes.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::wire::{ChunkRange, Have};
 pub enum Tier {
     /// On the same local network.
     Lan,
-    /// On the same local network, but many nodes there fetch from it, so they share its cable.
+    /// On the same local network, but many nodes there fetch from it and share its bandwidth.
     Crowded,
     /// On the same local network by Wi-Fi, where its bytes take air time from all others.
     Wireless,
@@ -23,7 +23,7 @@ pub enum Tier {
     Wan,
     /// The bucket, which is not a peer and is costly to read from.
     Origin,
-    /// A member that wants to be spared, wherever it is.
+    /// A member at any distance that is paused, and should be used only as a last resort.
     Paused,
 }
 
@@ -39,17 +39,17 @@ impl Tier {
     }
 }
 
-/// One request, unique within its fetch.
+/// Identifies a request within one download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub(super) u32);
 
 impl RequestId {
-    /// The request of this number.
+    /// The id with this sequence number.
     pub const fn from_number(number: u32) -> RequestId {
         RequestId(number)
     }
 
-    /// Its number, counting up from 0.
+    /// The request's sequence number, counting up from 0.
     pub const fn number(self) -> u32 {
         self.0
     }
@@ -59,7 +59,7 @@ impl RequestId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A peer announced its sections, replacing its earlier announcement. A peer that is still
-    /// fetching sends [`Have::Partial`], even if empty. A bitmap of the wrong length disqualifies
+    /// fetching sends [`SectionAvailability::Partial`], even if empty. A bitmap of the wrong length disqualifies
     /// the peer.
     Source {
         /// The source.
@@ -88,7 +88,7 @@ pub enum Event {
         /// The source.
         node: NodeId,
     },
-    /// A holder may soon be a source: its stream broke, or its answer is queued on a living link.
+    /// A holder may soon be a source: its stream broke, or its reply is queued on a link that is alive.
     Resuming,
     /// A chunk arrived and was verified; it counts even if the request is over.
     Arrived {
@@ -98,7 +98,7 @@ pub enum Event {
         request: RequestId,
         /// The chunk's index.
         chunk: u32,
-        /// The bytes that travelled, if the chunk came as a delta.
+        /// The number of bytes transferred, if the chunk came as a delta.
         delta_len: Option<u32>,
     },
     /// A chunk was stored by other means.
@@ -117,10 +117,10 @@ pub enum Event {
         node: NodeId,
         /// The rejected request.
         request: RequestId,
-        /// When to ask again.
+        /// How long to wait before the next request.
         retry: Duration,
     },
-    /// A source lacks data that it announced. Treated as stale, not malicious.
+    /// A source does not have data that it announced. The announcement counts as stale, not as malicious.
     NotFound {
         /// The source.
         node: NodeId,
@@ -150,7 +150,7 @@ pub enum Event {
 /// An output of a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Ask a source for chunks.
+    /// Request chunks from a source.
     Request {
         /// The source.
         node: NodeId,
@@ -184,12 +184,12 @@ pub enum Action {
     },
     /// Tell interested peers that these sections are on their way from a far source.
     Intent {
-        /// Not empty.
+        /// The sections' indexes; never empty.
         sections: Vec<u32>,
     },
-    /// Look for more sources: no usable source holds a needed section. At most once a second.
+    /// Look for more sources, because no usable source has a needed section. Sent at most once a second.
     FindSources,
-    /// Every chunk is held. The last action.
+    /// Every chunk is stored. This is the last action.
     Done,
     /// The download failed. Received chunks remain valid. The last action.
     Failed(FetchError),
@@ -205,7 +205,7 @@ pub enum BanReason {
 /// Why a download failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum FetchError {
-    /// No known source holds the missing chunks.
+    /// No known source has the missing chunks.
     #[error("no source holds the missing chunks")]
     NoSource,
     /// The sources of the missing chunks do not deliver them.
@@ -220,6 +220,6 @@ pub struct FetchStats {
     pub arrived: u64,
     /// Bytes requested again while the first request was in flight.
     pub hedged: u64,
-    /// Bytes that arrived although they were held already.
+    /// Bytes that arrived although they were stored already.
     pub wasted: u64,
 }

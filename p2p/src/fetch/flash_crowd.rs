@@ -9,8 +9,8 @@ use crate::fetch::sources::Source;
 use crate::peer_stats::PeerTable;
 
 impl Fetch {
-    /// Sets `rank_max`: this node asks complete sources only for sections in which it has at most that rank. The limit
-    /// rises while no scarce section reaches the crowd, and `None` lifts it. Called before every choice.
+    /// Sets `rank_max`: this node requests from complete sources only sections in which it has at most that rank. The
+    /// limit rises while no scarce section reaches the crowd, and `None` lifts it. Runs before every scheduling pass.
     pub(super) fn update_rendezvous(&mut self, now: Duration, peers: &PeerTable) {
         self.rendezvous.rank_max = None;
         self.rendezvous.has_own = false;
@@ -37,14 +37,14 @@ impl Fetch {
             idle.as_millis() / takeover_after.as_millis()
         };
         self.rendezvous.has_own = has_own;
-        // A node that got nothing at all for so long is not served by its crowd.
+        // A node that has received nothing for this long stops relying on its crowd.
         let is_left_out = now.saturating_sub(self.progressed) >= left_out_after;
         if !is_left_out {
             self.rendezvous.rank_max = Some(u16::try_from(rank_max).unwrap_or(u16::MAX));
         }
     }
 
-    /// How long the next in rank waits before it takes over, and a node before it leaves the crowd.
+    /// Returns two timeouts: until the next in rank takes over, and until a node stops waiting for the crowd.
     fn patience(&self, now: Duration, peers: &PeerTable) -> (Duration, Duration) {
         if self.rendezvous.shares_line {
             return (NO_INTENT_TAKEOVER_AFTER, NO_INTENT_LEFT_OUT_AFTER);
@@ -65,7 +65,7 @@ impl Fetch {
         Duration::from_millis(millis.unwrap_or(0)).min(SECTION_TIME_MAX)
     }
 
-    /// Whether the crowd lets this node ask `source` for `section`.
+    /// Whether this node's rank lets it request `section` from `source`.
     pub(super) fn rendezvous_allows(&self, source: &Source, section: u32) -> bool {
         let is_shared = source.complete || (self.rendezvous.shares_line && source.tier.is_far());
         if !is_shared || self.intents.is_own(section) {
@@ -76,7 +76,7 @@ impl Fetch {
         })
     }
 
-    /// Missing sections that complete sources alone hold, and that no neighbour intends to fetch.
+    /// The missing sections that only complete sources have, and that no neighbour intends to fetch.
     fn scarce(&self, now: Duration) -> impl Iterator<Item = u32> + '_ {
         let missing = (0..self.layout.sections()).filter(|s| !self.held().contains(*s));
         missing.filter(move |section| {
@@ -85,11 +85,11 @@ impl Fetch {
     }
 }
 
-/// How long the next in rank waits for progress, at least.
+/// The minimum time for which the next in rank waits for progress.
 const TAKEOVER_AFTER: Duration = Duration::from_millis(150);
-/// Without a chunk for so long, a node asks anyone for anything.
+/// A node that receives no chunk for this long ignores the ranks.
 const LEFT_OUT_AFTER: Duration = Duration::from_millis(1_500);
-/// The same two on a shared line. There a node waits only for an intent, which a busy machine sends late.
+/// The same two timeouts on a shared line. There a node waits only for an intent, which a busy machine sends late.
 const NO_INTENT_TAKEOVER_AFTER: Duration = Duration::from_millis(750);
 const NO_INTENT_LEFT_OUT_AFTER: Duration = Duration::from_secs(10);
 /// Keeps all waits for the crowd below the time after which a download fails.

@@ -1,7 +1,8 @@
-//! Intents: the sections that nodes of the local network are fetching from a far source.
+//! Tracks *intents*: announcements by nodes of the local network that they are fetching certain sections (runs of
+//! chunks) of a NAR from a far source. Their neighbours wait for those sections instead of fetching them too.
 //!
-//! An intent is repeated while its source delivers, and lapses soon otherwise. So a node waits as long
-//! as a slow line takes, but not for a neighbour that has fallen asleep.
+//! A node repeats its intent while its source delivers; otherwise the intent soon expires. So a neighbour waits as long
+//! as a slow line takes, but not for a node that has gone to sleep.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,14 +10,13 @@ use std::time::Duration;
 use crate::ids::NodeId;
 use crate::wire::DELTA_MAX;
 
-/// How long an intent holds unless it is repeated. The repetition may be queued behind chunks.
+/// How long an intent is valid unless it is repeated. The repetition may be queued behind chunks.
 pub const INTENT_LASTS: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(super) struct Intents {
     own: BTreeSet<u32>,
     renew_at: Duration,
-    /// At most one for each source.
     neighbours: BTreeMap<NodeId, Intent>,
 }
 
@@ -24,7 +24,7 @@ pub(super) struct Intents {
 struct Intent {
     sections: BTreeSet<u32>,
     renewed_at: Duration,
-    /// The neighbour's first intent since it last sent a chunk.
+    /// When the neighbour sent its first intent after its last chunk.
     owed_since: Option<Duration>,
 }
 
@@ -69,7 +69,6 @@ impl Intents {
         self.neighbours.remove(node);
     }
 
-    /// Whether this node leaves a section to a neighbour.
     pub(super) fn is_taken(&self, now: Duration, section: u32) -> bool {
         !self.is_own(section)
             && self
@@ -87,5 +86,5 @@ impl Intent {
 }
 
 const RENEW_EVERY: Duration = Duration::from_millis(500);
-/// A neighbour that repeats its intent for so long and passes nothing on is no longer waited for.
+/// A neighbour's intent is ignored once it has repeated it for this long without sending a chunk.
 pub(super) const OWED_MAX: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! Keeps requests off far and paused sources while nearer ones have the section, or soon will.
+//! The rules by which a download prefers near sources. Far and paused sources get no request for a section (run of
+//! chunks) that a nearer one has, or has announced an *intent* to fetch. *Goodput* is measured bytes a second.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::link_speed::OUTRUN_FACTOR;
 use crate::peer_stats::{PeerSnapshot, PeerTable, Urgency};
 
 impl Fetch {
-    /// The nearer sources that go before `node`: it is not asked for a section that one of them has.
+    /// The nearer sources that take priority over `node`. It gets no request for a section that one of them has.
     pub(super) fn preferred_to(
         &self,
         now: Duration,
@@ -37,7 +38,8 @@ impl Fetch {
             .collect()
     }
 
-    /// A source's rate, or zero if it is untried. Wireless sources share the air, so one speaks for the others.
+    /// A source's rate, or zero if unknown. Wireless sources share the air, so an untried one gets the best rate of
+    /// them.
     fn expected_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> u64 {
         let measured = peers.snapshot(now, node).goodput;
         if measured > 0 || self.sources.tier(node) != Some(Tier::Wireless) {
@@ -51,8 +53,8 @@ impl Fetch {
             .unwrap_or(0)
     }
 
-    /// Whether a late request may go to a source of `tier`. For a farther member it must have stalled or waited long.
-    /// The same holds beside a crowded holder, where every answer is queued and would come twice.
+    /// Whether a late request may move to a source of `tier`. For a farther member, it must have stalled or waited
+    /// long. The same applies while a holder is crowded, because every reply is then queued and would arrive twice.
     pub(super) fn may_move(
         &self,
         now: Duration,
@@ -73,7 +75,7 @@ impl Fetch {
         is_stalled(now, request, peers) || now >= request.issued + patience
     }
 
-    /// Whether a near source that now has `tier` has fallen behind another one with the whole NAR.
+    /// Whether a wired neighbour that now has `tier` is no longer local, and a nearer source has the complete NAR.
     pub(super) fn is_overtaken(&self, node: &NodeId, tier: Tier) -> bool {
         let was_wired = matches!(self.sources.tier(node), Some(Tier::Lan | Tier::Crowded));
         was_wired
@@ -84,7 +86,7 @@ impl Fetch {
                 .any(|(other, source)| other != node && source.complete && source.tier < tier)
     }
 
-    /// Announces an intent for what was asked of a source before it turned out to be far.
+    /// Announces an intent for the sections that were requested from a source before it turned out to be far.
     pub(super) fn announce_requests_to(&mut self, node: NodeId) {
         for request in self.requests.live.values() {
             if request.node == node {
@@ -93,7 +95,7 @@ impl Fetch {
         }
     }
 
-    /// Takes a neighbour's intent. Of two nodes that announce a section at once, the lower id goes on.
+    /// Records a neighbour's intent. If two nodes announce the same section, the one with the lower id fetches it.
     pub(super) fn on_intent(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
         if self.sources.tier(&node) != Some(Tier::Lan) {
             return;
@@ -110,7 +112,7 @@ impl Fetch {
         }
     }
 
-    /// Repeats this node's intent, unless its neighbours would do better by themselves.
+    /// Repeats this node's intent when it is due, but only for sections that are still arriving.
     pub(super) fn renew_intent(&mut self, now: Duration, peers: &PeerTable) {
         self.intents
             .retain_own(|own| !self.chunks.held.contains(*own));
@@ -149,7 +151,7 @@ fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
     has_queue && (far_goodput == 0 || far_goodput / u64::from(OUTRUN_FACTOR) > near.goodput)
 }
 
-/// How long a nearer source may be busy before the other is asked.
+/// How long a nearer source may be busy before a farther one is used.
 const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
-/// The same before a wireless or paused source is asked. Longer than a busy member serves one requester in a row.
+/// The same delay for a wireless or paused source. It is longer than one requester's turn at a busy member.
 const BUSY_BEFORE_SPARED: Duration = Duration::from_secs(20);

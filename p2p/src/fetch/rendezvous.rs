@@ -17,7 +17,7 @@ pub(super) struct Rendezvous {
     pub(super) rank_max: Option<u16>,
     /// Whether this node comes first for some scarce section, so that the crowd waits for it.
     pub(super) has_own: bool,
-    /// Whether the crowd shares a line, so that the limit holds at all far sources.
+    /// Whether the crowd shares one line to the complete sources. The limit then applies to all far sources.
     pub(super) shares_line: bool,
 }
 

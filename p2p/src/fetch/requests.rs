@@ -1,4 +1,4 @@
-//! In-flight requests and their latencies.
+//! Tracks the chunk requests that one NAR download has in flight, and how long recent ones took.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::{RequestId, Tier};
 use crate::ids::NodeId;
 
-/// An in-flight request.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) node: NodeId,
@@ -27,7 +26,7 @@ impl Request {
     }
 }
 
-/// The effect of an answer for one chunk.
+/// The state of a request after the reply for one of its chunks.
 pub(super) enum Settled {
     Chunk,
     /// The chunk was the request's last.
@@ -100,7 +99,7 @@ impl Requests {
     }
 }
 
-/// How long the last requests took.
+/// The latencies of the most recent requests to sources of one tier.
 #[derive(Debug, Default)]
 struct Times {
     last: VecDeque<Duration>,

@@ -15,7 +15,7 @@ struct Candidate {
     node: NodeId,
     score: u64,
     block: u64,
-    /// Nearer sources. This one is not asked for a section that one of them has.
+    /// Nearer sources. This source gets no request for a section that one of them has.
     preferred: Vec<NodeId>,
 }
 
@@ -128,7 +128,8 @@ impl Fetch {
         .collect()
     }
 
-    /// A download without any request goes first, or a large one would keep the peer to itself.
+    /// Whether a peer may get a request. An urgent download without any request may exceed the peer's capacity, or a
+    /// large download would keep the peer to itself.
     fn has_turn(&self, peer: &PeerSnapshot) -> bool {
         let may_begin = match self.urgency {
             Urgency::Client => true,
@@ -138,7 +139,7 @@ impl Fetch {
         has_room(peer) || (may_begin && self.requests.is_empty())
     }
 
-    /// Tells less urgent downloads at which peers this one waits for room.
+    /// Queues this download at the peers whose capacity it waits for, so that less urgent downloads yield to it.
     pub(super) fn requeue(&mut self, now: Duration, peers: &mut PeerTable) {
         self.leave_queues(peers);
         if self.over {
@@ -165,7 +166,7 @@ impl Fetch {
         }
     }
 
-    /// The time after which a request is lost. For a peer that is a last resort, as its link tells sooner.
+    /// The time after which a request is lost. For a peer this is a last resort, as its link shows a failure sooner.
     pub(super) fn deadline(&self, node: &NodeId) -> Duration {
         match self.sources.get(node) {
             Some(source) if source.tier == Tier::Origin => ORIGIN_DEADLINE,
@@ -173,7 +174,7 @@ impl Fetch {
         }
     }
 
-    /// The most urgent section with open chunks that a source in `open` can serve.
+    /// The most urgent section with open chunks that one of the `candidates` can serve.
     fn next_section(&self, now: Duration, open: &[Candidate]) -> Option<u32> {
         let head = self.reader_section();
         let window = head..head.saturating_add(WINDOW).min(self.layout.sections());
@@ -212,7 +213,7 @@ impl Fetch {
         draw().filter(|other| other.score > one.score).or(Some(one))
     }
 
-    /// Whether to ask this source for a section. Not if a nearer one has it, or another node is to fetch it first.
+    /// Whether a source may get a request for a section: not if a nearer one has it, or another node fetches it first.
     fn may_request(&self, now: Duration, open: &Candidate, section: u32) -> bool {
         let Some(source) = self.sources.get(&open.node) else {
             return false;

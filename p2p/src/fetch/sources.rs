@@ -15,12 +15,12 @@ use crate::wire::SectionSet;
 /// The most sources of one NAR that are kept; further ones are ignored until some are gone.
 pub const SOURCES_MAX: usize = 64;
 
-/// One peer that holds, or will hold, some of the NAR.
+/// A peer or the bucket, as a source that has or will have some of the NAR.
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) tier: Tier,
     pub(super) have: SectionSet,
-    /// Holds the whole NAR and is not fetching.
+    /// Whether the source has the complete NAR, and so is not fetching it.
     pub(super) complete: bool,
     /// Bytes that this download has in flight from the source.
     pub(super) in_flight: u64,
@@ -32,7 +32,7 @@ pub(super) struct Source {
     pub(super) demoted: bool,
     /// When the source became much slower than comparable sources.
     pub(super) slow_since: Option<Duration>,
-    /// Its first refusal since it last sent a chunk.
+    /// When the source first replied "busy" after its last chunk.
     busy_since: Option<Duration>,
     errors: u32,
     /// A hash of the NAR and the node. Mixed with a section's number, it ranks the node in the crowd.
@@ -44,7 +44,7 @@ impl Source {
         !self.demoted && self.retry_at <= now
     }
 
-    /// Whether the source works, and has not been refusing requests for longer than `patience`.
+    /// Whether the source works, and has not been refusing requests for longer than `timeout`.
     pub(super) fn is_worth_waiting_for(&self, now: Duration, patience: Duration) -> bool {
         match self.busy_since {
             Some(since) => !self.demoted && now < since + patience,
@@ -52,7 +52,7 @@ impl Source {
         }
     }
 
-    /// Whether the source owes chunks and has sent none for `time`.
+    /// Whether the source has open requests and has sent no chunk for `time`.
     pub(super) fn is_silent(&self, now: Duration, time: Duration) -> bool {
         self.in_flight > 0 && now >= self.active_at + time
     }
@@ -63,9 +63,9 @@ impl Source {
 pub(super) struct Sources {
     nar: NarHash,
     map: BTreeMap<NodeId, Source>,
-    /// Sources that hold each section, demoted ones left out.
+    /// For each section, the number of sources that have it, not counting demoted ones.
     holders: Vec<u16>,
-    /// Of these, how many are fetching themselves.
+    /// For each section, how many of those sources are in the crowd.
     fetching: Vec<u16>,
     /// Incremented whenever the set of sources changes.
     pub(super) version: u64,
@@ -115,7 +115,7 @@ impl Sources {
             self.fetching[section as usize] += u16::from(!source.complete);
         }
         if source.have.is_full() && !source.complete {
-            // Done fetching, it no longer takes part in the crowd's choice.
+            // The source has finished fetching, so it leaves the crowd.
             source.complete = true;
             self.recount();
         }
@@ -135,7 +135,6 @@ impl Sources {
         }
     }
 
-    /// Updates which sources are demoted.
     pub(super) fn refresh(&mut self, demoted: impl Fn(&NodeId) -> bool) {
         let mut changed = false;
         for (node, source) in &mut self.map {
@@ -213,17 +212,16 @@ impl Sources {
         })
     }
 
-    /// How many sources hold a section, demoted ones left out.
+    /// How many sources have a section, not counting demoted ones.
     pub(super) fn usable_holders(&self, section: u32) -> u16 {
         self.holders[section as usize]
     }
 
-    /// Whether any source holds a section.
     pub(super) fn offer(&self, section: u32) -> bool {
         self.iter().any(|(_, source)| source.have.contains(section))
     }
 
-    /// Whether complete sources alone hold a section.
+    /// Whether no source in the crowd has the section yet.
     pub(super) fn is_scarce(&self, section: u32) -> bool {
         self.fetching.get(section as usize) == Some(&0)
     }
@@ -244,7 +242,7 @@ impl Sources {
     }
 
     fn complete(&self) -> impl Iterator<Item = &Source> {
-        // A demoted source that is the only complete one is still asked, so the crowd still shares it.
+        // Demoted complete sources still get requests if there is no other, so they then count.
         let has_usable = usable(&self.map).any(|source| source.complete);
         self.map
             .values()
@@ -272,7 +270,7 @@ impl Sources {
         nearest
     }
 
-    /// How many of the fetching sources come before `me` for each section.
+    /// How many of the fetching sources come before `local_node` for each section.
     pub(super) fn ranks(&self, me: &NodeId) -> Vec<u16> {
         let mine = placement::weight(self.nar.as_bytes(), me);
         let keys: Vec<u64> = self.crowd().map(|source| source.key).collect();

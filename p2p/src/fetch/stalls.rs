@@ -1,6 +1,6 @@
 //! Takes requests away from stalled sources, and hedges late ones: repeats them at a second source.
-//! `Tier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown. For 30 s, a
-//! *demoted* source is asked only for sections that no other has.
+//! `SourceTier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown. For 30
+//! s, a *demoted* source gets requests only for sections (runs of chunks) that no other has.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -43,7 +43,7 @@ impl Fetch {
         }
     }
 
-    /// Sources that owe something and send nothing, or hardly anything for a while.
+    /// The sources that have open requests and are silent, or have been far slower than comparable ones for a while.
     fn stalled(&mut self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
         let mut stalled = Vec::new();
         for node in self.sources.nodes() {
@@ -81,7 +81,7 @@ impl Fetch {
         let silent = |(node, source): &(&NodeId, &Source)| {
             let usual = self.requests.usual(source.tier) * LATE_THOUGH_BUSY;
             let chunk = chunk_time(peers.snapshot(now, node).goodput);
-            // The bucket is asked only for sections that no peer can send instead.
+            // The bucket gets requests only for sections that no peer can send instead.
             source.tier != Tier::Origin
                 && source.is_silent(now, SUSPECTED_AFTER.max(usual).max(chunk))
         };
@@ -103,8 +103,8 @@ impl Fetch {
             .live
             .values()
             .filter(|request| request.node == node);
-        // `may_move` allows a source that is no farther at once. For a farther member, or beside a crowded holder, the
-        // link must be silent for 1 s or the request 2 s old (20 s to go to a wireless or paused source).
+        // `may_move_request` allows a source that is no farther at once. For a farther member, or while a holder is
+        // crowded, the link must be silent for 1 s or the request 2 s old (20 s for a wireless or paused source).
         requests.any(|request| {
             self.sources.iter().any(|(other, source)| {
                 *other != node
@@ -154,7 +154,7 @@ impl Fetch {
         (goodputs.len() >= 2).then(|| goodputs[goodputs.len() / 2])
     }
 
-    /// Requests the reader will need soon and that take longer than usual, at quiet sources.
+    /// The requests that are not hedged yet, take longer than usual, and that the reader will need soon.
     fn late(&self, now: Duration) -> Vec<(RequestId, NodeId)> {
         let head = self.reader_section();
         let is_all_requested = self.is_all_requested();
@@ -174,7 +174,7 @@ impl Fetch {
         age > usual * if quiet { 1 } else { LATE_THOUGH_BUSY }
     }
 
-    /// Asks a second source for the outstanding chunks of a request, as far as the budget goes.
+    /// Requests the outstanding chunks of a request from a second source, as far as the hedging budget allows.
     fn hedge(&mut self, now: Duration, id: RequestId, first: NodeId, peers: &mut PeerTable) {
         let request = &self.requests.live[&id];
         let mut bytes = 0;
@@ -198,10 +198,10 @@ impl Fetch {
         }
     }
 
-    /// The best other source that is not quiet itself, rather one that has shown that it answers.
+    /// The best other source that is responsive. Within a tier, one that has already delivered is preferred.
     fn second_source(&self, now: Duration, late: &Request, peers: &PeerTable) -> Option<NodeId> {
         // `rank_max` is set while several nodes divide this NAR's sections. They all wait for the sources that have the
-        // whole NAR (`complete`), so those have no room for a second copy.
+        // complete NAR, so those have no capacity for duplicate requests.
         let is_crowd = self.rendezvous.rank_max.is_some();
         let fit = |(node, source): &(&NodeId, &Source)| {
             **node != late.node
@@ -224,7 +224,7 @@ fn is_responsive(source: &Source, now: Duration) -> bool {
     source.is_ready(now) && !source.is_silent(now, HEDGE_AFTER_MIN)
 }
 
-/// How long a large chunk takes from a source of known goodput; nothing for others.
+/// How long [`LARGE_CHUNK_LEN`] bytes take at this goodput; zero if the goodput is unknown.
 fn chunk_time(goodput: u64) -> Duration {
     match goodput {
         0 => Duration::ZERO,
@@ -242,8 +242,8 @@ const SLOW_FOR: Duration = Duration::from_secs(2);
 const LATE_THOUGH_BUSY: u32 = 4;
 /// A source that is silent for so long while another delivers is a suspect.
 const SUSPECTED_AFTER: Duration = Duration::from_millis(250);
-/// A suspect is not asked for so long. The second time in a row, it is demoted.
+/// A suspect gets no requests for this long. The second time in a row, it is demoted.
 const SUSPECTED_FOR: Duration = Duration::from_secs(1);
-/// Two chunks of the greatest length: silence shorter than this takes is no stall.
+/// The length of two maximal chunks. A source has not stalled until it is silent for the time that these take.
 const LARGE_CHUNK_LEN: u64 = 1 << 20;
 const STALLED_AFTER_MAX: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! Decides when a download looks for more sources, and when it gives up.
+//! Decides when a NAR download that receives no chunks looks for more sources, and when it fails.
 
 use std::time::Duration;
 

@@ -1,3 +1,5 @@
+//! Tests of the scheduler that chooses the source for each chunk of a NAR.
+
 use proptest::prelude::*;
 
 use super::*;

@@ -1,4 +1,4 @@
-//! The protocols of the cluster and their settings.
+//! Combines and configures the libp2p protocols that members speak: gossip, requests, bulk streams, relaying and more.
 
 use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
@@ -65,7 +65,7 @@ const GOSSIP_IDS_MAX: usize = 800;
 /// Gossip messages queued for one slow peer. Further messages are dropped.
 const GOSSIP_QUEUE_MAX: usize = 256;
 
-/// How often a connection is probed, and how long the answer may take.
+/// How often a connection is pinged, and how long the reply may take.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -141,8 +141,8 @@ impl Behaviour {
         })
     }
 
-    /// Sends this node's subscriptions again after one connection has replaced another. The peer may
-    /// have had none in between, and gossipsub sends them only for the first.
+    /// Sends this node's subscriptions again after one connection has replaced another. The peer may have had no
+    /// connection in between, and gossipsub sends subscriptions only on the first.
     pub(crate) fn resubscribe(
         &mut self,
         peer_id: PeerId,

@@ -18,7 +18,7 @@ use crate::replica::Verdict;
 
 pub(crate) type Reply<T, E> = oneshot::Sender<Result<T, E>>;
 
-/// A command for the network task. If it is dropped unanswered, the caller gets `Unavailable`.
+/// A command for the network task. If it is dropped without a reply, the caller gets `Unavailable`.
 #[derive(Debug)]
 pub(crate) enum Command {
     Publish(Topic, Bytes, Reply<(), PublishError>),
@@ -30,7 +30,7 @@ pub(crate) enum Command {
     Seek(Vec<NodeId>, oneshot::Sender<()>),
     SpareRelays(BTreeSet<NodeId>),
     SetMembers(Arc<MemberList>),
-    /// The reply says whether one of them may still connect.
+    /// Requests a connection to one of the nodes. The reply says whether one of them may still connect.
     Need(Vec<NodeId>, oneshot::Sender<bool>),
     Retry,
     Ban(NodeId, Duration, String),
@@ -39,7 +39,7 @@ pub(crate) enum Command {
     Panic,
 }
 
-/// A control request of this node.
+/// A control request from this node to a peer. `_turn` occupies a slot in that peer's request queue.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) node: NodeId,

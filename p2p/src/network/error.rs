@@ -1,4 +1,4 @@
-//! The errors of a network.
+//! The errors of the peer-to-peer network: from starting it, publishing gossip, sending requests and dialing.
 
 use std::io;
 
@@ -27,7 +27,7 @@ pub enum StartError {
     Gossip(String),
 }
 
-/// Why a message was not sent.
+/// Why a gossip message was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum PublishError {
     /// Longer than [`super::GOSSIP_LEN_MAX`].
@@ -47,7 +47,7 @@ pub enum PublishError {
     Unavailable,
 }
 
-/// Why there is no response.
+/// Why a control request got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RequestError {
     /// Longer than [`crate::control::REQUEST_LEN_MAX`].
@@ -56,10 +56,10 @@ pub enum RequestError {
     /// There is no connection to the peer.
     #[error("not connected")]
     NotConnected,
-    /// A request that does not queue has found no free turn.
+    /// All request slots for the peer are taken, and this kind of request does not wait for one.
     #[error("too many requests in flight to this peer")]
     TooMany,
-    /// The link was silent for [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE), or below the lowest rate.
+    /// The link was silent for [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE), or slower than the minimum rate.
     #[error("no response in time")]
     Deadline,
     /// The peer went away, or did not answer this request.

@@ -1,4 +1,4 @@
-//! The events that a network reports.
+//! The events that the peer-to-peer network delivers to the node: connections, gossip, requests and abuse.
 
 use bytes::Bytes;
 use libp2p::Multiaddr;
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::ids::NodeId;
 use crate::network::options::Topic;
 
-/// An event from the network. At most [`super::EVENTS_MAX`] are queued. Drops are counted in [`super::Counters`].
+/// An event from the network. At most [`super::EVENTS_MAX`] are queued. [`super::NetworkCounters`] counts drops.
 #[derive(Debug)]
 pub enum NetworkEvent {
     /// The first connection to an admitted node opened. Never dropped.
@@ -27,16 +27,17 @@ pub enum NetworkEvent {
         /// The peer.
         node: NodeId,
     },
-    /// A dial succeeded, a peer listens on the host from which it has dialed, or it has a host name. The
-    /// address can be saved for [`super::NetworkOptions::remembered`]. Dropped when the queue is full, since the event recurs.
+    /// A usable address of a peer was found: a dial succeeded, the peer listens on the host from which it dialed, or it
+    /// has a host name. The address can be saved for [`super::NetworkOptions::remembered`]. Dropped when the queue is
+    /// full, since the event recurs.
     Reached {
         /// The peer.
         node: NodeId,
         /// The address, without `/p2p/…`.
         address: Multiaddr,
     },
-    /// A gossip message, forwarded only after [`super::Network::report`] accepts it. Dropped when the
-    /// queue is full or the sender is rate-limited; anti-entropy recovers it.
+    /// A gossip message. It is forwarded only after [`super::NetworkHandle::report_validation`] accepts it. Dropped
+    /// when the queue is full or the sender is rate-limited; anti-entropy recovers it.
     Gossip {
         /// The forwarding peer, not necessarily the author.
         from: NodeId,
@@ -44,7 +45,7 @@ pub enum NetworkEvent {
         topic: Topic,
         /// At most [`super::GOSSIP_LEN_MAX`].
         bytes: Bytes,
-        /// To be handed to [`super::Network::report`].
+        /// Identifies the message for [`super::NetworkHandle::report_validation`].
         token: GossipToken,
     },
     /// Gossip for a peer was dropped, as it is slow or its connection was replaced. Dropped when
@@ -62,15 +63,15 @@ pub enum NetworkEvent {
         /// Takes at most [`RESPONSE_LEN_MAX`](crate::control::RESPONSE_LEN_MAX), within [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
         reply: oneshot::Sender<Bytes>,
     },
-    /// A peer far exceeded a rate limit. The node decides whether to call [`super::Network::ban`].
-    /// Repeated after the same excess again.
+    /// A peer far exceeded a rate limit. The node decides whether to call [`super::NetworkHandle::ban`]. The event is
+    /// repeated for each further flood.
     Misbehaved {
         /// The peer.
         node: NodeId,
         /// The offence.
         what: Misbehaviour,
     },
-    /// We listen at this address. Never dropped.
+    /// This node has begun to listen at this address. Never dropped.
     Listening(Multiaddr),
 }
 
@@ -100,7 +101,7 @@ pub enum Direction {
     Outbound,
 }
 
-/// Names a gossip message that waits for a verdict.
+/// Identifies a gossip message that waits for the node to validate it.
 #[derive(Debug)]
 pub struct GossipToken {
     pub(crate) id: MessageId,

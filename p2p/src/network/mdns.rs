@@ -1,8 +1,8 @@
 //! Finds the nodes of the local network, with the packets of libp2p's mDNS.
 //!
-//! libp2p's implementation runs once for each address of the machine. Each instance answers all
-//! others, and all IPv6 instances send into one network, so the packets grow with the square of the
-//! machine's containers. Here a responder hears and serves only its own interface.
+//! libp2p's implementation runs once for each address of the machine. Each instance responds to all others, and all
+//! IPv6 instances send into one network, so the packets grow with the square of the machine's containers. Here, each
+//! responder receives from and sends to its own interface only.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(crate) mod packet;
 mod responder;
 mod schedule;
 
-/// Opens no socket until [`Mdns::next`] is polled.
+/// Runs an mDNS responder on each interface. Opens no socket until [`MdnsDiscovery::next`] is polled.
 pub(crate) struct Mdns {
     me: NodeId,
     responders: BTreeMap<Interface, AbortOnDropHandle<()>>,
@@ -52,7 +52,7 @@ impl Mdns {
         }
     }
 
-    /// The next address that is new, with its node's id. Cancel safe.
+    /// Waits for a newly discovered address, which ends in its node's id. Cancel safe.
     pub(crate) async fn next(&mut self, listening: &[Multiaddr]) -> Multiaddr {
         loop {
             if self.refresh_at <= Instant::now() {
@@ -66,13 +66,13 @@ impl Mdns {
         }
     }
 
-    /// Whether a node has lately answered in a network of this machine.
+    /// Whether a node has recently responded in one of this machine's networks.
     pub(crate) fn sees(&self, node: &NodeId) -> bool {
         self.neighbours.contains(node)
     }
 
-    /// The members of a large cluster have their addresses on record. They answer so rarely that all
-    /// together send about two packets a second.
+    /// Adapts the response interval to the cluster's size. Members of a large cluster have published their addresses,
+    /// so they respond rarely: about two packets a second in total.
     pub(crate) fn set_members(&mut self, list: &MemberList) {
         let count = list.lasting().count();
         let gap = if count > list.limits.full_mesh {
@@ -119,8 +119,8 @@ impl Mdns {
     }
 }
 
-/// Responders wait when so many are queued, and the kernel drops packets.
+/// When this many sightings are queued, the responders wait and the kernel drops packets.
 const SIGHTINGS_MAX: usize = 256;
-/// Addresses come in bursts.
+/// Delays a refresh, because address changes come in bursts.
 const SETTLE: Duration = Duration::from_millis(20);
 const REFRESH_EVERY: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! The settings of a network.
+//! The settings with which the peer-to-peer network starts: addresses, discovery, relays and gossip topics.
 
 use std::sync::Arc;
 
@@ -16,9 +16,9 @@ pub struct NetworkOptions {
     pub peers: Vec<Multiaddr>,
     /// Like `peers`, from the ticket with which this node joins.
     pub from_ticket: Vec<Multiaddr>,
-    /// The members at the start: see [`super::Network::set_members`].
+    /// The members at the start: see [`super::NetworkHandle::set_members`].
     pub members: Arc<MemberList>,
-    /// Addresses from [`super::NetworkEvent::Reached`] in earlier runs, with `/p2p/…`.
+    /// Addresses from [`super::NetworkEvent::AddressLearned`] in earlier runs, with `/p2p/…`.
     pub remembered: Vec<Multiaddr>,
     /// Whether to find nodes on the local network, and to be found.
     pub mdns: bool,
@@ -26,22 +26,22 @@ pub struct NetworkOptions {
     pub external: Vec<Multiaddr>,
     /// Whether to reach nodes, and be reachable, through any peer that relays.
     pub relay_client: bool,
-    /// Relays to stay connected to, to ask first and to announce, with `/p2p/…`.
+    /// Relays to stay connected to, to try first and to announce, with `/p2p/…`.
     pub relays: Vec<Multiaddr>,
     /// Whether to be a relay for other members.
     pub relay_server: bool,
     /// Whether two nodes that met through a relay try to reach each other without it.
     pub hole_punching: bool,
-    /// Whether to ask peers which of our addresses they can reach, and to find out for them.
+    /// Whether to have peers test which of this node's addresses they can reach, and to test theirs.
     pub autonat: bool,
-    /// The congestion control of TCP connections, such as `bbr`. Without one, or if the system
-    /// refuses it, they have the system's.
+    /// The TCP congestion control algorithm, such as `bbr`. If it is unset or the system refuses it, the system's
+    /// default applies.
     pub congestion_control: Option<Arc<str>>,
     /// Gossip topics, at most [`TOPICS_MAX`]. Other topics are not forwarded.
     pub topics: Vec<Topic>,
     /// Name and version shown to peers; if empty, those of this program.
     pub agent: String,
-    /// Decides jitter; different for every node and start.
+    /// The seed for jitter. It differs for every node and start.
     pub seed: u64,
 }
 
@@ -51,7 +51,7 @@ impl NetworkOptions {
         self.relay_client || !self.relays.is_empty()
     }
 
-    /// Hole punching is coordinated over a circuit.
+    /// Whether hole punching is possible. It needs relays, because it is coordinated over a circuit.
     pub(crate) fn punches_holes(&self) -> bool {
         self.hole_punching && self.uses_relays()
     }

@@ -22,7 +22,7 @@ pub struct Status {
     /// Whether, at some point since the start, every known target had connected or finished a dial
     /// attempt.
     pub tried_all: bool,
-    /// Whether a way to a node is still being looked for: see [`super::Network::seek`].
+    /// Whether a route to some node is still being searched for: see [`super::NetworkHandle::seek`].
     pub is_seeking: bool,
     /// The members that this node tries to stay connected to; `None` for all.
     pub standing: Option<Arc<BTreeSet<NodeId>>>,
@@ -31,7 +31,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// Whether a member is dialed only when it is needed: see [`super::Network::reach`].
+    /// Whether a member is dialed only when it is needed: see [`super::NetworkHandle::connect_to_any`].
     pub fn is_on_demand(&self, node: &NodeId) -> bool {
         self.standing
             .as_ref()
@@ -57,7 +57,7 @@ pub struct PeerInfo {
     pub since: Instant,
     /// The last round trip that was measured; `None` in the first moments.
     pub rtt: Option<Duration>,
-    /// The least round trip, which neither a full queue nor a busy machine has lengthened.
+    /// The shortest round trip so far, which a full queue or a busy machine is least likely to have lengthened.
     pub least_rtt: Option<Duration>,
     /// The peer's reported name and version, empty until received. At most 128 characters.
     pub agent: String,
@@ -65,7 +65,7 @@ pub struct PeerInfo {
     pub connections: usize,
     /// The peer that relays the connection.
     pub relay: Option<NodeId>,
-    /// Whether the first of `addresses` has answered a dial, without a relay or hole punching.
+    /// Whether a dial to the first of `addresses` has succeeded without a relay or hole punching.
     pub is_dialable: bool,
     /// How far away the peer is.
     pub tier: Tier,
@@ -87,7 +87,7 @@ pub struct BanInfo {
 /// Totals since the start, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Remotes that were not admitted, or failed on the way.
+    /// Inbound connections that were not admitted, or failed during the handshake.
     pub inbound_failed: u64,
     /// Dials that reached no node.
     pub dials_failed: u64,

@@ -1,4 +1,4 @@
-//! Builds the swarm, and rebuilds it after a panic.
+//! Builds the libp2p swarm, runs it, and rebuilds it after a panic.
 //!
 //! A panic may happen in the task itself or in one of the tasks libp2p starts for connections. The
 //! second would leave a connection that is neither alive nor closed, so both end the swarm with all
@@ -44,10 +44,10 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Closes idle connections. Members' connections are kept alive.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Between the swarm and the tasks of its connections, in messages each.
+/// The capacity, in messages, of each channel between the swarm and the task of a connection.
 const CONNECTION_BUFFER: usize = 64;
 
-/// Inbound streams of a connection whose protocol is not yet agreed on.
+/// The most inbound streams of a connection whose protocol is still being negotiated.
 const NEGOTIATING_MAX: usize = 64;
 
 pub(crate) struct Supervisor {
@@ -68,10 +68,10 @@ struct Generation {
 }
 
 impl Supervisor {
-    /// Spawns the supervisor. It ends on [`Command::Shutdown`] or when all handles are dropped.
+    /// Spawns the supervisor. It ends on [`NetworkCommand::Shutdown`] or when all handles are dropped.
     pub(crate) fn start(mut self) -> Result<(), StartError> {
         let first = self.build()?;
-        // Its end is awaited through the inbox, which it owns: see `Network::shutdown`.
+        // `NetworkHandle::shutdown` awaits this task by waiting for it to drop the command receiver.
         tokio::spawn(self.run(first));
         Ok(())
     }
@@ -107,7 +107,7 @@ impl Supervisor {
         }
     }
 
-    /// One life of the swarm. All of its tasks have ended when this returns.
+    /// Runs one swarm until it ends. All of its tasks have ended when this returns.
     async fn run_swarm(&mut self, generation: Generation) -> End {
         let task = Task::new(generation.swarm, &mut self.state);
         let running = AssertUnwindSafe(task.run(&mut self.inbox)).catch_unwind();

@@ -1,5 +1,5 @@
-//! The task that owns all connections. Turns libp2p events into network events, and commands into
-//! libp2p calls.
+//! The task that owns the libp2p swarm, and so all connections. It turns libp2p events into network events, and
+//! commands into libp2p calls.
 //!
 //! It never blocks: no disk I/O, no hashing beyond one message, no waiting on a full queue.
 
@@ -48,13 +48,13 @@ mod reserving;
 mod resolve;
 pub(crate) mod state;
 
-/// Housekeeping.
+/// The interval of periodic housekeeping.
 const TICK: Duration = Duration::from_secs(1);
 
-/// A difference between the two clocks that means the machine slept.
+/// If the wall clock gains this much on the monotonic clock within one tick, the machine has slept.
 const SLEEP_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Addresses of ours that peers found to be reachable.
+/// The most external addresses of this node that are kept.
 const EXTERNAL_MAX: usize = 16;
 
 /// Why a swarm ended.
@@ -64,7 +64,7 @@ pub(crate) enum End {
     Broken,
 }
 
-/// The network's task.
+/// The event loop of one swarm. Its submodules add the methods for dialing, connections, relays and requests.
 pub(crate) struct Task<'a> {
     swarm: Swarm<Behaviour>,
     state: &'a mut NetworkState,
@@ -74,12 +74,11 @@ pub(crate) struct Task<'a> {
     has_listen_error: bool,
     /// Other addresses at which this node is reachable.
     external_addresses: Vec<Multiaddr>,
-    /// By the peers that relay.
+    /// This node's reservations, by the peer that relays.
     reservations: BTreeMap<NodeId, Reservation>,
     searches: RelaySearches,
     mdns: Mdns,
     opening_circuits: HashMap<ConnectionId, Route>,
-    /// Attempts in progress.
     attempts: HashMap<ConnectionId, Attempt>,
     /// Attempts whose addresses are being resolved or probed.
     lookups: FuturesUnordered<BoxFuture<'static, (Attempt, Vec<Multiaddr>)>>,
@@ -101,7 +100,7 @@ struct Attempt {
     target: Option<Target>,
     /// The expected node.
     node: Option<NodeId>,
-    /// The addresses that are left if the present one leads nowhere, or to the wrong node.
+    /// The addresses to try next if the current one fails or leads to the wrong node.
     fallbacks: Vec<Multiaddr>,
     /// Returns the result to the caller.
     reply: Option<Reply<NodeId, DialError>>,
@@ -299,13 +298,13 @@ impl<'a> Task<'a> {
                 return Some(End::Broken);
             }
             SwarmEvent::ListenerError { error, .. } => tracing::warn!(%error, "listener failed"),
-            // Attempts under way, and addresses that may be ours.
+            // Events about pending attempts and candidate addresses need no action.
             _ => {}
         }
         None
     }
 
-    /// `None` if the event concerns no connected node.
+    /// Returns `None` only to exit early, if the event concerns no connected node.
     fn on_behaviour_event(&mut self, event: BehaviourEvent) -> Option<()> {
         match event {
             BehaviourEvent::Gossip(gossipsub::Event::Message {
@@ -381,7 +380,7 @@ impl<'a> Task<'a> {
                 self.state.counters.gossip_limited += 1;
                 false
             }
-            // The subscription filter lets none of these in.
+            // The subscription filter keeps messages of unknown topics out.
             None => false,
         };
         if !taken {
@@ -436,7 +435,7 @@ impl<'a> Task<'a> {
         }
     }
 
-    /// Identify pushes new listen addresses by itself, but no external ones.
+    /// Sends this node's addresses to all peers. Identify does so itself for new listen addresses, not external ones.
     fn push_addresses(&mut self) {
         let peers = self.peers.values().map(|peer| peer.id);
         self.swarm.behaviour_mut().identify.push(peers);

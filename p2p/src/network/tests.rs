@@ -1,3 +1,5 @@
+//! Tests that the network survives floods, garbage and panics.
+
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;

@@ -1,4 +1,5 @@
-//! The events and actions of a provider.
+//! The inputs (events) and outputs (actions) of the state machine that serves NARs to other members. An *object* is a
+//! NAR with a particular chunking, and a *section* is a run of its chunks.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use crate::ids::NodeId;
 use crate::wire::{BaseName, Frame, Have, Layout, Object};
 
-/// Names one look-up or read; never used twice.
+/// Identifies one lookup or read, and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskId(pub(super) u64);
 
@@ -17,7 +18,7 @@ pub struct TaskId(pub(super) u64);
 pub struct LocalCopy {
     /// The object's chunk layout.
     pub layout: Arc<Layout>,
-    /// The held sections. Use [`Event::Absent`] instead of [`Have::Nothing`].
+    /// The stored sections. If there are none, send [`ProviderEvent::Absent`] instead.
     pub have: Have,
     /// The encoded manifest.
     pub manifest: Bytes,
@@ -30,7 +31,7 @@ pub struct LocalCopy {
 pub struct DeltaOffer {
     /// The peer. Nobody has checked yet that it may read the base.
     pub peer: NodeId,
-    /// The base.
+    /// The older NAR against which the delta is made.
     pub base: BaseName,
     /// The chunk's region of the base.
     pub region: Region,
@@ -51,19 +52,19 @@ pub enum Event {
         /// The peer.
         peer: NodeId,
     },
-    /// Result of [`Action::LookUp`]: the object is at least partly held and the peer may read it.
+    /// Result of [`ProviderAction::LookUp`]: the object is at least partly stored and the peer may read it.
     Found {
         /// The lookup.
         task: TaskId,
         /// The local copy.
         copy: LocalCopy,
     },
-    /// Result of [`Action::LookUp`]: the object is not held.
+    /// Result of [`ProviderAction::LookUp`]: the object is not stored.
     Absent {
         /// The lookup.
         task: TaskId,
     },
-    /// Result of [`Action::LookUp`]: the peer must not know whether the object is held.
+    /// Result of [`ProviderAction::LookUp`]: the peer must not know whether the object is stored.
     Forbidden {
         /// The lookup.
         task: TaskId,
@@ -73,14 +74,14 @@ pub enum Event {
         /// The object.
         object: Object,
     },
-    /// Answer to [`Action::Read`].
+    /// Result of [`ProviderAction::Read`].
     Read {
         /// The read.
         task: TaskId,
-        /// The chunk's frame; `None` if it is not held, or damaged.
+        /// The chunk's frame; `None` if it is missing or damaged.
         bytes: Option<Bytes>,
     },
-    /// Answer to an [`Action::Read`] with an offer, instead of [`Event::Read`].
+    /// Alternative result of a [`ProviderAction::Read`] that has an offer.
     Delta {
         /// The read.
         task: TaskId,
@@ -94,7 +95,7 @@ pub enum Event {
         /// The byte count, without headers.
         bytes: u64,
     },
-    /// This node holds more of an object.
+    /// This node has stored more sections of an object.
     Gained {
         /// The object.
         object: Object,
@@ -108,34 +109,34 @@ pub enum Event {
         /// All such sections: at least one, and at most [`DELTA_MAX`](crate::wire::DELTA_MAX).
         sections: Vec<u32>,
     },
-    /// Time passed; at least once a second while peers are served.
+    /// Time passed. Must be sent at least once a second while peers are served.
     Tick,
 }
 
 /// An output of a provider.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Look up an object and check that the peer may read it. Must be answered.
+    /// Look up an object and check that the peer may read it. The caller must report a result.
     LookUp {
-        /// Number for the answer.
+        /// The id to report the result with.
         task: TaskId,
         /// The requesting peer.
         peer: NodeId,
         /// The object.
         object: Object,
     },
-    /// Read one chunk's frame. Always answered.
+    /// Read one chunk's frame. The caller must report a result.
     Read {
-        /// Number for the answer.
+        /// The id to report the result with.
         task: TaskId,
         /// The object.
         object: Object,
         /// The chunk's index.
         chunk: u32,
-        /// Set if the answer may be [`Event::Delta`].
+        /// Set if the result may be [`ProviderEvent::Delta`].
         offer: Option<DeltaOffer>,
     },
-    /// Send a frame. Chunks and manifests are reported by [`Event::Sent`] once they have left.
+    /// Send a frame. The caller reports chunks and manifests with [`ProviderEvent::Sent`] once they have left.
     Send {
         /// The recipient.
         peer: NodeId,
@@ -149,7 +150,7 @@ pub enum Action {
 pub struct ProviderStats {
     /// Peers being served.
     pub slots: usize,
-    /// Requests under way.
+    /// Open requests.
     pub requests: usize,
     /// Requests refused as busy since the start.
     pub refused: u64,

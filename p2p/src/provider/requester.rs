@@ -1,4 +1,4 @@
-//! One peer that is being served.
+//! The provider's state for one peer that fetches NARs from this node: its queued requests and its flow control.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use crate::wire::{
 /// A peer's requests and flow control state.
 #[derive(Debug)]
 pub(super) struct Requester {
-    /// Requests in the order in which they are answered.
+    /// The replies that are being sent, in order.
     pub(super) responses: VecDeque<Response>,
-    /// Requests whose object is being looked up.
+    /// The number of requests whose object is being looked up.
     pub(super) looked_up: usize,
     /// Bytes that are read, or being read from the disk, and not yet sent.
     pub(super) unsent: u64,
-    /// Bytes being read from a bucket. They count apart, so that they delay no read from the disk.
+    /// Bytes being read from a bucket. They are counted separately, so that they delay no read from the disk.
     reading_remote: u64,
     /// Bytes sent since the peer got its slot.
     pub(super) sent_in_turn: u64,
@@ -31,18 +31,19 @@ pub(super) struct Requester {
     pub(super) watches: BTreeMap<RequestNumber, Watch>,
 }
 
+/// A peer's subscription to the sections (runs of chunks) of an object that this node gains.
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) object: Object,
-    /// Sections gained before the query is answered; `None` once it is.
+    /// The sections gained while the lookup runs; `None` once the reply is sent.
     pub(super) early: Option<Vec<u32>>,
     /// Whether the object changed during the lookup.
     pub(super) stale: bool,
-    /// Whether the watch was ever answered, which implies that the peer is authorised.
+    /// Whether the watch ever got a reply, which implies that the peer is authorised.
     pub(super) answered: bool,
 }
 
-/// One request being answered.
+/// The reply to one request, while it is being sent.
 #[derive(Debug)]
 pub(super) struct Response {
     pub(super) req: RequestNumber,
@@ -56,13 +57,13 @@ pub(super) struct Response {
     pub(super) manifest_sent: usize,
     /// Chunks to read, in order.
     pub(super) ranges: VecDeque<ChunkRange>,
-    /// The base, with the regions of the next chunks.
+    /// The older NAR against which deltas may be made, with its regions for the next chunks.
     pub(super) base: Option<(BaseName, VecDeque<Region>)>,
     /// Chunks being read.
     pub(super) reading: usize,
 }
 
-/// The next piece of an answer.
+/// The next part of a reply: a slice of the manifest to send, or a chunk to read.
 pub(super) enum Piece {
     Manifest(Frame),
     Chunk {
@@ -90,7 +91,6 @@ impl Default for Requester {
 }
 
 impl Requester {
-    /// Requests under way.
     pub(super) fn requests(&self) -> usize {
         self.looked_up + self.responses.len()
     }
@@ -99,7 +99,7 @@ impl Requester {
         !self.responses.is_empty()
     }
 
-    /// A manifest goes before chunks, as the peer cannot plan its download without it.
+    /// Queues a reply. A manifest goes before chunks, as the peer cannot plan its download without it.
     pub(super) fn enqueue(&mut self, response: Response) {
         let ahead = self
             .responses
@@ -108,13 +108,13 @@ impl Requester {
         self.responses.insert(ahead.count(), response);
     }
 
-    /// More credit, up to two windows: no honest peer gives more.
+    /// Adds credit, up to two windows: no honest peer gives more.
     pub(super) fn credited(&mut self, bytes: u32) {
         let most = 2 * u64::from(CREDIT_WINDOW);
         self.credit = (self.credit + u64::from(bytes)).min(most);
     }
 
-    /// The next piece of the oldest request of a priority and its length, within flow control.
+    /// The next part of the oldest reply of this priority, and its length, if flow control allows one.
     pub(super) fn next(&mut self, now: Duration, priority: Priority) -> Option<(Piece, u64)> {
         if self.unsent >= UNSENT_MAX {
             return None;
@@ -165,7 +165,7 @@ impl Requester {
         Some(last)
     }
 
-    /// Bytes that were counted for a chunk will not be sent.
+    /// Returns the credit for bytes that were counted for a chunk but will not be sent.
     pub(super) fn refund(&mut self, len: u64) {
         self.unsent = self.unsent.saturating_sub(len);
         self.credit += len;
@@ -182,7 +182,7 @@ impl Response {
         !self.has_more() && self.reading == 0
     }
 
-    /// The next piece; a chunk only if the credit covers it.
+    /// The next part and its length. A chunk is returned only if the credit covers it.
     fn next(&mut self, credit: u64) -> Option<(Piece, u64)> {
         if self.manifest_sent < self.manifest.len() {
             let offset = self.manifest_sent;
@@ -226,7 +226,7 @@ impl Response {
 
 /// Maximum bytes read but not yet sent to one peer. May be exceeded by one chunk.
 pub const UNSENT_MAX: u64 = 512 << 10;
-/// The same for reads from a bucket, which come on top. Enough for 100 MB/s from 40 ms away.
+/// The separate limit for reads from a bucket. It is enough for 100 MB/s from 40 ms away.
 pub(super) const READING_REMOTE_MAX: u64 = 4 << 20;
-/// Longest piece of a manifest that is sent at a time.
+/// The longest part of a manifest that is sent at a time.
 pub(super) const PART_LEN: usize = MANIFEST_PART_LEN_MAX / 4;

@@ -1,3 +1,5 @@
+//! Tests of the state machine that serves chunks and manifests to peers.
+
 use std::sync::Arc;
 
 use attic_store::NarHash;

@@ -1,4 +1,4 @@
-//! Subscriptions of fetching peers to the sections that this node gains.
+//! *Watches*: subscriptions by which fetching peers learn which sections (runs of chunks) of a NAR this node has.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
@@ -10,11 +10,11 @@ use crate::ids::NodeId;
 use crate::wire::{DELTA_MAX, Frame, Have, OTHERS_MAX, Object, RequestNumber};
 
 impl Provider {
-    /// Answers a query and subscribes the peer to the object's new sections.
+    /// Replies to a query and subscribes the peer to the object's new sections.
     pub(super) fn watch(&mut self, peer: NodeId, req: RequestNumber, object: Object) {
         let watches = &mut self.requester(peer).watches;
         let answered = match watches.get(&req) {
-            // Asked again before it was answered: one answer serves both.
+            // The query was repeated before its reply was sent, so one reply serves both.
             Some(watch) if watch.early.is_some() => return,
             Some(watch) if watch.object == object => watch.answered,
             None if watches.len() < WATCHES_MAX => false,
@@ -40,8 +40,7 @@ impl Provider {
         }
     }
 
-    /// Sends the held sections, then the sections gained during the lookup, then the other
-    /// watchers.
+    /// Sends the stored sections, then the sections gained during the lookup, then the other watchers.
     pub(super) fn respond_to_watch(&mut self, peer: NodeId, req: RequestNumber, have: Have) {
         let Some(watch) = self.requester(peer).watches.get_mut(&req) else {
             return;
@@ -52,7 +51,7 @@ impl Provider {
         }
         watch.answered = true;
         let early = watch.early.take().unwrap_or_default();
-        // The peer waits for no more than the `Have` before it turns to a far source.
+        // The intent goes first, because the peer turns to a far source as soon as it has the `Have` frame.
         if let Some((sections, _)) = self.intents.get(&object).cloned() {
             self.send(peer, Frame::Intent { req, sections });
         }
@@ -105,7 +104,7 @@ impl Provider {
         }
     }
 
-    /// Passes an intent on to the authorised watchers.
+    /// Tells the authorised watchers which sections this node is fetching from a far source.
     pub(super) fn on_intent(&mut self, now: Duration, object: Object, sections: Vec<u32>) {
         for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
             if self

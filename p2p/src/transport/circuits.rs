@@ -1,7 +1,6 @@
-//! libp2p's transport through relays, without its listen addresses.
+//! Wraps libp2p's transport for *circuits* (connections through relays), and hides its listen addresses.
 //!
-//! A node reserves with all its peers. If each reservation were a listen address, identify
-//! would send each to every peer.
+//! A node has a reservation with all its peers. If each were a listen address, identify would send each to every peer.
 
 use std::collections::HashMap;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Connection admission.
+//! The interface through which the transport admits or refuses a connection.
 //!
 //! The transport handshake authenticates the remote. The gate then authorises it with one message
 //! each way, before the multiplexer or any protocol starts, so a refused node never reaches them.
@@ -16,8 +16,8 @@ pub const GATE_MESSAGE_LEN_MAX: usize = 16 * 1024;
 
 /// Admits or refuses connections. Called from many connections at once.
 ///
-/// **Order**: the dialer's [`Gate::hello`], the listener's [`Gate::respond`], the dialer's
-/// [`Gate::accept`]. All three must succeed within five seconds of the start of the handshake.
+/// **Order**: the dialer's [`hello`](Self::hello), the listener's [`respond`](Self::respond), the dialer's
+/// [`accept`](Self::accept). All three must succeed within five seconds of the start of the handshake.
 ///
 /// **Cancellation**: the future of `respond` is dropped on disconnect or timeout, so its work must
 /// be safe to repeat for the same remote. A panic in a gate closes only that connection.
@@ -39,7 +39,7 @@ pub trait Gate: Send + Sync + 'static {
         false
     }
 
-    /// Whether the listener's message asks to swap roles. It then does not reach [`Gate::accept`].
+    /// Whether the listener's message requests a swap of roles. It then does not reach [`accept`](Self::accept).
     fn is_from_newcomer(&self, _reply: &[u8]) -> bool {
         false
     }
@@ -56,8 +56,7 @@ pub struct GateResponse {
 
 /// A human-readable reason why either side refused a connection.
 ///
-/// **Shape**: at most [`Refusal::LEN_MAX`] bytes and no control characters, since the remote may
-/// have chosen the text.
+/// **Shape**: at most [`Self::LEN_MAX`] bytes and no control characters, since the remote may have chosen the text.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{0}")]
 pub struct Refusal(String);

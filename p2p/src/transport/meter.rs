@@ -1,4 +1,5 @@
-//! Tells a link how the encrypted bytes of a connection move.
+//! Reports a connection's traffic to the peer's [`Link`], which tracks whether the peer is alive: the bytes received,
+//! and blocked writes that have resumed.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -17,7 +18,7 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// Names the link for all clones, once the peer is admitted.
+    /// Sets the link for all clones, once the peer is admitted.
     pub(crate) fn report_to(&self, link: Link) {
         self.link.get_or_init(|| link);
     }

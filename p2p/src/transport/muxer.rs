@@ -19,7 +19,7 @@ use crate::transport::send_queue::{FrameLimit, NoiseLimit};
 use crate::transport::tap::{Hook, Tap};
 use crate::wire::CREDIT_WINDOW;
 
-/// The upgrade of a connection to a [`Muxer`].
+/// The upgrade of a connection to a [`YamuxMuxer`].
 #[derive(Clone, Copy)]
 pub(crate) struct Yamux {
     /// Concurrent streams. Exceeding this closes the connection.
@@ -88,7 +88,7 @@ pub(crate) struct Muxer<C> {
 }
 
 impl<C: AsyncRead + AsyncWrite + Unpin> Muxer<C> {
-    /// Does all pending I/O. Yamux works only while it is asked for the next inbound stream.
+    /// Does all pending I/O. Yamux makes progress only while it is polled for the next inbound stream.
     fn drive(&mut self, cx: &mut Context<'_>) -> Result<(), ConnectionError> {
         while let Poll::Ready(next) = self.connection.poll_next_inbound(cx) {
             let stream = next.ok_or(ConnectionError::Closed)??;
@@ -125,8 +125,8 @@ impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for Muxer<C> {
             .map_ok(|stream| self.frames.clone().tap(stream))
     }
 
-    /// Leaves it to the drop. A circuit whose other end has stopped reading would never be flushed, and
-    /// libp2p would go on sending requests to it.
+    /// Does nothing, so the connection closes when it is dropped. A circuit whose other end has stopped reading would
+    /// never be flushed, and libp2p would go on sending requests to it.
     fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled<()> {
         Poll::Ready(Ok(()))
     }
@@ -142,7 +142,7 @@ type Polled<T> = Poll<Result<T, ConnectionError>>;
 /// Streams that wait to be accepted; further ones are reset. Yamux opens no more than this without
 /// an acknowledgement.
 const INBOUND_MAX: usize = 256;
-/// Nearly fills a message of noise. Each frame costs a switch of tasks and a system call.
+/// The longest yamux frame. It nearly fills a noise message, as each frame costs a task switch and a system call.
 const SEND_LEN_MAX: usize = 60 << 10;
 
 #[cfg(test)]

@@ -3,9 +3,8 @@
 //! Every peer reports the address at which it sees us. libp2p's client tries each address once and
 //! stores it forever, so a member that keeps reporting new addresses could exhaust memory.
 //!
-//! If a connection closes during a probe, the address is never retried. The peer answers over a
-//! second connection, and one of two young connections is closed ([`SURPLUS_AFTER`]), so probes
-//! must avoid young connections.
+//! If a connection closes during a probe, the address is never retried. The peer replies over a second connection, and
+//! one of two young connections is closed ([`YOUNG_CONNECTION_AGE`]), so probes must avoid young connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -25,7 +24,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::multiaddr::{is_circuit, is_dialable};
 
-/// Asks peers which of our addresses they can reach.
+/// Has peers test which of this node's addresses they can reach.
 #[derive(Default)]
 pub(crate) struct Probe {
     client: client::Behaviour,
@@ -34,13 +33,13 @@ pub(crate) struct Probe {
     /// Outbound connections without a handler event yet, and when they stop being young. The first
     /// event signals that the peer supports probes.
     young: BTreeMap<ConnectionId, Instant>,
-    /// First events, held back while their connection is young.
+    /// First events, which are delayed while their connection is young.
     held: BTreeMap<(Instant, ConnectionId), (PeerId, THandlerOutEvent<client::Behaviour>)>,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Probe {
-    /// Whether an address is worth trying and there is room for it.
+    /// Records an address if it is worth probing and the set is not full. Returns whether it is a candidate.
     fn admits(&mut self, address: &Multiaddr) -> bool {
         if !is_dialable(address) || is_circuit(address) {
             return false;
@@ -49,7 +48,7 @@ impl Probe {
         self.candidates.contains(address) || (has_room && self.candidates.insert(address.clone()))
     }
 
-    /// Passes due held events to the client.
+    /// Passes the delayed events that are due to the client.
     fn release(&mut self, cx: &mut Context<'_>) {
         while let Some(next) = self.held.first_entry() {
             let (until, id) = *next.key();

@@ -1,8 +1,8 @@
-//! libp2p's relay, with a limit on the circuits at both ends.
+//! Wraps libp2p's relay to limit the *circuits* (relayed connections) at both of their ends.
 //!
-//! A circuit takes a stream on the connections to both, and one stream too many closes a connection.
-//! libp2p counts only those of the caller. It also opens ten circuits to a callee at a time, and drops
-//! further requests without an answer, so here these wait for their turn.
+//! A circuit takes a stream on the relay's connections to both the caller and the callee, and one stream too many
+//! closes a connection. libp2p counts only the caller's. It also opens at most ten circuits to a callee at a time and
+//! silently drops further requests, so this wrapper queues them.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
@@ -26,19 +26,19 @@ use libp2p::{Multiaddr, PeerId, relay};
 pub(crate) const CIRCUITS_PER_PEER_MAX: usize = 128;
 /// Circuits on a connection to version 0.2.0, which accepts 64 streams for all protocols together.
 pub(crate) const CIRCUITS_PER_OLDER_PEER_MAX: usize = 12;
-/// Nodes that can be reached through a relay. Each keeps a connection to it.
+/// The most nodes that can be reached through one relay. Each keeps a connection to it.
 pub(crate) const RESERVATIONS_MAX: u32 = 1024;
 
 pub(crate) struct RelayServer {
     relay: relay::Behaviour,
     /// Caller and callee of each circuit, from its request to its end.
     circuits: Vec<[PeerId; 2]>,
-    /// Those of `circuits` that the callee has not answered yet.
+    /// The circuits that their callee has not accepted or refused yet.
     opening: Vec<[PeerId; 2]>,
-    /// The requests of those that `relay` has not got yet, oldest first.
+    /// Circuit requests that have not been passed to `relay` yet, oldest first.
     waiting: Vec<Request>,
     limits: HashMap<PeerId, usize>,
-    /// Tells `relay` whether to grant the request that it is being handed.
+    /// Read by the rate limiter of `relay`, to grant or deny the request that is being passed to it.
     has_room: Arc<AtomicBool>,
 }
 
@@ -49,8 +49,8 @@ struct Request {
 }
 
 impl RelayServer {
-    /// libp2p's default limits suit public relays. This one meets only members, and a whole office of
-    /// them has one address.
+    /// Raises libp2p's limits, which suit public relays. This relay serves only members, and a whole office of them may
+    /// share one address.
     pub(crate) fn new(me: PeerId) -> RelayServer {
         let has_room = Arc::new(AtomicBool::new(true));
         let verdict = Arc::clone(&has_room);
@@ -84,7 +84,7 @@ impl RelayServer {
         }
     }
 
-    /// Until this is called, a connected peer has the limit of an older one.
+    /// Sets a peer's circuit limit. Until then, it has the limit of an older version.
     pub(crate) fn set_limit(&mut self, peer: PeerId, circuits: usize) {
         self.limits.insert(peer, circuits);
     }

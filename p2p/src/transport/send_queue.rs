@@ -1,8 +1,8 @@
-//! Keeps the queues of a connection short, so that a look-up's answer does not wait behind a NAR.
+//! Keeps the send queues of a connection short, so that a small reply does not wait behind a NAR.
 //!
-//! Yamux takes one frame from each stream in turn. Below it nothing can overtake, and noise and the
-//! kernel would hold many seconds of a slow line. So each is limited to a part of what the
-//! connection has sent lately, which leaves a fast one its large writes.
+//! Yamux takes one frame from each stream in turn. In the layers below it nothing can overtake, and noise (the
+//! encryption) and the kernel would buffer many seconds of data on a slow line. So each layer may buffer only a
+//! fraction of what the connection has sent recently. A fast connection still gets large writes.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use libp2p::tcp::tokio::TcpStream;
 
 use crate::transport::tap::{Hook, Written};
 
-/// Cuts the writes of a stream to the connection's present length of frames.
+/// Limits each write of a stream to the connection's current frame length.
 #[derive(Clone, Default)]
 pub(crate) struct FrameLimit(Arc<AtomicUsize>);
 
-/// Lets noise hold about one frame, and sets the [`FrameLimit`].
+/// Lets noise buffer about one frame, and adapts the [`FrameLenLimit`] to the send rate.
 #[derive(Default)]
 pub(crate) struct NoiseLimit {
     pub(crate) frames: FrameLimit,
@@ -80,7 +80,7 @@ impl Hook<TcpStream> for SocketLimit {
     }
 }
 
-/// About the bytes of the last [`RECENT`]: a sum that decays.
+/// An exponentially decaying sum, which approximates the bytes sent within the last [`DECAY_TIME`].
 #[derive(Default)]
 struct RecentBytes {
     bytes: f64,

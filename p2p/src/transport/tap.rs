@@ -1,4 +1,4 @@
-//! A byte stream with a hook that sees its reads and shapes its writes.
+//! Wraps an async byte stream with a hook that observes its reads and can limit its writes.
 
 use std::io;
 use std::pin::Pin;
@@ -11,7 +11,7 @@ pub(crate) struct Tap<T, H> {
     hook: H,
 }
 
-/// Called in the order of the stream. A hook holds no bytes back, so cancelling loses none.
+/// Callbacks for a stream's I/O, called in stream order. A hook buffers no bytes, so cancelling loses none.
 pub(crate) trait Hook<T: AsyncWrite + Unpin>: Sized + Unpin {
     fn on_read(&mut self, _len: usize) {}
 

@@ -1,4 +1,4 @@
-//! TCP for machines that move and sit behind routers.
+//! A TCP transport for machines that change networks and sit behind NAT routers.
 //!
 //! libp2p's transport listens. Dials are made here, since libp2p would punch holes from the listen
 //! port, which all machines behind a router have in common and only one of them can keep.
@@ -26,7 +26,7 @@ use crate::transport::DEFAULT_CONGESTION_CONTROL;
 use crate::transport::send_queue::SocketLimit;
 use crate::transport::tap::{Hook, Tap};
 
-/// A dial that asks for [`PortUse::Reuse`] leaves from the [`PunchPort`], if there is one.
+/// The libp2p transport. A dial with [`PortUse::Reuse`] leaves from the [`HolePunchPort`], if there is one.
 #[derive(Default)]
 pub(crate) struct Tcp {
     listeners: tcp::tokio::Transport,
@@ -47,7 +47,7 @@ impl PunchPort {
     pub(crate) fn reserve() -> io::Result<PunchPort> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
-        // Only now, or the system could choose a port that another program shares.
+        // Reuse is enabled after binding, or the system could choose a port that another program shares.
         socket.set_reuse_port(true)?;
         let address = socket
             .local_addr()?
@@ -198,7 +198,7 @@ fn prepare(
     {
         static LOGGED: Once = Once::new();
         LOGGED.call_once(|| {
-            // Many systems lack the default, while another name may be mistyped.
+            // Many systems do not have the default, so that is no warning. Any other name may be mistyped.
             if &*name == DEFAULT_CONGESTION_CONTROL {
                 tracing::info!(%error, "cannot choose BBR: the system's congestion control is used");
             } else {

@@ -1,7 +1,7 @@
-//! The transport: TCP or a circuit through a relay, noise, the gate, yamux.
+//! Stacks the layers of a connection: TCP or a circuit through a relay, noise (encryption), the admission gate, and
+//! yamux (streams).
 //!
-//! A relay cannot read the bytes it carries. Relayed and hole-punched connections pass the same
-//! gate.
+//! A relay cannot read the bytes it carries. Relayed and hole-punched connections pass the same gate.
 //!
 //! The secured upgrade is noise under a name of our own, so that other libp2p programs on the same
 //! network do not even begin a handshake, followed by the gate's two messages inside the encrypted
@@ -47,10 +47,10 @@ use crate::transport::tcp::Tcp;
 /// The protocol name of the secured upgrade.
 const PROTOCOL: &str = "/attic-node/noise/1";
 
-/// For noise and the gate together.
+/// The timeout for noise and the gate together.
 const UPGRADE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// For connecting, negotiating and the upgrade together.
+/// The timeout for connecting, negotiating and the upgrade together.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Concurrent streams per connection, from both sides. Exceeding this closes the connection.
@@ -62,7 +62,7 @@ pub(crate) const STREAMS_MAX: usize = 64 + CIRCUITS_PER_PEER_MAX;
 /// The dialer's acceptance byte.
 const ACCEPTED: u8 = 1;
 
-/// A transport over TCP alone, for a peer that is no [`Network`](crate::network::Network).
+/// A transport over TCP alone, for a test peer that runs no [`NetworkHandle`](crate::network::NetworkHandle).
 #[cfg(feature = "testing")]
 pub fn with_streams(
     identity: &Identity,
@@ -104,7 +104,7 @@ pub(crate) fn transport(
         .boxed())
 }
 
-/// Noise, then the gate.
+/// The connection upgrade that runs the noise handshake, then the gate's messages.
 #[derive(Clone)]
 struct Secured {
     noise: noise::Config,
@@ -210,7 +210,7 @@ async fn expect_accepted<C: AsyncRead + Unpin>(channel: &mut C) -> Result<(), Up
     Ok(())
 }
 
-/// The upgrade within its deadline. A panic in it, or in the gate, is an error of this connection.
+/// Runs the upgrade with a deadline. A panic in it, or in the gate, fails only this connection.
 fn guarded<F, O>(upgrade: F) -> BoxFuture<'static, Result<O, UpgradeError>>
 where
     F: Future<Output = Result<O, UpgradeError>> + Send + 'static,

@@ -1,4 +1,5 @@
-//! Credit: how much a receiver is ready to take, independent of what it asked for.
+//! Flow control for bulk streams. *Credit* is the number of bytes that a receiver is ready to take, whatever it
+//! requested.
 
 /// Bytes of [`Data`](super::Frame::Data) a node takes from one peer before it gives credit: the most
 /// that any set of downloads keeps in flight at one peer.
@@ -6,15 +7,15 @@ pub const CREDIT_WINDOW: u32 = 32 << 20;
 
 /// Decides when a receiver sends [`Credit`](super::Frame::Credit).
 ///
-/// Credit is given for bytes that left the receiver's memory, so a sender can never have more than
-/// one window under way, whatever was asked.
+/// Credit is given for bytes that have left the receiver's memory, so a sender can never have more than one window in
+/// flight.
 #[derive(Clone, Debug, Default)]
 pub struct CreditMeter {
     owed: u32,
 }
 
 impl CreditMeter {
-    /// `bytes` of data were verified and passed on; returns the credit to send, if it is time to.
+    /// Records that `bytes` were verified and passed on. Returns the credit to send, if any is due.
     ///
     /// Credit is sent a quarter of a window at a time.
     pub fn consumed(&mut self, bytes: u32) -> Option<u32> {

@@ -1,4 +1,4 @@
-//! From bytes to frames.
+//! Decodes the bytes of a bulk stream into frames, incrementally.
 
 use bytes::{Buf, BytesMut};
 
@@ -6,10 +6,10 @@ use crate::ids::CacheId;
 use crate::wire::frame::{Frame, HEADER_LEN, WireError, kind};
 use crate::wire::payload::{Prefixes, len_max, read, read_base};
 
-/// Reads frames from a stream that arrives in pieces.
+/// Reads frames from a stream that arrives in arbitrary fragments.
 ///
-/// Holds at most one incomplete frame beside what was fed since [`Decoder::next`] last returned
-/// `None`: drain it after each piece. After an error it stays in error; close the stream.
+/// It buffers at most one incomplete frame, plus what was fed since [`next`](Self::next) last returned `None`, so drain
+/// it after each fragment. An error is permanent: close the stream.
 #[derive(Debug, Default)]
 pub struct Decoder {
     buffer: BytesMut,
@@ -35,7 +35,7 @@ impl Decoder {
         self.buffer.extend_from_slice(&bytes[skipped..]);
     }
 
-    /// The next whole frame; `None` until more bytes are fed.
+    /// The next complete frame; `None` until more bytes are fed.
     ///
     /// Payloads share the read buffer and are not copied.
     // Not an iterator: `None` means "not yet".

@@ -1,4 +1,4 @@
-//! From frames to bytes.
+//! Encodes the frames of a bulk stream into bytes. [`crate::wire`] describes the format.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ impl Encoded {
         false
     }
 
-    /// Both parts in one piece.
+    /// The head and the body in one buffer.
     pub fn to_vec(&self) -> Vec<u8> {
         [&self.head[..], &self.body[..]].concat()
     }
@@ -73,7 +73,7 @@ impl Frame {
         }
     }
 
-    /// Appends the payload.
+    /// Appends the payload's fields to `out`, puts its bulk bytes into `body`, and returns the header's fields.
     fn put(&self, out: &mut BytesMut, body: &mut Bytes) -> Header {
         match self {
             Frame::Hello(hello) => {

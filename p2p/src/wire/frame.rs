@@ -1,4 +1,4 @@
-//! The frames, their fields and their limits.
+//! The frames of the bulk stream protocol, with their fields and limits. A *section* is a run of a NAR's chunks.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use thiserror::Error;
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use crate::wire::sections::SectionSet;
 
-/// The version of the stream that [`Hello`] states.
+/// The protocol version that [`StreamHello`] states.
 pub const PROTOCOL: u16 = 1;
 /// Bytes of a frame before its payload.
 pub const HEADER_LEN: usize = 10;
@@ -29,9 +29,9 @@ pub const DELTA_MAX: usize = 1024;
 pub const OTHERS_MAX: usize = 64;
 /// The longest part of a manifest in one [`Frame::Manifest`].
 pub const MANIFEST_PART_LEN_MAX: usize = 1 << 20;
-/// The longest manifest that is asked for or assembled.
+/// The longest manifest that is requested or assembled.
 pub const MANIFEST_LEN_MAX: usize = 64 << 20;
-/// A requester's number of one of its requests on one stream.
+/// The number by which a requester identifies one of its requests on a stream.
 pub type RequestNumber = u32;
 
 /// The subject of a request: one NAR of a cache, with a specific chunking.
@@ -45,7 +45,7 @@ pub struct Object {
     pub cache: Option<CacheId>,
 }
 
-/// An older version of a NAR that both sides may have, in the cache of the request.
+/// Identifies the *base* of a delta: an older NAR in the request's cache that both sides may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct BaseName {
     /// Its store path.
@@ -59,7 +59,7 @@ pub struct BaseName {
 pub struct BaseRegions {
     /// The base.
     pub name: BaseName,
-    /// One for each of the request's first chunks: 1 to [`REGIONS_MAX`].
+    /// A region of the base for each of the request's first chunks: 1 to [`REGIONS_MAX`].
     pub regions: Vec<Region>,
 }
 
@@ -76,7 +76,7 @@ pub struct Hello {
     pub cluster: ClusterId,
 }
 
-/// Which sections of an object a node holds.
+/// Which sections of an object a node has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Have {
     /// No sections, and the node is not fetching.
@@ -105,7 +105,7 @@ pub enum Priority {
     Background,
 }
 
-/// Why a request was not answered.
+/// Why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorCode {
     /// Its deadline passed.
@@ -125,22 +125,22 @@ pub enum ErrorCode {
 pub enum Frame {
     /// The sender's version and window.
     Hello(Hello),
-    /// Subscribes to the peer's sections of an object. Answered by [`Frame::Have`], then by deltas
-    /// until cancelled. Repeating it with the same number gets a fresh answer.
+    /// Subscribes to the peer's sections of an object. The reply is a [`Frame::Have`], then a [`Frame::HaveDelta`] for
+    /// each gain until it is cancelled. Repeating it with the same number gets a fresh reply.
     HaveQuery {
         /// Number of the request.
         req: RequestNumber,
         /// The object.
         object: Object,
     },
-    /// Announces the held sections, replacing earlier announcements.
+    /// Announces the stored sections, replacing earlier announcements.
     Have {
         /// Number of the request.
         req: RequestNumber,
-        /// The held sections.
+        /// The stored sections.
         have: Have,
     },
-    /// Sections held in addition.
+    /// Announces further stored sections.
     HaveDelta {
         /// Number of the request.
         req: RequestNumber,
@@ -161,8 +161,8 @@ pub enum Frame {
         /// 1 to [`OTHERS_MAX`].
         nodes: Vec<NodeId>,
     },
-    /// Asks for chunks: one [`Frame::Data`], [`Frame::Delta`] or [`Frame::NotFound`] each, or one
-    /// answer for all of [`Frame::Busy`] or [`Frame::Error`].
+    /// Requests chunks. The reply is one [`Frame::Data`], [`Frame::Delta`] or [`Frame::NotFound`] for each, or a single
+    /// [`Frame::Busy`] or [`Frame::Error`] for all.
     Get {
         /// Number of the request.
         req: RequestNumber,
@@ -174,11 +174,11 @@ pub enum Frame {
         priority: Priority,
         /// The timeout, in whole milliseconds.
         deadline: Duration,
-        /// Allows answers of [`Frame::Delta`]. Older versions ignore it.
+        /// Allows replies of [`Frame::Delta`]. Older versions ignore it.
         base: Option<Box<BaseRegions>>,
     },
-    /// Asks for small NARs whole. Object `i` is answered under number `req + i` by its manifest and
-    /// all its chunks, or by [`Frame::NotFound`]; one missing object leaves the others alone.
+    /// Requests small NARs completely. The reply for object `i` has number `req + i`, and is its manifest and all its
+    /// chunks, or [`Frame::NotFound`]. A missing object does not affect the others.
     GetMany {
         /// The request number of the first object.
         req: RequestNumber,
@@ -208,26 +208,26 @@ pub enum Frame {
         /// The delta.
         bytes: Bytes,
     },
-    /// The other side has no free slot; nothing of the request will be answered.
+    /// The responder has no free slot, and rejects the whole request.
     Busy {
         /// Number of the request.
         req: RequestNumber,
-        /// When to ask again; whole milliseconds.
+        /// How long to wait before trying again, in whole milliseconds.
         retry: Duration,
     },
-    /// The data is not held, despite any earlier announcement.
+    /// The data is not stored, despite any earlier announcement.
     NotFound {
         /// Number of the request.
         req: RequestNumber,
-        /// Which chunk; `None`: the object as a whole, and the request is over.
+        /// The missing chunk. `None` means the whole object, and ends the request.
         chunk: Option<u32>,
     },
-    /// Ends a request or the deltas of a [`Frame::HaveQuery`]. Answers may still be on their way.
+    /// Ends a request or the updates of a [`Frame::HaveQuery`]. Replies may still be in flight.
     Cancel {
         /// Number of the request.
         req: RequestNumber,
     },
-    /// The request is over, unanswered.
+    /// The request has failed and gets no further replies.
     Error {
         /// Number of the request.
         req: RequestNumber,
@@ -239,7 +239,7 @@ pub enum Frame {
         /// The additional bytes.
         bytes: u32,
     },
-    /// Asks for an encoded manifest.
+    /// Requests an encoded manifest.
     ManifestQuery {
         /// Number of the request.
         req: RequestNumber,
@@ -252,7 +252,7 @@ pub enum Frame {
         req: RequestNumber,
         /// The part's byte offset.
         offset: u32,
-        /// Bytes of the whole, at most [`MANIFEST_LEN_MAX`].
+        /// The length of the complete manifest, at most [`MANIFEST_LEN_MAX`].
         total: u32,
         /// At most [`MANIFEST_PART_LEN_MAX`].
         bytes: Bytes,
@@ -328,5 +328,5 @@ pub(super) const NODE_LEN: usize = 32;
 pub(super) const HELLO_LEN: usize = 2 + 4 + 4 + 16;
 pub(super) const RANGE_LEN: usize = 8;
 pub(super) const GET_HEAD_LEN: usize = OBJECT_LEN + 1 + 4;
-/// State of a [`Have`] and its number of sections, before the bitmap.
+/// The length of a [`SectionAvailability`] before its bitmap: a state byte and the number of sections.
 pub(super) const HAVE_HEAD_LEN: usize = 5;

@@ -1,4 +1,4 @@
-//! Payload decoding and size limits for each frame type.
+//! Decodes the payload of each frame type of the bulk stream protocol, and states its size limit.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::wire::frame::{
 };
 use crate::wire::sections::bitmap_len;
 
-/// What the frames before a request have said about it.
+/// The cache and the delta base of a request, which arrive in separate frames before it.
 #[derive(Debug, Default)]
 pub(super) struct Prefixes {
     pub(super) cache: Option<CacheId>,

@@ -1,6 +1,6 @@
-//! Sections: runs of chunks, the unit of scheduling and of announcements.
+//! Groups a NAR's chunks into *sections*: the runs of chunks that downloads schedule and that nodes announce.
 //!
-//! Never a unit of trust: chunks alone are verified.
+//! Sections are not verified as such; each chunk is.
 
 use std::ops::Range;
 
@@ -9,9 +9,9 @@ use thiserror::Error;
 
 /// The byte offsets of a NAR's chunks and sections within its concatenated frames.
 ///
-/// Both ends derive it from the manifest, so section numbers mean the same everywhere. A section is
-/// a run of chunks of at least a 256th of the NAR, but at least [`SECTION_LEN_MIN`] and at most
-/// [`SECTION_LEN_MAX`] bytes up to the chunk that crosses the mark; the last may be shorter.
+/// Both ends derive it from the manifest, so section numbers mean the same everywhere. A section ends with the chunk
+/// that brings it to a 256th of the NAR, clamped between [`SECTION_LEN_MIN`] and [`SECTION_LEN_MAX`] bytes. The last
+/// section may be shorter.
 ///
 /// The methods panic for a chunk or section that is out of range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl Layout {
         })
     }
 
-    /// The layout of a NAR.
+    /// The layout of the NAR that a manifest describes.
     pub fn of(manifest: &Manifest) -> Result<Layout, LayoutError> {
         Layout::new(manifest.chunks().iter().map(|entry| entry.frame_len))
     }
@@ -155,7 +155,7 @@ impl SectionSet {
         set
     }
 
-    /// How many sections there are, members or not.
+    /// The number of sections of the NAR, whether or not they are in the set.
     pub fn len(&self) -> u32 {
         self.len
     }

@@ -1,3 +1,5 @@
+//! Tests of the encoding and decoding of bulk stream frames.
+
 use std::time::Duration;
 
 use attic_store::NarHash;

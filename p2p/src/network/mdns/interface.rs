@@ -1,4 +1,4 @@
-//! The networks in which mDNS runs, and their sockets.
+//! Lists the network interfaces on which mDNS discovery runs, and opens their multicast sockets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,8 +21,8 @@ pub(super) struct Interface {
 }
 
 impl Interface {
-    /// Leaves out link-local IPv6 addresses, which a multiaddr cannot dial. The host's end of a
-    /// container's link has no other.
+    /// Lists the interfaces, without link-local IPv6 addresses, which a multiaddr cannot dial. This also leaves out the
+    /// host's end of a container's link, which has no other address.
     pub(super) fn all(listening: &[Multiaddr]) -> io::Result<Vec<Interface>> {
         let mut all: BTreeMap<_, Vec<Multiaddr>> = BTreeMap::new();
         for interface in if_addrs::get_if_addrs()? {
@@ -57,7 +57,8 @@ impl Interface {
         }
     }
 
-    /// Bound to the group, it takes no unicast packets away from the machine's own responder.
+    /// Opens the receiving socket. It is bound to the group, so it takes no unicast packets from the system's
+    /// responder.
     pub(super) fn receiver(&self) -> io::Result<UdpSocket> {
         let socket = self.socket()?;
         socket.bind(&self.group().into())?;
@@ -73,8 +74,8 @@ impl Interface {
         UdpSocket::from_std(socket.into())
     }
 
-    /// Responders such as avahi discard an answer from another port (RFC 6762, section 6). A socket that
-    /// stayed open on that port would take their unicast packets.
+    /// Sends from a short-lived socket on the mDNS port. Responders such as avahi discard a response from another port
+    /// (RFC 6762, section 6), but a socket that stayed open on that port would take their unicast packets.
     pub(super) fn send(&self, packet: &[u8]) -> io::Result<()> {
         let socket = self.socket()?;
         match socket.bind(&SocketAddr::new(self.source, PORT).into()) {

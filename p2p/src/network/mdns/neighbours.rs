@@ -1,4 +1,4 @@
-//! The addresses that mDNS has found, until they expire.
+//! Remembers the nodes and addresses that mDNS has found on the local network, until their TTL expires.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::network::mdns::packet::Sighting;
 pub(super) struct Neighbours(BTreeMap<(NodeId, Multiaddr), Instant>);
 
 impl Neighbours {
-    /// Returns whether the address is new. One that finds no room is new every time.
+    /// Records an address and returns whether it is new. One that does not fit into the table is new every time.
     pub(super) fn note(&mut self, now: Instant, sighting: &Sighting) -> bool {
         let key = (sighting.node, sighting.address.clone());
         let is_new = !self.0.contains_key(&key);
@@ -33,7 +33,7 @@ impl Neighbours {
     }
 }
 
-/// Any host of the network can make addresses up.
+/// Bounds the table, because any host of the network can invent addresses.
 const ADDRESSES_MAX: usize = 8192;
 const TTL_MAX: Duration = Duration::from_secs(3600);
 

@@ -1,7 +1,7 @@
-//! Queries and answers.
+//! Encodes and decodes the mDNS packets with which nodes find each other on a local network.
 //!
-//! **Shape**: a query asks for the PTR records of `_p2p._udp.local`. An answer has one, and for the
-//! name in it additional TXT records of the form `dnsaddr=MULTIADDR/p2p/ID`.
+//! **Shape**: a query requests the PTR records of `_p2p._udp.local`. A response has one, and for the name in it
+//! additional TXT records of the form `dnsaddr=MULTIADDR/p2p/ID`.
 //!
 //! **Source**: `discovery/mdns.md` in libp2p's specifications.
 
@@ -33,7 +33,7 @@ pub(crate) struct Sighting {
 }
 
 impl Packet {
-    /// `None` if it is malformed, or about another service.
+    /// Decodes a packet. Returns `None` if it is malformed, or about another service.
     pub(crate) fn decode(bytes: &[u8], source: IpAddr) -> Option<Packet> {
         let message = Message::from_vec(bytes).ok()?;
         let service = service();
@@ -77,7 +77,7 @@ pub(super) fn query() -> Option<Vec<u8>> {
     message.to_vec().ok()
 }
 
-/// `None` without addresses.
+/// Encodes this node's response to a query. Returns `None` if there are no addresses.
 pub(crate) fn answer(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Option<Vec<u8>> {
     if addresses.is_empty() {
         return None;
@@ -104,8 +104,9 @@ fn read_address(text: &[u8]) -> Option<(NodeId, Multiaddr)> {
     Some((node.filter(|node| node.peer_id().is_some())?, address))
 }
 
-/// The packet's source replaces the host that it names, unless the source cannot be dialed. A reflector
-/// between two networks sends from its own address, so then a private host counts as well.
+/// The addresses to try for one that a packet names. The packet's source replaces the named host, unless the source
+/// cannot be dialed. A reflector between two networks sends from its own address, so a private named host is then kept
+/// too.
 fn candidates(
     named: &Multiaddr,
     source: IpAddr,

@@ -1,4 +1,4 @@
-//! The task that queries and answers in one network.
+//! The task that sends mDNS queries and responses on one interface, and reports the addresses of other nodes.
 
 use std::io;
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl Responder {
         }
     }
 
-    /// A link takes no packets while it is down or comes up.
+    /// Only logs a failure, because an interface rejects packets while it is down or coming up.
     fn send(&self, packet: &[u8]) {
         if let Err(error) = self.interface.send(packet) {
             tracing::debug!(interface = ?self.interface, %error, "mDNS: send");

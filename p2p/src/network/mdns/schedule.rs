@@ -1,6 +1,6 @@
-//! When a responder queries and answers. Uses no clock.
+//! Decides when an mDNS responder sends queries and responses. Time is an argument.
 //!
-//! All hear every answer, so one node's query serves the whole network.
+//! Responses are multicast, so one node's query serves the whole network.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl Schedule {
             .map_or(self.query_at, |at| at.min(self.query_at))
     }
 
-    /// This node's own queries count too: its answer to the first announces it.
+    /// Schedules a response. This node's own queries count too: its response to the first one announces it.
     pub(super) fn heard_query(&mut self, now: Instant) {
         self.answer_at = Some(
             self.answered_at
@@ -62,14 +62,14 @@ impl Schedule {
         is_due
     }
 
-    /// How long an answer holds. Some may be lost.
+    /// How long a response is valid. It spans several intervals, because packets may be lost.
     pub(super) fn ttl(&self) -> Duration {
         4 * QUERY_EVERY.max(self.answer_gap)
     }
 }
 
 const QUERY_EVERY: Duration = Duration::from_secs(30);
-/// These are sent whoever else queries, since packets are lost while a link comes up.
+/// This many queries are sent even if other nodes query, since packets are lost while a link comes up.
 const FIRST_QUERIES: u32 = 4;
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),

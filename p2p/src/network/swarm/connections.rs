@@ -1,4 +1,6 @@
-//! The life of a connection: it opens, identifies its peer, replaces others, and closes.
+//! Handles the life cycle of a peer connection: it opens, identifies its peer, replaces other connections, and closes.
+//! A *circuit* is a connection through a relay. When one closes, its peer is *rerouted*: it counts as connected, and
+//! its requests wait, while another route is sought.
 
 use std::time::{Duration, Instant};
 
@@ -137,7 +139,7 @@ impl Task<'_> {
                 (Some(other), _) if other != node => None,
                 (_, address) => Some(address),
             })
-            // Its loopback address is not ours, unless it is on this machine.
+            // The peer's loopback addresses are usable only if it runs on this machine.
             .filter(|address| {
                 is_dialable(address) && (peer.is_on_this_host() || !is_loopback(address))
             })
@@ -179,7 +181,8 @@ impl Task<'_> {
         Some(())
     }
 
-    /// Waits for identify, since a dialer that wanted another node hangs up before it.
+    /// Closes all but the best connection. Waits for identify, as a dialer that expected another node hangs up before
+    /// it.
     fn close_replaced(&mut self, node: NodeId) {
         let peer = &self.peers[&node];
         if !peer.best().is_identified {
@@ -187,10 +190,10 @@ impl Task<'_> {
         }
         for other in peer.all_but_best() {
             let may_close = if peer.is_simultaneous(other) {
-                // The two may see them in different orders, so one chooses.
+                // The two nodes may see the connections in different orders, so only the lower id chooses.
                 self.state.me < node
             } else {
-                // The new one may be a probe, whose result needs the old one.
+                // The new connection may be an autonat probe, whose result needs the old one.
                 !self.state.options.autonat
             };
             if may_close {
@@ -206,7 +209,7 @@ impl Task<'_> {
             link.pinged(round_trip);
         }
         let connection = self.peers.get_mut(&node)?.connection(ping.connection)?;
-        // The answer to a ping may be queued behind the answers that do arrive.
+        // The reply to a ping may be queued behind other replies, so the whole link must be silent too.
         if connection.pinged(&ping.result) && link.silence() >= REQUEST_DEADLINE {
             tracing::info!(%node, "peer stopped responding to pings");
             self.swarm.close_connection(ping.connection);
@@ -296,5 +299,5 @@ impl Task<'_> {
 
 /// Maximum listen addresses accepted from a peer.
 const LISTEN_ADDRESSES_MAX: usize = 16;
-/// Requests have given up by then.
+/// How long a peer may be rerouted. Its waiting requests have timed out by then.
 const REROUTING_MAX: Duration = REQUEST_DEADLINE;

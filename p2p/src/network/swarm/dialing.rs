@@ -1,4 +1,4 @@
-//! Outbound connection attempts.
+//! Makes outbound connection attempts: resolves names, dials, tries fallback addresses, and classifies failures.
 
 use std::error::Error;
 use std::io;
@@ -43,7 +43,7 @@ impl Task<'_> {
         if self.state.is_seeking != self.searches.is_seeking_any() {
             self.publish_status();
         }
-        // Due targets that found no room wait for the end of an attempt, or for the next tick.
+        // Due targets beyond the dial capacity wait for the end of an attempt, or for the next tick.
         let wakes = [
             self.state.dialer.next_due_after(now),
             self.searches.next_wake(now),
@@ -61,7 +61,7 @@ impl Task<'_> {
         self.peers.get(&node).and_then(Peer::direct).is_some()
     }
 
-    /// Makes an attempt the node asked for.
+    /// Dials an address for a caller of the network handle, who gets the result through `reply`.
     pub(super) fn dial_for(&mut self, address: &Multiaddr, reply: Reply<NodeId, DialError>) {
         let pending = self.attempts.len() + self.lookups.len();
         let outcome = match split(address).filter(|(_, address)| is_dialable(address)) {
@@ -83,7 +83,6 @@ impl Task<'_> {
         let _ = reply.send(outcome);
     }
 
-    /// Resolves host names, if there are any, then dials.
     fn look_up(&mut self, attempt: Attempt, addresses: Vec<Multiaddr>) {
         if addresses.iter().any(is_named) {
             let lookup = async move { (attempt, resolve(&addresses).await) };
@@ -106,12 +105,12 @@ impl Task<'_> {
             return self.on_dial_failed(attempt, &Failure::NoAddresses);
         }
         let first = addresses[0].clone();
-        // All that use one relay have the same circuit address.
+        // Skip this node's own addresses, but not circuits: all users of one relay have the same circuit address.
         addresses.retain(|address| is_circuit(address) || !self.listen_addresses.contains(address));
         if addresses.is_empty() {
             return self.on_dial_failed(attempt, &Failure::LocalPeerId { address: first });
         }
-        // A peer beyond the router sees what becomes of the port for hole punching.
+        // A public peer is dialed from the hole punching port, so that it can report how the router maps that port.
         let keep_port = addresses.iter().any(is_public);
         let opts = match peer {
             Some(peer) => {
@@ -153,7 +152,7 @@ impl Task<'_> {
         }
         let wanted = match error {
             DialError::Unreachable(_) | DialError::TurnedAway(_) | DialError::Denied => true,
-            // The member has refused nothing, and may soon answer at another address.
+            // The expected member has not refused, and may soon be reachable at another address.
             DialError::Other(_) | DialError::Myself => attempt.node.is_some(),
             DialError::Refused(_) | DialError::Address(_) | DialError::Unavailable => false,
         };

@@ -1,4 +1,5 @@
-//! Opens the listen addresses. One that this machine lacks, such as a VPN's, is opened when it appears.
+//! Opens the listen addresses. An address that this machine does not have yet, such as a VPN's, is opened when it
+//! appears.
 
 use std::io;
 use std::net::TcpListener;

@@ -1,5 +1,5 @@
-//! Moves the connection to a peer into a local network that both have joined since, as when a laptop
-//! is docked while its VPN stays up.
+//! Moves the connection to a peer onto a local network that both have joined since they connected, as when a laptop is
+//! docked while its VPN stays up.
 //!
 //! The newest connection replaces the others, so an address is dialed only after a plain TCP
 //! handshake has shown that it is nearer.
@@ -85,7 +85,7 @@ impl LocalNetworks {
         )
     }
 
-    /// The round trip at which another address is worth a move. `None` if `current` is near enough.
+    /// The round trip that another address must beat to replace `current`. `None` if `current` is near enough.
     fn round_trip_to_beat(&self, current: &Multiaddr, round_trip: Duration) -> Option<Duration> {
         let ip = socket_address(current)?.ip();
         if round_trip >= FAR_ROUND_TRIP {
@@ -93,7 +93,7 @@ impl LocalNetworks {
         } else if ip.is_loopback() || self.contains(ip) {
             None
         } else {
-            // A tunnel within the building answers quickly, but carries less than the cable.
+            // A tunnel within the building has a short round trip, but less bandwidth than the local network.
             Some(FAR_ROUND_TRIP / 2)
         }
     }

@@ -1,4 +1,5 @@
-//! Opens and closes the connections that a large cluster makes on demand.
+//! Opens and closes on-demand connections. A cluster that is too large for a full mesh connects to most members only
+//! while it needs them.
 
 use std::time::Instant;
 
@@ -8,7 +9,7 @@ use crate::ids::NodeId;
 use crate::network::swarm::Task;
 
 impl Task<'_> {
-    /// Returns whether one of the nodes may still connect.
+    /// Starts to connect to one of the nodes. Returns whether one of them may still connect.
     pub(super) fn need(&mut self, nodes: &[NodeId]) -> bool {
         let now = Instant::now();
         let due = self.state.dialer.need(now, nodes);

@@ -1,4 +1,5 @@
-//! Connected peers and their connections.
+//! The swarm task's record of each connected peer and its connections, and the choice of the best connection. A
+//! *circuit* is a connection through a relay.
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,7 @@ pub(super) struct Connection {
     pub(super) direction: Direction,
     pub(super) address: Multiaddr,
     pub(super) relay: Option<NodeId>,
-    /// See [`PeerInfo::is_dialable`].
+    /// See [`ConnectedPeer::is_dialable`].
     pub(super) is_dialable: bool,
     pub(super) is_identified: bool,
     pub(super) has_lost_relay: bool,
@@ -91,7 +92,7 @@ impl Connection {
         now.duration_since(self.since) <= SURPLUS_AFTER
     }
 
-    /// A peer that mDNS has found is near even if it is so busy that it answers late.
+    /// The peer's distance. One that mDNS has found is near even if it is so busy that it replies late.
     fn tier(&self, is_neighbour: bool) -> Tier {
         if self.relay.is_some() {
             Tier::Wan
@@ -123,10 +124,10 @@ pub(super) struct Peer {
     pub(super) listening: Vec<Multiaddr>,
 }
 
-/// The time in which a peer whose circuit has closed still counts as connected.
+/// The state of a peer whose circuit has closed. It still counts as connected while another route is sought.
 pub(super) struct Rerouting {
     pub(super) until: Instant,
-    /// Bounded by the turns for requests, and the callers that open streams.
+    /// Commands for the peer. They are bounded by its request slots, and by the callers that open streams.
     pub(super) waiting: Vec<Command>,
 }
 
@@ -170,7 +171,7 @@ impl Peer {
         self.listening = listening;
     }
 
-    /// The listen address on the host at the far end of a connection that the dialer did not make.
+    /// The peer's listen address on the remote host of a direct connection that this node's dialer did not make.
     pub(super) fn listening_where_it_came_from(&self) -> Option<Multiaddr> {
         let direct = self.direct().filter(|connection| !connection.is_dialable)?;
         let is_there = |address: &&Multiaddr| address.iter().next() == direct.address.iter().next();
@@ -198,8 +199,8 @@ impl Peer {
         self.direct()
     }
 
-    /// A node connects again only if it has lost its connection or found a better way, so the newest
-    /// counts. Of those that were made together, a direct one does.
+    /// The connection to use. A node reconnects only if it has lost its connection or found a better route, so the
+    /// newest wins. Among connections that were made at about the same time, a direct one wins.
     pub(super) fn best(&self) -> &Connection {
         let newest = self.newest();
         self.direct()

@@ -15,7 +15,7 @@ use crate::network::event::Misbehaviour;
 pub(crate) enum Activity {
     Gossip,
     Request,
-    /// Opens a bulk stream beyond its share.
+    /// The peer opens a bulk stream beyond its limit.
     Surplus,
     Connection,
 }
@@ -63,7 +63,7 @@ impl RateLimiter {
         }
     }
 
-    /// Drops refilled accounts, or all accounts if that makes no room.
+    /// Drops refilled accounts, or all accounts if the table is still full.
     fn forget_full(&mut self, now: Instant) {
         self.accounts.retain(|_, account| {
             account.fill(now);
@@ -75,7 +75,7 @@ impl RateLimiter {
     }
 }
 
-/// Two buckets, as of `updated_at`.
+/// The two token buckets of one peer and activity, as of `updated_at`.
 #[derive(Debug)]
 struct Account {
     drop_limit: TokenBucket,
@@ -93,7 +93,7 @@ impl Account {
         let (drop_limit, report_limit, offence) = match activity {
             Activity::Gossip => ((1024.0, 256.0), (8192.0, 2048.0), GossipFlood),
             Activity::Request => ((2048.0, 1024.0), (65_536.0, 4096.0), RequestFlood),
-            // The caller has refused it already.
+            // The caller has already reset the stream.
             Activity::Surplus => ((0.0, 0.0), (256.0, 8.0), StreamFlood),
             Activity::Connection => ((f64::MAX, 0.0), (120.0, 1.0), ConnectionFlood),
         };

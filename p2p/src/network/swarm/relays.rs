@@ -1,4 +1,5 @@
-//! Circuits to the nodes that no direct connection reaches, and hole punching.
+//! Opens *circuits*, or connections through a relay, to nodes that no direct connection reaches, and supplies hole
+//! punching with addresses.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use crate::network::swarm::peers::Peer;
 use crate::relay_search::Route;
 
 impl Task<'_> {
-    /// Dials a node that is believed to be on, and asks the relays if that takes long.
+    /// Dials a node that is believed to be online, and tries the relays if that takes long.
     pub(super) fn seek(&mut self, node: NodeId) {
         if node != self.state.me
             && !self.peers.contains_key(&node)
@@ -64,7 +65,7 @@ impl Task<'_> {
         }
     }
 
-    /// The relays that have room, the best first.
+    /// The relays that can carry another circuit, the best first.
     fn ranked_relays(&self) -> Vec<NodeId> {
         let circuits = self.circuits_by_relay();
         let mut relays: Vec<NodeId> = self
@@ -89,7 +90,7 @@ impl Task<'_> {
                 is_spared,
                 peer.is_older,
                 !is_configured,
-                // In a large cluster, few other peers are common ones.
+                // In a large cluster, a peer that is no hub is unlikely to be connected to the target.
                 list.is_large() && !list.is_hub(relay),
                 peer.best().least_rtt,
             )
@@ -97,7 +98,7 @@ impl Task<'_> {
         relays
     }
 
-    /// `None` if the connection to the relay is gone, or has too many already.
+    /// How many more circuits a relay can carry. `None` if it is disconnected, or already has too many.
     pub(super) fn circuits_left_at(&self, relay: NodeId) -> Option<usize> {
         let open = self.circuits_by_relay().remove(&relay).unwrap_or(0);
         self.peers.get(&relay)?.circuits_max().checked_sub(open)
@@ -123,8 +124,8 @@ impl Task<'_> {
         Some(id)
     }
 
-    /// Tells hole punching where peers may find this node. Most routers keep the port. For the others,
-    /// the port that a peer has seen counts, if the connection `left_from_punch_port`.
+    /// Gives hole punching the addresses at which peers may find this node. Most routers keep the punch port's number.
+    /// For the others, the port that the peer has observed is added if `left_from_punch_port` is set.
     pub(super) fn on_observed(
         &mut self,
         observed: &Multiaddr,

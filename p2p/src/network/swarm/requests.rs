@@ -1,4 +1,4 @@
-//! Control requests in both directions, and this node's bulk streams.
+//! Sends control requests to peers, passes their requests to the node, and opens bulk streams.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! A reservation with a relay, and its retries.
+//! The state of this node's reservation with one relay, which lets peers reach it there, and the backoff for retries.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ pub(super) struct Reservation {
 
 impl Reservation {
     pub(super) fn back_off(&mut self, now: Instant) {
-        // A granted one has ended with its connection, which another may have replaced.
+        // A granted reservation ends with its connection, which may just have been replaced, so it is retried at once.
         if !self.is_granted {
             self.retry_at = Some(now + BACKOFF.pause(self.failures));
             self.failures = self.failures.saturating_add(1);

@@ -1,4 +1,4 @@
-//! Keeps a reservation with every direct peer that relays.
+//! Keeps a reservation with every directly connected peer that relays, so that others can reach this node through it.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::network::swarm::Task;
 use crate::network::swarm::peers::Peer;
 
 impl Task<'_> {
-    /// libp2p reserves on the oldest connection, so this waits until only one is left.
+    /// Requests the due reservations. libp2p uses a peer's oldest connection, so this waits until only one is left.
     pub(super) fn reserve_due(&mut self) {
         let now = Instant::now();
         for (relay, reservation) in &mut self.reservations {
@@ -39,7 +39,7 @@ impl Task<'_> {
         Some(())
     }
 
-    /// Tickets and older members need the addresses of configured relays.
+    /// Announces this node's address at a configured relay, which tickets and older members need.
     fn announce_circuit(&mut self, address: Multiaddr) {
         tracing::info!(%address, "reachable through a relay");
         self.swarm.add_external_address(address.clone());

@@ -1,4 +1,4 @@
-//! Host names in addresses, resolved the way the rest of the system does it.
+//! Resolves the host names in multiaddrs with the system's resolver.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::multiaddr::is_named;
 
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// Addresses one name may stand for. The others are not tried.
+/// The most IP addresses that are tried for one name.
 const RESOLVED_MAX: usize = 4;
 
 /// Replaces host names with their IP addresses, dropping names that do not resolve.

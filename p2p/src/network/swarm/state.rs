@@ -1,4 +1,4 @@
-//! State that survives a swarm restart.
+//! The network's state that survives a restart of the libp2p swarm: addresses, bans, counters and the event queue.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -26,9 +26,9 @@ const BANS_MAX: usize = 1024;
 
 /// State of the network that does not belong to a swarm.
 pub(crate) struct NetworkState {
-    /// With the ports that the system chose, once it has: a new swarm listens where the old did.
+    /// The options, with each port 0 replaced by the system's choice, so that a new swarm listens where the old did.
     pub(crate) options: NetworkOptions,
-    /// Which of the options a listener of this swarm is for.
+    /// For each listener of the current swarm, the index of its address in `options.listen`.
     pub(crate) listeners: HashMap<ListenerId, usize>,
     pub(crate) me: NodeId,
     pub(crate) dialer: Dialer,
@@ -41,9 +41,9 @@ pub(crate) struct NetworkState {
     rate_limiter: RateLimiter,
     pub(crate) to_node: EventSender,
     pub(crate) streams: mpsc::Sender<BulkStream>,
-    /// See [`Status::tried_all`].
+    /// See [`NetworkStatus::tried_all`].
     pub(crate) tried_all: bool,
-    /// See [`Status::is_seeking`].
+    /// See [`NetworkStatus::is_seeking`].
     pub(crate) is_seeking: bool,
     status: watch::Sender<Arc<Status>>,
 }
@@ -91,7 +91,7 @@ impl NetworkState {
         }
     }
 
-    /// The swarm is gone, with all connections.
+    /// Resets the state after the swarm has ended, and reports all its peers as disconnected.
     pub(crate) fn on_restart(&mut self) {
         tracing::warn!("network task panicked or lost its listener, restarting");
         self.counters.restarts += 1;
@@ -146,7 +146,7 @@ impl NetworkState {
         }
     }
 
-    /// Records a ban. Returns the node whose ban was lifted to make room, if any.
+    /// Records a ban. Returns the node whose ban was lifted because the table was full, if any.
     pub(crate) fn ban(&mut self, node: NodeId, time: Duration, why: String) -> Option<NodeId> {
         let until = Instant::now() + time;
         if self.bans.get(&node).is_some_and(|ban| ban.until >= until) {
@@ -185,7 +185,7 @@ impl NetworkState {
         decision
     }
 
-    /// A listener got this address: its port is kept for the next swarm.
+    /// Records the port that a listener got, so that the next swarm uses it too.
     pub(crate) fn keep_port(&mut self, listener: ListenerId, address: &Multiaddr) {
         if let Some(&index) = self.listeners.get(&listener)
             && let Some(Protocol::Tcp(port)) = address.iter().nth(1)
@@ -199,7 +199,6 @@ impl NetworkState {
         }
     }
 
-    /// Publishes the network status.
     pub(crate) fn publish_status(
         &mut self,
         peers: Vec<PeerInfo>,
@@ -218,7 +217,7 @@ impl NetworkState {
     }
 }
 
-/// Events on their way to the node.
+/// The sending end of the node's event queue.
 pub(crate) struct EventSender {
     events: mpsc::Sender<NetworkEvent>,
     /// Undroppable events that did not fit the queue: at most one up and one down per node, and one
@@ -227,7 +226,7 @@ pub(crate) struct EventSender {
 }
 
 impl EventSender {
-    /// Delivers an event now or as soon as the queue has room.
+    /// Delivers an event now, or as soon as the queue has capacity.
     pub(crate) fn send(&mut self, event: NetworkEvent) {
         match &event {
             NetworkEvent::PeerDown { node: gone } => {
@@ -256,7 +255,7 @@ impl EventSender {
         }
     }
 
-    /// Delivers an event if the queue has room. Returns `false` if it was dropped.
+    /// Delivers an event if the queue has capacity. Returns `false` if it was dropped.
     pub(crate) fn offer(&mut self, event: NetworkEvent) -> bool {
         // Never overtake the backlog: `PeerUp` must arrive before the peer's messages.
         self.backlog.is_empty() && self.events.try_send(event).is_ok()

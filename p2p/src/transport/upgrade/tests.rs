@@ -1,3 +1,5 @@
+//! Tests of the timeout and the message limit of the connection handshake.
+
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
