@@ -1,11 +1,14 @@
-//! This keeper's journal in the bucket.
+//! Writes this keeper's *journal*, a numbered series of signed, immutable objects in the bucket.
+//!
+//! An entry has the new segments of all members' logs, and *references*, which name the packs that a path record needs.
+//! `cluster rebuild` restores the logs from the journals, and garbage collection keeps the referenced packs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use attic_p2p::copies::Knowledge;
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::ids::{ClusterId, Dot, NodeId};
 use attic_p2p::journal::{Entry, Reference, entry_key, journal_prefix, read_entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::{BucketError, Operation};
@@ -14,35 +17,48 @@ use tokio::time::{sleep, timeout};
 use crate::bucket::journals::{last_entry, number_of};
 use crate::bucket::{SharedBucket, keys, order};
 use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::replica::writer::Writes;
+use crate::cluster::membership::members::Members;
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::durable::backlog::{Backlog, RETRY, WriteError};
+use crate::local::Local;
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
+/// Appends entries to this keeper's journal. The `BucketUploader` owns it, behind a mutex.
+///
+/// No object key is written twice. A reference is never written before the log segment with its record. Nothing is
+/// written to a bucket that may not be the cluster's.
 pub(crate) struct Journal {
-    configs: Arc<CacheConfigs>,
+    local: Arc<Local>,
+    view: DirectoryView,
+    members: Arc<Members>,
+    log: Arc<LogWriter>,
     identity: Identity,
     next: u64,
     /// The last journaled sequence number of each log.
     journaled: BTreeMap<NodeId, u64>,
-    /// The bucket must have at least this many of its entries.
+    /// The bucket must have at least this many entries of this journal.
     entries: u64,
-    /// Set if earlier entries are gone, and with them the references of durable paths.
+    /// Whether earlier entries are gone, and with them the references of durable paths.
     pub(super) has_lost_references: bool,
 }
 
 impl Journal {
-    /// Finds the end of the journal. Retries until the bucket responds, and may be written.
+    /// Finds the end of the journal. Retries until the bucket responds and this keeper may write to it.
     pub(crate) async fn begin(
-        configs: &Arc<CacheConfigs>,
+        context: &ClusterContext,
+        members: &Arc<Members>,
+        log: &Arc<LogWriter>,
         shared: &Arc<SharedBucket>,
         backlog: &Backlog,
     ) -> Journal {
         let mut failures = 0;
         loop {
-            let error = match Journal::open(configs, shared).await {
+            let error = match Journal::open(context, members, log, shared).await {
                 Ok(journal) => return journal,
                 Err(error) => error,
             };
@@ -53,30 +69,33 @@ impl Journal {
     }
 
     async fn open(
-        configs: &Arc<CacheConfigs>,
+        context: &ClusterContext,
+        members: &Arc<Members>,
+        log: &Arc<LogWriter>,
         shared: &Arc<SharedBucket>,
     ) -> Result<Journal, WriteError> {
-        let files = configs.members.files.clone();
+        let ClusterContext { local, view, .. } = context;
+        let files = members.files.clone();
         let saved = blocking(move || files.list(JOURNALED)).await;
         let mut lines = saved.lines();
         let last_saved = lines.next();
-        let end = last_entry(&*shared.remote, &configs.view.me, last_saved).await?;
-        let has_genesis = has_genesis(configs).await?;
+        let end = last_entry(&*shared.remote, &view.me, last_saved).await?;
+        let has_genesis = has_genesis(local, members).await?;
         if !has_genesis
             && end.last.is_none()
-            && !may_fill(configs, shared, last_saved.is_some()).await
+            && !may_fill(view, log, shared, last_saved.is_some()).await
         {
             return Err(WriteError::OtherBucket);
         }
         if end.last.is_none() {
-            check_order(configs).await?;
+            check_order(local).await?;
         }
         let is_lost = last_saved.is_some() && (end.lacks_hint || !has_genesis);
         if is_lost {
             shared.note_loss().await;
         }
         if !has_genesis {
-            write_genesis(configs).await?;
+            put_genesis(local, members).await?;
         }
         shared
             .blocking(|shared| shared.losses.note_objects_found())
@@ -89,12 +108,15 @@ impl Journal {
             let (node, seq) = line.split_once(' ')?;
             Some((node.parse().ok()?, seq.parse().ok()?))
         });
-        // The numbers go on after a loss, since members have positions in the journal.
+        // The numbering continues after a loss, because members remember their positions in this journal.
         let number = end.last.as_deref().max(last_saved).map_or(0, number_of);
         shared.own_entry.lock().clone_from(&end.last);
         Ok(Journal {
-            configs: Arc::clone(configs),
-            identity: configs.local.identity(),
+            local: Arc::clone(local),
+            view: view.clone(),
+            members: Arc::clone(members),
+            log: Arc::clone(log),
+            identity: local.identity(),
             next: number.saturating_add(1),
             journaled: journaled.collect(),
             entries: if is_lost {
@@ -106,11 +128,12 @@ impl Journal {
         })
     }
 
-    /// Begins again if entries are gone. Takes a request for each thousand of them.
+    /// Lists the journal, with one request per 1,000 entries. If entries are missing, the next write journals all logs
+    /// again. It also restores a missing genesis object.
     pub(super) async fn check(&mut self, shared: &SharedBucket) -> Result<(), BucketError> {
-        let listed = keys(&*shared.remote, &journal_prefix(&self.configs.view.me)).await?;
-        if !has_genesis(&self.configs).await? {
-            write_genesis(&self.configs).await?;
+        let listed = keys(&*shared.remote, &journal_prefix(&self.view.me)).await?;
+        if !has_genesis(&self.local, &self.members).await? {
+            put_genesis(&self.local, &self.members).await?;
         }
         let entries = listed.iter().filter_map(|key| read_entry_key(key)).count() as u64;
         if entries < self.entries {
@@ -133,10 +156,9 @@ impl Journal {
         shared: &SharedBucket,
         mut references: Vec<Reference>,
     ) -> Result<bool, WriteError> {
-        let configs = Arc::clone(&self.configs);
         let before = self.next;
         loop {
-            let view = configs.view.clone();
+            let view = self.view.clone();
             let journaled = self.journaled.clone();
             let beyond = blocking(move || view.segments_beyond(&journaled, SEGMENTS_LEN_MAX)).await;
             // References come last, so that their records are already in the journal.
@@ -150,31 +172,36 @@ impl Journal {
             }
             let entry = Entry {
                 cluster: shared.cluster,
-                keeper: configs.view.me,
+                keeper: self.view.me,
                 references: batch,
                 segments: beyond.segments,
             };
-            let key = entry_key(&configs.view.me, self.next, u32::from_le_bytes(random()));
+            let key = entry_key(&self.view.me, self.next, u32::from_le_bytes(random()));
             self.next += 1;
             let bytes = Signed::new(entry, &self.identity).encode();
             shared.remote.put(&key, bytes.into()).await?;
             self.entries += 1;
             shared.own_entry.lock().get_or_insert_with(|| key.clone());
             self.journaled = beyond.journaled;
-            self.save(&configs.members.files, &key).await;
+            self.save(&self.members.files, &key).await;
             if beyond.is_all && references.is_empty() {
                 break;
             }
         }
+        let view = self.view.clone();
+        let log = Arc::clone(&self.log);
         let journaled = self.journaled.clone();
-        blocking(move || configs.announce_escrows(&journaled)).await;
+        blocking(move || announce_escrows(&view, &log, &journaled)).await;
         Ok(self.next > before)
     }
 
-    /// Saves the log positions. If they are lost, the logs are journaled again.
+    /// Saves the journal's position on the local disk. If that file is lost, the logs are journaled again.
     async fn save(&self, files: &ClusterFiles, last: &str) {
-        let line = |(node, seq)| format!("{node} {seq}\n");
-        let lines: String = self.journaled.iter().map(line).collect();
+        let lines: String = self
+            .journaled
+            .iter()
+            .map(|(node, seq)| format!("{node} {seq}\n"))
+            .collect();
         let text = format!("{last}\n{lines}{ENTRIES}{}\n", self.entries);
         if let Err(error) = files.save_list(JOURNALED, text).await {
             tracing::warn!(cause = chain(&error), "cannot save the journal position");
@@ -182,23 +209,46 @@ impl Journal {
     }
 }
 
-/// Whether a bucket without the cluster's objects may get them: it is the cluster's first, or was
-/// emptied. Any other may have a mistyped name.
-async fn may_fill(configs: &Arc<CacheConfigs>, shared: &SharedBucket, has_written: bool) -> bool {
+/// Announces the caches' newest escrow records as durable, if they lie within the `journaled` log positions. Blocks.
+fn announce_escrows(view: &DirectoryView, log: &LogWriter, journaled: &BTreeMap<NodeId, u64>) {
+    let dots: Vec<Dot> = view.with_directory(|directory| {
+        directory
+            .caches()
+            .into_iter()
+            .filter_map(|cache| Some(directory.escrows(cache.id).first()?.0))
+            .filter(|dot| journaled.get(&dot.node) >= Some(&dot.seq))
+            .filter(|dot| !directory.is_durable(*dot))
+            .collect()
+    });
+    log.append_durable(&dots);
+}
+
+/// Returns whether a bucket without the cluster's objects may be written. It may if it is the cluster's first bucket,
+/// or the same one as before and was emptied. Any other bucket may be the result of a mistyped name.
+async fn may_fill(
+    view: &DirectoryView,
+    log: &Arc<LogWriter>,
+    shared: &SharedBucket,
+    has_written: bool,
+) -> bool {
     if let Some(is_same) = shared.losses.is_same_bucket() {
         return is_same;
     }
     // The logs tell a new keeper whether the cluster has a bucket already.
-    while configs.view.knowledge() == Knowledge::CatchingUp {
+    while view.knowledge() == Knowledge::CatchingUp {
         sleep(RETRY.first).await;
     }
-    let is_first = |configs: &CacheConfigs| configs.view.paths_made_durable().next().is_none();
-    !has_written && configs.blocking(is_first).await
+    if has_written {
+        return false;
+    }
+    let view = view.clone();
+    log.blocking(move |_| view.paths_made_durable().next().is_none())
+        .await
 }
 
-/// Nothing may count as durable on a server from which it could not be restored.
-async fn check_order(configs: &CacheConfigs) -> Result<(), WriteError> {
-    let Some((whole, _)) = configs.local.bucket.get() else {
+/// Fails if the server lists objects out of order, because no cluster could be restored from such a server.
+async fn check_order(local: &Local) -> Result<(), WriteError> {
+    let Some((whole, _)) = local.bucket.get() else {
         return Ok(());
     };
     order::check(&**whole).await.map_err(|error| match error {
@@ -210,9 +260,9 @@ async fn check_order(configs: &CacheConfigs) -> Result<(), WriteError> {
     })
 }
 
-async fn has_genesis(configs: &CacheConfigs) -> Result<bool, BucketError> {
-    let genesis = configs.members.genesis();
-    let Some((whole, _)) = configs.local.open_bucket("") else {
+async fn has_genesis(local: &Local, members: &Members) -> Result<bool, BucketError> {
+    let genesis = members.genesis();
+    let Some((whole, _)) = local.open_bucket("") else {
         return Ok(false);
     };
     Ok(whole
@@ -221,10 +271,15 @@ async fn has_genesis(configs: &CacheConfigs) -> Result<bool, BucketError> {
         .is_some())
 }
 
-/// Marks the bucket as the cluster's, for keepers and for a rebuild. All keepers write the same bytes.
+/// Marks the bucket as the cluster's, for `s3 adopt`.
 pub(crate) async fn write_genesis(configs: &CacheConfigs) -> Result<(), BucketError> {
-    let genesis = configs.members.genesis();
-    if let Some((whole, _)) = configs.local.open_bucket("") {
+    put_genesis(&configs.local, &configs.members).await
+}
+
+/// Writes the cluster's founding record, by which keepers and a rebuild recognize the bucket. All write the same bytes.
+async fn put_genesis(local: &Local, members: &Members) -> Result<(), BucketError> {
+    let genesis = members.genesis();
+    if let Some((whole, _)) = local.open_bucket("") {
         whole
             .put(&genesis_key(&genesis.cluster_id()), genesis.encode().into())
             .await?;
@@ -232,7 +287,7 @@ pub(crate) async fn write_genesis(configs: &CacheConfigs) -> Result<(), BucketEr
     Ok(())
 }
 
-/// Takes references off the end, as many as an entry has room for.
+/// Takes as many references off the end as fit into one entry.
 fn take_some(references: &mut Vec<Reference>) -> Vec<Reference> {
     let mut len = 0;
     let taken = references.iter().rev().take_while(|reference| {
@@ -243,20 +298,20 @@ fn take_some(references: &mut Vec<Reference>) -> Vec<Reference> {
     references.split_off(references.len() - count)
 }
 
-/// Key prefix of genesis objects, below the configured prefix.
+/// The key prefix of the genesis objects, below the configured prefix.
 pub(crate) const GENESES: &str = "cluster/";
 
 pub(crate) fn genesis_key(cluster: &ClusterId) -> String {
     format!("{GENESES}{cluster}")
 }
 
-/// Bytes of segments in one entry.
+/// The approximate limit on the bytes of segments in one entry.
 const SEGMENTS_LEN_MAX: usize = 8 << 20;
-/// Maximum bytes of references per entry, then per reference and per referenced pack.
+/// The limit on the bytes of references in one entry. The next two constants estimate the size of a reference.
 const REFERENCES_LEN_MAX: usize = 4 << 20;
 const REFERENCE_LEN: usize = 64;
 const NEED_LEN: usize = 24;
-/// The key of the last entry, then the log positions that are valid for it, then the number of entries.
+/// This file has the key of the last entry, then the log positions up to that entry, then the number of entries.
 const JOURNALED: &str = "bucket/carried";
-/// Begins the line with that number. Older versions skip it.
+/// This prefix begins the line with the number of entries. Older versions skip that line.
 const ENTRIES: &str = "entries ";

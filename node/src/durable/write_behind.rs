@@ -1,17 +1,18 @@
-//! The keeper task that makes paths durable.
+//! Uploads the cluster's paths to the bucket in the background, which makes them *durable*. It runs on each *keeper*, a
+//! member that may write to the bucket.
 //!
 //! The work is derived from the logs: every path record that no keeper has announced as durable. So
 //! a crash needs no state beyond the bucket's, and a bucket outage costs no disk. An in-memory
 //! queue is filled from the directory at startup and periodically. A keeper immediately handles its
 //! own records and its share by rendezvous hashing, and takes over the rest after a delay.
 //!
-//! A batch follows the steps of [`attic_p2p::collector::Writer`]. Each starts only after the
+//! A batch follows the steps of [`attic_p2p::collector::DurabilityWriter`]. Each starts only after the
 //! previous one is acknowledged:
 //!
 //! 1. Write chunks not known to be in the bucket to new, uniquely named packs.
 //! 2. Write an [entry](attic_p2p::journal) with the packs each record needs and the log segments
 //!    added since the previous entry.
-//! 3. Read all keepers' condemnations.
+//! 3. Read all keepers' *condemnations*, the lists of packs that their garbage collectors intend to delete.
 //! 4. Check that every needed pack exists.
 //! 5. Announce the records as durable in this node's log.
 //!
@@ -39,6 +40,7 @@ use crate::bucket::{SharedBucket, keys};
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::files::ClusterFiles;
+use crate::cluster::membership::members::Members;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::writer::LogWriter;
 use crate::durable::backlog::{Backlog, RETRY, WriteError};
@@ -54,27 +56,31 @@ use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// Writes this keeper's packs and its journal.
+///
+/// The reactor queues new paths here, the [`WriteBehindWorker`] uploads them, and the garbage collector rewrites
+/// durable ones. A record is announced as durable only after the five steps above. The other bucket jobs also use this
+/// type's handles, on every member with a bucket.
 pub(crate) struct WriteBehind {
     pub(crate) bucket: Arc<SharedBucket>,
     pub(super) log: Arc<LogWriter>,
     pub(super) files: ClusterFiles,
-    configs: Arc<CacheConfigs>,
+    members: Arc<Members>,
     pub(super) context: ClusterContext,
     pub(super) paths: Arc<ClusterPaths>,
     pub(crate) backlog: Arc<Backlog>,
     refill: Refill,
-    /// Set once the end of the journal has been found.
+    /// The cell is empty until the end of the journal has been found.
     pub(super) journal: OnceCell<AsyncMutex<Journal>>,
 }
 
-/// Its failures show as the trouble of the [`Backlog`], which pushes report too.
+/// The worker that drains the [`UploadBacklog`]. It records its failures there, and `status` and pushes report them.
 pub(super) struct BucketWriter {
     writer: Arc<WriteBehind>,
     missing: MissingNars,
     scan_at: Instant,
-    /// When new log segments are journaled even without a path.
+    /// When new log segments are next journaled, even if no path is due.
     carry_at: Instant,
-    /// The journal is checked after each listing of the packs, which a sign of a loss causes too.
+    /// The number of pack listings at the last check of the journal. Each new listing, as after a loss, causes a check.
     checked_listings: u64,
     has_ended: bool,
 }
@@ -165,7 +171,7 @@ impl WriteBehind {
             bucket,
             log: Arc::clone(&configs.writer),
             files: ClusterFiles::new(&paths.context.local.data),
-            configs,
+            members: Arc::clone(&configs.members),
             context: paths.context.clone(),
             paths,
             backlog: Arc::default(),
@@ -195,7 +201,7 @@ impl WriteBehind {
             Err(error) => error,
         };
         self.backlog.record_failure(shared, &error);
-        // The pause grows only while nothing gets into the bucket.
+        // The backoff grows only while no pack gets into the bucket.
         let has_advanced = shared.packs_written() > packs_before;
         for key in wanted {
             let failures = if has_advanced { 0 } else { due[&key] };
@@ -208,10 +214,17 @@ impl WriteBehind {
         sleep(RETRY.first).await;
     }
 
-    /// The journal, whose end the first call finds.
+    /// Returns the journal. The first call waits until it has found the journal's end in the bucket.
     async fn open_journal(&self) -> &AsyncMutex<Journal> {
         let begin = || async {
-            let journal = Journal::begin(&self.configs, &self.bucket, &self.backlog).await;
+            let journal = Journal::begin(
+                &self.context,
+                &self.members,
+                &self.log,
+                &self.bucket,
+                &self.backlog,
+            )
+            .await;
             self.backlog.record_success(&self.bucket, 0);
             AsyncMutex::new(journal)
         };
@@ -220,7 +233,7 @@ impl WriteBehind {
         journal
     }
 
-    /// Queues all paths in the directory that are not durable.
+    /// Queues all paths in the directory that are not durable, and those that the bucket has lost.
     fn fill(&self) {
         self.context
             .view
@@ -230,7 +243,7 @@ impl WriteBehind {
         }
     }
 
-    /// If entries of the journal are gone, has the logs and all durable paths written again.
+    /// Checks the journal. If entries are gone, it queues the logs and all durable paths for another upload.
     async fn check_journal(
         self: &Arc<Self>,
         journal: &AsyncMutex<Journal>,
@@ -247,8 +260,7 @@ impl WriteBehind {
         Ok(())
     }
 
-    /// Queues durable paths that the bucket has lost. Returns false if this node does not write to
-    /// it, or not yet. Blocks.
+    /// Queues durable paths that the bucket has lost. Returns false if this node has not opened a journal. Blocks.
     pub(super) fn write_again(&self, keys: Vec<PathKey>) -> bool {
         if !self.journal.initialized() {
             return false;
@@ -259,7 +271,7 @@ impl WriteBehind {
         true
     }
 
-    /// Prepares those records of a path that the bucket lacks.
+    /// Prepares those records of a path that are missing from the bucket.
     fn prepare_due(&self, key: PathKey) -> Result<Prepared, StoreError> {
         let view = &self.context.view;
         if !self.refill.contains(&key) {
@@ -304,8 +316,8 @@ impl WriteBehind {
         items
     }
 
-    /// Makes paths durable, avoiding damaged packs and `without`. Returns the paths whose packs were
-    /// condemned or missing. No path of a failed batch is announced as durable.
+    /// Makes paths durable without using damaged or `excluded` packs. Returns the paths to retry, because their packs
+    /// were condemned or missing, or a local chunk is corrupt. No path of a failed batch is announced as durable.
     pub(super) async fn write(
         self: &Arc<Self>,
         journal: &AsyncMutex<Journal>,
@@ -367,7 +379,7 @@ impl WriteBehind {
         Ok(conflicts)
     }
 
-    /// Writes references and checks which are reliable. After an error none is.
+    /// Journals `references`, and checks that their packs exist and are not condemned (steps 2 to 4).
     async fn conclude(
         self: &Arc<Self>,
         journal: &AsyncMutex<Journal>,
@@ -411,8 +423,8 @@ impl WriteBehind {
         self.backlog.queue.add_at(key, due);
     }
 
-    /// Whether this node ranks first among connected keepers for a path announced elsewhere. False
-    /// if a connected keeper announced it, since keepers handle their own paths.
+    /// Returns whether this node ranks first among the connected keepers for a path that another member announced.
+    /// Returns false if a connected keeper announced it, since keepers handle their own paths.
     fn is_first_keeper(&self, key: &PathKey, dots: &[Dot]) -> bool {
         let keepers = self.context.connected_keepers();
         if dots.iter().any(|dot| keepers.contains(&dot.node)) {
@@ -425,7 +437,7 @@ impl WriteBehind {
         ranked.first() == Some(&self.context.me)
     }
 
-    /// Prepares these records of a path for writing.
+    /// Loads a path's manifest and leases its chunks, in order to make the records `dots` durable. Blocks.
     pub(super) fn prepare(&self, key: PathKey, mut dots: Vec<Dot>) -> Result<Prepared, StoreError> {
         let (cache, hash) = key;
         if dots.is_empty() || self.context.local.caches.find_shared(&cache).is_none() {
@@ -436,8 +448,10 @@ impl WriteBehind {
             return Ok(Prepared::Nothing);
         };
         // A path may have two NARs. Only the served one is made durable.
-        let is_served = |path: PathRecord| path.manifest == record.manifest;
-        dots.retain(|dot| self.context.view.path_of(*dot).is_some_and(is_served));
+        dots.retain(|dot| {
+            let path = self.context.view.path_of(*dot);
+            path.is_some_and(|path| path.manifest == record.manifest)
+        });
         if dots.is_empty() {
             return Ok(Prepared::Nothing);
         }
@@ -494,6 +508,7 @@ impl WriteBehind {
     }
 }
 
+/// The result of preparing a path for upload.
 pub(super) enum Prepared {
     Here(Box<PendingPath>),
     /// The NAR must be fetched first.
@@ -517,7 +532,7 @@ pub(crate) async fn condemnations(
     sets.ok_or_else(|| WriteError::Condemnations(key.to_owned()))
 }
 
-/// The subset of `packs` that exists and that no keeper knows to be damaged.
+/// Returns those of `packs` that exist and that no keeper knows to be damaged.
 async fn present(
     shared: &Arc<SharedBucket>,
     packs: &BTreeSet<PackId>,
@@ -527,17 +542,17 @@ async fn present(
     Ok(&present - &shared.damaged_packs())
 }
 
-/// Paths that are made durable together.
+/// The maximum number of paths that are made durable together.
 const BATCH_PATHS_MAX: usize = 1000;
-/// The paths of one push arrive one by one, and should share a pack.
+/// A batch waits this long for more paths, because those of one push arrive one by one and should share a pack.
 const LINGER: Duration = Duration::from_millis(100);
 /// How long an empty batch waits for NARs that are being fetched.
 const GATHER_MAX: Duration = Duration::from_secs(2);
 const CONDEMNATIONS_LEN_MAX: u64 = 64 << 20;
-/// Delay before taking over another keeper's paths.
+/// How long a path is left to the keeper that is responsible for it, before this one takes it over.
 const OTHERS_FIRST: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Interval between full directory scans.
+/// The interval between full scans of the directory.
 const SCAN_EVERY: Duration = Duration::from_secs(10 * 60);
-/// Interval for journaling records that trigger no batch: removals and pins.
+/// The interval at which records that cause no upload, such as removals and pins, are journaled.
 const CARRY_EVERY: Duration = Duration::from_secs(30);

@@ -7,9 +7,7 @@
 //! A cache that predates escrow is added when its creator starts. Paths of a private cache are not
 //! reported as durable to waiting clients until the bucket has its escrow record.
 
-use std::collections::BTreeMap;
-
-use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::ids::CacheId;
 use attic_p2p::private::{open_escrow, put_into_escrow};
 use attic_p2p::record::{CacheGenesis, Record, Right};
 use attic_p2p::signed::{Signed, Signer};
@@ -19,7 +17,7 @@ use crate::cluster::files::ClusterFileError;
 use crate::sys::random::random;
 
 impl CacheConfigs {
-    /// The seed of a cache's owner key, if this node has created the cache or is an administrator.
+    /// Returns the seed of a cache's owner key, if this node has created the cache or is an administrator.
     pub(crate) fn owner_seed(&self, id: &CacheId) -> Result<Option<[u8; 32]>, ClusterFileError> {
         let from_escrow = || {
             let key = self.members.admin_key().ok()?;
@@ -48,31 +46,18 @@ impl CacheConfigs {
         }
     }
 
-    /// Whether the cache's escrow covers the newest epoch known to this node.
+    /// Returns whether the cache's escrow covers the newest epoch (generation of its read key) that this node knows.
     pub(crate) fn is_in_escrow(&self, cache: CacheId) -> bool {
         let heir = self.members.view().genesis.cluster_key;
         let epoch = self.writer.keys.epoch(cache);
         self.view.has_grant(cache, heir, Right::Own, epoch)
     }
 
-    /// Whether the bucket has the cache's current escrow record.
+    /// Returns whether the bucket has the cache's current escrow record.
     pub(crate) fn is_escrow_durable(&self, cache: CacheId) -> bool {
         let epoch = self.writer.keys.epoch(cache);
         let directory = self.view.directory();
         let mut escrows = directory.escrows(cache).into_iter();
         escrows.any(|(dot, up_to)| up_to >= epoch && directory.is_durable(dot))
-    }
-
-    /// Announces the escrow records within the journaled log positions as durable.
-    pub(crate) fn announce_escrows(&self, journaled: &BTreeMap<NodeId, u64>) {
-        let dots: Vec<Dot> = self.view.with_directory(|directory| {
-            let caches = directory.caches().into_iter();
-            let newest = caches.filter_map(|cache| Some(directory.escrows(cache.id).first()?.0));
-            let journaled = newest.filter(|dot| journaled.get(&dot.node) >= Some(&dot.seq));
-            journaled
-                .filter(|dot| !directory.is_durable(*dot))
-                .collect()
-        });
-        self.writer.append_durable(&dots);
     }
 }
